@@ -1,31 +1,31 @@
-//! One line of a rank: `cmd=put kvsname=K key=K value=V`.
+//! Parses a PMI-1 request line, such as `cmd=put kvsname=K key=K value=V`.
 
-/// What a rank says.
+/// A request from a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command<'a> {
-    /// It begins, in this version of the protocol.
+    /// Starts a session in this version of the protocol.
     Init { version: u32 },
-    /// How long names and values may be.
+    /// Asks for the maximum lengths of names, keys and values.
     Maxes,
-    /// How many ranks there could be.
+    /// Asks for the maximum number of ranks.
     UniverseSize,
-    /// Which of several programs it is.
+    /// Asks which program of a multi-program job the rank runs.
     Appnum,
-    /// The name of the space of keys.
+    /// Asks for the name of the key-value space.
     SpaceName,
-    /// Tells something to all.
+    /// Publishes a value to all ranks.
     Put { key: &'a str, value: &'a str },
-    /// Asks what somebody has told.
+    /// Reads a published value.
     Get { key: &'a str },
-    /// Waits for all.
+    /// Waits for all ranks.
     Barrier,
-    /// It has done with MPI.
+    /// Ends the session.
     Finalize,
-    /// It gives up, and all others shall.
+    /// Aborts the whole gang with this exit code.
     Abort { code: i32 },
     /// The first line of a request for more processes; lines follow up to [`SPAWN_END`].
     Spawn,
-    /// What we do not do, and what the answer to it is called.
+    /// An unsupported request, with the command name of its reply.
     Refused { answer: &'static str },
 }
 
@@ -33,8 +33,8 @@ pub(super) enum Command<'a> {
 pub(super) const SPAWN_END: &str = "endcmd";
 
 impl<'a> Command<'a> {
-    /// Reads a line; none: it is no command of PMI-1.
-    pub(super) fn read(line: &'a str) -> Option<Command<'a>> {
+    /// Parses a line; `None` if it is not a PMI-1 command.
+    pub(super) fn parse(line: &'a str) -> Option<Command<'a>> {
         if line == "mcmd=spawn" {
             return Some(Command::Spawn);
         }
@@ -46,7 +46,7 @@ impl<'a> Command<'a> {
             "get_appnum" => Some(Command::Appnum),
             "get_my_kvsname" => Some(Command::SpaceName),
             "put" => {
-                // A value goes to the end of its line, whatever it holds.
+                // A value extends to the end of the line, and may contain spaces.
                 let (before, value) = line.split_once(" value=")?;
                 Some(Command::Put { key: field(before, "key")?, value })
             }
@@ -75,17 +75,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_goes_to_the_end_of_its_line() {
+    fn a_value_extends_to_the_end_of_its_line() {
         let line = "cmd=put kvsname=yard key=-bcast-1-0 value=a key=b value= c ";
         let put = Command::Put { key: "-bcast-1-0", value: "a key=b value= c " };
-        assert_eq!(Command::read(line), Some(put));
+        assert_eq!(Command::parse(line), Some(put));
     }
 
     #[test]
-    fn what_lacks_a_part_is_no_command() {
+    fn an_incomplete_line_is_not_a_command() {
         for line in ["", "cmd=", "init", "cmd=init", "cmd=put key=a", "cmd=put value=a", "cmd=get"]
         {
-            assert_eq!(Command::read(line), None, "{line}");
+            assert_eq!(Command::parse(line), None, "{line}");
         }
     }
 }

@@ -1,127 +1,134 @@
-//! The server of one node.
+//! The PMI-1 server of one node.
 
 use super::line::{Command, SPAWN_END};
 use crate::limits::PMI_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// The only space of keys there is.
+/// The name of the only key-value space.
 const SPACE: &str = "yard";
-/// Bytes of a name, of a key and of a value. Clients make a line of 1,024 bytes of all three.
+/// The maximum bytes of a space name, a key and a value. Clients fit all three in a line of 1,024
+/// bytes.
 const MAXES: [usize; 3] = [256, 64, 640];
 
-/// What each value takes beside its text.
+/// The memory overhead of an entry, in addition to its text.
 const ENTRY_BYTES: usize = 64;
 
-/// Lines of a rank that was released from a barrier. It says one, and waits for the answer.
-const EARLY_MAX: usize = 8;
+/// The most deferred requests of a rank that was released early from a barrier. A well-behaved rank
+/// sends one, and waits for the reply.
+const DEFERRED_MAX: usize = 8;
 
-/// What is to be done for ranks, which are counted on their node.
+/// An action for the shim to perform. Ranks are local ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Tell a rank a line.
+    /// Send a reply line to a rank.
     Say(u32, String),
-    /// Give this node's part of the next round to all nodes.
+    /// Send this node's part of the next round to all nodes.
     Share(Vec<u8>),
-    /// Hang up on a rank that speaks another protocol: why, for people.
+    /// Disconnect a rank that violates the protocol, with the reason for the user.
     HangUp(u32, String),
-    /// A rank gives up with this exit code, and all others shall.
+    /// A rank aborts the gang with this exit code.
     Abort(u32, i32),
-    /// A rank has ended in the middle of MPI, and others may wait for it for ever.
+    /// A rank exited without finalizing MPI, so other ranks may wait for it forever.
     Left(u32),
-    /// Every rank of the gang has ended.
+    /// Every rank of the gang has exited.
     Over,
 }
 
-/// What the ranks of one node have said, and what all nodes know.
+/// The state of one node's ranks, and its copy of the key-value space.
 #[derive(Debug)]
 pub(crate) struct Server {
     world_size: u32,
     ranks: Vec<Rank>,
-    /// What ranks of all nodes have put until the last barrier.
+    /// The values that the ranks of all nodes put before the last barrier.
     values: BTreeMap<String, String>,
-    /// What those of this node have put since.
-    fresh: Vec<(String, String)>,
-    /// Bytes of both.
+    /// The values that this node's ranks have put since.
+    new_values: Vec<(String, String)>,
+    /// The size of `values` and `new_values`.
     bytes: usize,
-    /// Whether this node's part of the round is with the others.
+    /// Whether this node has sent its part of the current round.
     has_shared: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Rank {
-    /// It has said `init`.
-    has_come: bool,
+    /// The rank has sent `init`.
+    has_initialized: bool,
     /// Between `init` and `finalize`.
-    is_in: bool,
-    /// It has come to the barrier that is on.
-    is_there: bool,
-    /// It waits there.
-    waits: bool,
-    /// What it has said since it was released from there: that is for after the barrier.
-    early: Option<Vec<String>>,
-    has_ended: bool,
-    /// In the middle of asking for more processes.
-    spawns: bool,
+    is_in_session: bool,
+    /// The rank has reached the current barrier.
+    is_at_barrier: bool,
+    /// The rank is waiting for the barrier's reply.
+    awaits_reply: bool,
+    /// Requests since an early release from the barrier, which are handled once it completes.
+    deferred: Option<Vec<String>>,
+    has_exited: bool,
+    /// The rank is sending a multi-line spawn request.
+    is_in_spawn: bool,
 }
 
-/// What a node tells the others in a round.
+/// A node's contribution to a round.
 #[derive(Debug, Encode, Decode)]
 struct Part {
     #[n(0)]
-    fresh: Vec<(String, String)>,
-    /// Some rank has ended, and will never come to a barrier.
+    new_values: Vec<(String, String)>,
+    /// Some rank of the node has exited without reaching the barrier.
     #[n(1)]
-    lacks: bool,
-    /// All of them have.
+    has_missing_rank: bool,
+    /// All ranks of the node have exited.
     #[n(2)]
-    is_over: bool,
+    all_exited: bool,
 }
 
 impl Server {
-    /// For a gang with so many ranks on each of its nodes, on one of them.
+    /// Creates the server of node `here`. `nodes` has the number of ranks on each node.
     pub(crate) fn new(nodes: &[u32], here: usize) -> Server {
-        let own = nodes.get(here).map_or(0, |ranks| *ranks as usize);
+        let local_size = nodes.get(here).map_or(0, |ranks| *ranks as usize);
         let mapping = mapping(nodes);
-        // Without it, ranks compare the names of their hosts.
+        // Omit a mapping that is too long. Ranks then compare their host names instead.
         let mapping = Some(mapping).filter(|mapping| mapping.len() <= MAXES[2]);
         Server {
             world_size: nodes.iter().fold(0, |sum: u32, ranks| sum.saturating_add(*ranks)),
-            ranks: vec![Rank::default(); own],
-            values: mapping.map(|it| ("PMI_process_mapping".into(), it)).into_iter().collect(),
-            fresh: Vec::new(),
+            ranks: vec![Rank::default(); local_size],
+            values: mapping
+                .map(|value| ("PMI_process_mapping".into(), value))
+                .into_iter()
+                .collect(),
+            new_values: Vec::new(),
             bytes: 0,
             has_shared: false,
         }
     }
 
-    /// A rank has said a line.
+    /// Handles a request line from a rank.
     pub(crate) fn on_line(&mut self, rank: u32, line: &str) -> Vec<Act> {
         let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
-        let ends = matches!(Command::read(line), Some(Command::Finalize | Command::Abort { .. }));
-        if let Some(early) = state.early.as_mut().filter(|_| !ends) {
-            if early.len() == EARLY_MAX {
+        let ends_session =
+            matches!(Command::parse(line), Some(Command::Finalize | Command::Abort { .. }));
+        if let Some(deferred) = state.deferred.as_mut().filter(|_| !ends_session) {
+            if deferred.len() == DEFERRED_MAX {
                 return vec![Act::HangUp(
                     rank,
                     "the rank sent too many PMI requests without waiting for replies".into(),
                 )];
             }
-            early.push(line.into());
+            deferred.push(line.into());
             return Vec::new();
         }
-        if state.spawns {
-            state.spawns = line != SPAWN_END;
-            let refused = (!state.spawns).then(|| refusal("spawn_result"));
+        if state.is_in_spawn {
+            state.is_in_spawn = line != SPAWN_END;
+            let refused = (!state.is_in_spawn).then(|| refusal("spawn_result"));
             return refused.map(|answer| Act::Say(rank, answer)).into_iter().collect();
         }
-        let Some(command) = Command::read(line) else {
+        let Some(command) = Command::parse(line) else {
             let start: String = line.chars().take(80).collect();
             return vec![Act::HangUp(rank, format!("{start:?} is not a PMI-1 command"))];
         };
         let answer = match command {
-            // Also to who offers 1.2, which has barriers of some ranks alone.
+            // Also reply with 1.1 to a client that offers 1.2, which adds barriers of rank subsets.
             Command::Init { version: 1 } => {
-                (state.has_come, state.is_in) = (true, true);
+                state.has_initialized = true;
+                state.is_in_session = true;
                 "cmd=response_to_init rc=0 pmi_version=1 pmi_subversion=1".into()
             }
             Command::Init { version } => {
@@ -144,17 +151,18 @@ impl Server {
                 None => "cmd=get_result rc=-1 msg=key_not_found".into(),
             },
             Command::Barrier => {
-                (state.is_there, state.waits) = (true, true);
+                state.is_at_barrier = true;
+                state.awaits_reply = true;
                 return self.next_part().into_iter().collect();
             }
-            // The socket stays: whoever has several sessions begins again on it.
+            // Keep the socket open: a rank may start another session on it.
             Command::Finalize => {
-                state.is_in = false;
+                state.is_in_session = false;
                 "cmd=finalize_ack rc=0".into()
             }
             Command::Abort { code } => return vec![Act::Abort(rank, code)],
             Command::Spawn => {
-                state.spawns = true;
+                state.is_in_spawn = true;
                 return Vec::new();
             }
             Command::Refused { answer } => refusal(answer),
@@ -162,107 +170,113 @@ impl Server {
         vec![Act::Say(rank, answer)]
     }
 
-    /// Whether every rank of this node has begun to look for the others.
+    /// Whether every rank of this node has sent `init`.
     pub(crate) fn have_come(&self) -> bool {
-        self.ranks.iter().all(|rank| rank.has_come)
+        self.ranks.iter().all(|rank| rank.has_initialized)
     }
 
-    /// The parts of all nodes for the round in which this one has shared its own.
+    /// Completes the current round with the parts of all nodes.
     pub(crate) fn shared(&mut self, parts: &[Vec<u8>]) -> Vec<Act> {
         self.has_shared = false;
-        // Of a node whose part cannot be read, nobody will meet the others.
-        let lost = || Part { fresh: Vec::new(), lacks: true, is_over: false };
+        // Treat an undecodable part as a node whose ranks never reach the barrier.
+        let lost = || Part { new_values: Vec::new(), has_missing_rank: true, all_exited: false };
         let parts = parts.iter().map(|part| minicbor::decode(part).unwrap_or_else(|_| lost()));
-        let (mut is_over, mut lacks) = (true, false);
+        let mut all_exited = true;
+        let mut has_missing_rank = false;
         for part in parts {
-            is_over &= part.is_over;
-            lacks |= part.lacks;
-            for (key, value) in part.fresh {
-                let (bytes, key_len) = (size(&key, &value), key.len());
-                let before = self.values.insert(key, value);
+            all_exited &= part.all_exited;
+            has_missing_rank |= part.has_missing_rank;
+            for (key, value) in part.new_values {
+                let bytes = size(&key, &value);
+                let key_len = key.len();
+                let replaced = self.values.insert(key, value);
                 // Each program of a script puts the same keys again.
-                let before = before.map_or(0, |value| ENTRY_BYTES + key_len + value.len());
-                self.bytes = (self.bytes + bytes).saturating_sub(before);
+                let replaced = replaced.map_or(0, |value| ENTRY_BYTES + key_len + value.len());
+                self.bytes = (self.bytes + bytes).saturating_sub(replaced);
             }
         }
-        if is_over {
+        if all_exited {
             return vec![Act::Over];
         }
-        let answer = format!("cmd=barrier_out rc={}", if lacks { -1 } else { 0 });
-        let (mut acts, mut said) = (Vec::new(), Vec::new());
+        let answer = format!("cmd=barrier_out rc={}", if has_missing_rank { -1 } else { 0 });
+        let mut acts = Vec::new();
+        let mut deferred_lines = Vec::new();
         for (rank, state) in (0..).zip(&mut self.ranks) {
-            state.is_there = false;
-            if std::mem::take(&mut state.waits) {
+            state.is_at_barrier = false;
+            if std::mem::take(&mut state.awaits_reply) {
                 acts.push(Act::Say(rank, answer.clone()));
             }
-            said.extend(state.early.take().into_iter().flatten().map(|line| (rank, line)));
+            deferred_lines
+                .extend(state.deferred.take().into_iter().flatten().map(|line| (rank, line)));
         }
-        for (rank, line) in said {
+        for (rank, line) in deferred_lines {
             acts.extend(self.on_line(rank, &line));
         }
         acts.extend(self.next_part());
         acts
     }
 
-    /// Whether somebody waits in a barrier.
+    /// Whether any rank is waiting in a barrier.
     pub(crate) fn is_waited(&self) -> bool {
-        self.ranks.iter().any(|rank| rank.waits)
+        self.ranks.iter().any(|rank| rank.awaits_reply)
     }
 
-    /// Lets those that wait in a barrier go on, as if all had come. What they ask for next is
-    /// answered when all have.
+    /// Releases the waiting ranks from the barrier early. Their next requests are deferred until
+    /// the barrier completes.
     ///
-    /// Before 4.2, a rank of MPICH that ends waits in a barrier, and so does not answer the others
-    /// over TCP, which wait for that before they come: github.com/pmodels/mpich/pull/6596.
+    /// Before MPICH 4.2, a finalizing rank waits in a barrier without serving its TCP peers, which
+    /// need its response to reach that barrier: github.com/pmodels/mpich/pull/6596.
     pub(crate) fn release(&mut self) -> Vec<Act> {
-        let waiting = (0..).zip(&mut self.ranks).filter(|(_, state)| state.waits);
+        let waiting = (0..).zip(&mut self.ranks).filter(|(_, state)| state.awaits_reply);
         let released = waiting.map(|(rank, state)| {
-            (state.waits, state.early) = (false, Some(Vec::new()));
+            state.awaits_reply = false;
+            state.deferred = Some(Vec::new());
             Act::Say(rank, "cmd=barrier_out rc=0".into())
         });
         released.collect()
     }
 
-    /// A rank has ended. Whoever is in a barrier is told so, and no longer waits for it.
+    /// Handles a rank's exit. A barrier that the rank has not reached fails instead of waiting for
+    /// it.
     pub(crate) fn ended(&mut self, rank: u32) -> Vec<Act> {
         let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
-        let left = std::mem::take(&mut state.is_in).then_some(Act::Left(rank));
-        state.has_ended = true;
-        // It ended within the barrier, and not behind it.
-        state.is_there &= !std::mem::take(&mut state.waits);
+        let left = std::mem::take(&mut state.is_in_session).then_some(Act::Left(rank));
+        state.has_exited = true;
+        // A rank that exits while it waits, unlike one that was released, counts as missing.
+        state.is_at_barrier &= !std::mem::take(&mut state.awaits_reply);
         left.into_iter().chain(self.next_part()).collect()
     }
 
-    /// This node's part, once all of its ranks are in the barrier or have ended.
+    /// This node's part, once all of its ranks are in the barrier or have exited.
     fn next_part(&mut self) -> Option<Act> {
-        let is_over = self.ranks.iter().all(|rank| rank.has_ended);
-        let some_are_there = self.ranks.iter().any(|rank| rank.is_there);
-        let all_have_come = self.ranks.iter().all(|rank| rank.is_there || rank.has_ended);
-        if self.has_shared || !all_have_come || !some_are_there && !is_over {
+        let all_exited = self.ranks.iter().all(|rank| rank.has_exited);
+        let any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
+        let all_arrived = self.ranks.iter().all(|rank| rank.is_at_barrier || rank.has_exited);
+        if self.has_shared || !all_arrived || !any_at_barrier && !all_exited {
             return None;
         }
         self.has_shared = true;
-        let fresh = std::mem::take(&mut self.fresh);
-        // They come back with those of the others.
-        self.bytes -= fresh.iter().map(|(key, value)| size(key, value)).sum::<usize>();
-        let lacks = self.ranks.iter().any(|rank| rank.has_ended && !rank.is_there);
-        let part = Part { fresh, lacks, is_over };
+        let new_values = std::mem::take(&mut self.new_values);
+        // These values are counted again when the round returns them.
+        self.bytes -= new_values.iter().map(|(key, value)| size(key, value)).sum::<usize>();
+        let has_missing_rank = self.ranks.iter().any(|rank| rank.has_exited && !rank.is_at_barrier);
+        let part = Part { new_values, has_missing_rank, all_exited };
         Some(Act::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
     }
 
-    /// Takes a value in, and says so.
+    /// Stores a value, and returns the reply line.
     fn put(&mut self, key: &str, value: &str) -> String {
         let bytes = self.bytes + size(key, value);
         if bytes > PMI_BYTES_MAX {
             return format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
         }
         self.bytes = bytes;
-        self.fresh.push((key.into(), value.into()));
+        self.new_values.push((key.into(), value.into()));
         "cmd=put_result rc=0".into()
     }
 }
 
-/// What a value takes of the shim's memory.
+/// The memory that an entry uses in the shim.
 fn size(key: &str, value: &str) -> usize {
     ENTRY_BYTES + key.len() + value.len()
 }
@@ -271,8 +285,8 @@ fn refusal(answer: &str) -> String {
     format!("cmd={answer} rc=-1 msg=not_supported")
 }
 
-/// Which ranks live on which node, as `(first node, nodes, ranks on each)` for each run of equal
-/// nodes. Ranks of one node share its memory.
+/// The value of `PMI_process_mapping`: `(first node, nodes, ranks per node)` for each run of nodes
+/// with equal rank counts. Ranks on one node use shared memory.
 fn mapping(nodes: &[u32]) -> String {
     let mut text = String::from("(vector");
     let mut first = 0;
@@ -288,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_with_as_many_ranks_stand_together() {
+    fn the_mapping_groups_nodes_with_equal_rank_counts() {
         assert_eq!(mapping(&[4]), "(vector,(0,1,4))");
         assert_eq!(mapping(&[2, 2, 1, 2]), "(vector,(0,2,2),(2,1,1),(3,1,2))");
         let uneven: Vec<u32> = (0..200).map(|node| 1 + node % 2).collect();
@@ -298,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ranks_put_is_bounded() {
+    fn the_size_of_stored_values_is_limited() {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 2));
         assert_eq!(server.on_line(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
@@ -307,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_follow_each_other_put_the_same_keys_again() {
+    fn overwritten_values_do_not_count_towards_the_limit() {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 3));
         for _ in 0..10 {
@@ -324,7 +338,7 @@ mod tests {
         for _ in 0..PMI_BYTES_MAX / ENTRY_BYTES {
             server.on_line(0, "cmd=put kvsname=yard key= value=");
         }
-        let told = server.on_line(0, "cmd=put kvsname=yard key= value=");
-        assert_ne!(told, [Act::Say(0, "cmd=put_result rc=0".into())]);
+        let reply = server.on_line(0, "cmd=put kvsname=yard key= value=");
+        assert_ne!(reply, [Act::Say(0, "cmd=put_result rc=0".into())]);
     }
 }

@@ -1,5 +1,5 @@
-//! Conversations of ranks with the servers of their nodes, told as stories: what a rank says or
-//! does, and below it, further in, what follows.
+//! Replays transcripts of ranks and the PMI servers of their nodes. Each line is a rank's request
+//! or action, and the indented lines below it are the expected results.
 
 use super::{Act, Server};
 
@@ -12,15 +12,15 @@ const CONVERSATIONS: [(&str, &str); 6] = [
     ("sessions", include_str!("conversations/sessions.txt")),
 ];
 
-/// The servers of all nodes of a gang, and the way between them.
+/// The servers of all nodes of a gang, and the exchange between them.
 struct Gang {
     servers: Vec<Server>,
     /// The first rank of each node.
     first: Vec<u32>,
-    /// The part of each node for the round that is on.
+    /// Each node's part of the current round.
     parts: Vec<Option<Vec<u8>>>,
-    /// What has followed.
-    said: String,
+    /// The results since the last step, as transcript lines.
+    output: String,
 }
 
 impl Gang {
@@ -30,12 +30,12 @@ impl Gang {
             servers: (0..nodes.len()).map(|node| Server::new(nodes, node)).collect(),
             first: first.collect(),
             parts: vec![None; nodes.len()],
-            said: String::new(),
+            output: String::new(),
         }
     }
 
-    /// Node and number there of a rank.
-    fn place(&self, rank: u32) -> (usize, u32) {
+    /// The node and the local rank of a global rank.
+    fn locate(&self, rank: u32) -> (usize, u32) {
         let node = self.first.partition_point(|first| *first <= rank) - 1;
         (node, rank - self.first[node])
     }
@@ -55,7 +55,7 @@ impl Gang {
                     continue;
                 }
             };
-            self.said += &format!("    {text}\n");
+            self.output += &format!("    {text}\n");
         }
         if self.parts.iter().all(Option::is_some) {
             let parts: Vec<Vec<u8>> = self.parts.iter_mut().filter_map(Option::take).collect();
@@ -67,36 +67,36 @@ impl Gang {
     }
 
     fn step(&mut self, line: &str) {
-        let (rank, does) = line.split_once(' ').expect("a rank and what it does");
-        let (node, local) = self.place(rank.parse().expect("the number of a rank"));
-        let acts = match does {
+        let (rank, action) = line.split_once(' ').expect("a rank and what it does");
+        let (node, local) = self.locate(rank.parse().expect("the number of a rank"));
+        let acts = match action {
             "ends" => self.servers[node].ended(local),
             "waits for long" => self.servers[node].release(),
-            says => self.servers[node].on_line(local, says),
+            request => self.servers[node].on_line(local, request),
         };
         self.act(node, acts);
     }
 }
 
-fn retell(text: &str) -> String {
+fn replay(text: &str) -> String {
     let mut gang = Gang::new(&[]);
-    let mut told = String::new();
+    let mut transcript = String::new();
     for line in text.lines().filter(|line| !line.starts_with("    ")) {
-        told += &format!("{line}\n");
+        transcript += &format!("{line}\n");
         if let Some(nodes) = line.strip_prefix("ranks on each node: ") {
             let ranks = nodes.split(' ').map(|ranks| ranks.parse().expect("a number"));
             gang = Gang::new(&ranks.collect::<Vec<u32>>());
         } else if !line.is_empty() && !line.starts_with('#') {
             gang.step(line);
-            told += &std::mem::take(&mut gang.said);
+            transcript += &std::mem::take(&mut gang.output);
         }
     }
-    told
+    transcript
 }
 
 #[test]
 fn ranks_are_answered_as_their_library_expects() {
     for (name, text) in CONVERSATIONS {
-        assert_eq!(retell(text), text, "{name}");
+        assert_eq!(replay(text), text, "{name}");
     }
 }

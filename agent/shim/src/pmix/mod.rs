@@ -4,15 +4,15 @@
 //!   ranks --PMIx--> pmix-server --socket--> shim ===gang=== shims of the other nodes
 //! ```
 //!
-//! Open MPI and its `mpirun` speak it by a library, `libpmix`, whose protocol changes with it. So
-//! the library itself is the server, in a process of its own that runs as the job's user, among the
-//! processes of the job: the shim must not run code of others, nor end with it (docs/adr/0040).
-//! [`main`] is that process. It knows the ranks of its node alone; what they tell all others goes
-//! through the shims, as with `crate::pmi`.
+//! Open MPI and its `mpirun` use the library `libpmix`, whose wire protocol varies between
+//! versions. So that library is also the server. It runs in its own process, as the job's user and
+//! among the job's processes, because the shim must neither run foreign code nor crash with it
+//! (docs/adr/0040). [`main`] is that process. It serves only the ranks of its node; data for other
+//! nodes passes through the shims, as with `crate::pmi`.
 //!
-//! What PMIx calls a *fence* is a barrier at which ranks tell something to all.
+//! In PMIx, a *fence* is a barrier at which ranks exchange data.
 //!
-//! `Ranks` is what the shim makes of it, and does no I/O.
+//! `Ranks` is the shim's state machine for the protocol, and does no I/O.
 
 mod program;
 mod ranks;
@@ -27,16 +27,16 @@ use yard_agent_sys::Space;
 /// Variables of a rank.
 pub(crate) type Variables = Vec<(String, String)>;
 
-/// From the shim to the server. Bytes that are not there are an error for whoever waits for them.
+/// A message from the shim to the server. Data that is `None` fails the request that waits for it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ToServer {
     /// The first message.
     #[n(0)]
     Begin(#[n(0)] Space),
-    /// What ranks of all nodes have told at the oldest fence that is not over.
+    /// Completes the oldest open fence with the data of all nodes.
     #[n(1)]
     Fenced(#[n(0)] Option<ByteVec>),
-    /// What has a rank of this node told? The number comes back with the answer.
+    /// Requests a rank's published data from this node: a request id, and the rank.
     #[n(2)]
     Find(#[n(0)] u64, #[n(1)] u32),
     /// The answer to [`FromServer::Find`].
@@ -44,28 +44,28 @@ pub(crate) enum ToServer {
     Found(#[n(0)] u64, #[n(1)] Option<ByteVec>),
 }
 
-/// From the server to the shim. Ranks are counted on their node, unless it says otherwise.
+/// A message from the server to the shim. Ranks are local ranks, unless noted otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum FromServer {
-    /// Ranks may start, with these variables each.
+    /// The ranks may start, each with its variables.
     #[n(0)]
     Ready(#[n(0)] Vec<Variables>),
-    /// There will be no server, for this reason.
+    /// The server failed to start, for this reason.
     #[n(1)]
     Failed(#[n(0)] String),
-    /// A rank has begun with MPI.
+    /// A rank has initialized MPI.
     #[n(2)]
     Came(#[n(0)] u32),
-    /// It has done with it.
+    /// A rank has finalized MPI.
     #[n(3)]
     Left(#[n(0)] u32),
-    /// It gives up with this exit code, and all others shall.
+    /// A rank aborts the gang with this exit code.
     #[n(4)]
     Aborted(#[n(0)] u32, #[n(1)] i32),
-    /// All ranks of this node wait for all others, with what they tell them.
+    /// All ranks of this node have entered a fence with this data.
     #[n(5)]
     Fence(#[n(0)] ByteVec),
-    /// What has this rank of another node told, as the gang counts?
+    /// Requests the published data of a rank on another node: a request id, and the global rank.
     #[n(6)]
     Find(#[n(0)] u64, #[n(1)] u32),
     /// The answer to [`ToServer::Find`].
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rank_has_its_node() {
+    fn global_ranks_map_to_their_nodes() {
         let nodes = [("a", 2), ("b", 0), ("c", 1)].map(|(name, ranks)| (name.into(), ranks));
         let space =
             Space { name: "x".into(), nodes: nodes.into(), here: 2, directory: "/t".into() };

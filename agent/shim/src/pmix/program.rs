@@ -14,8 +14,8 @@ use yard_agent_base::wire;
 use yard_agent_sys as sys;
 use yard_agent_sys::{Answer, Event, PmixError, Server, Space};
 
-/// Signals that stop ranks, or tell them something. They need their server to their end.
-const PASSED_BY: [Signal; 6] = [
+/// Signals that are meant for the ranks, which need their server until they exit.
+const IGNORED_SIGNALS: [Signal; 6] = [
     Signal::SIGTERM,
     Signal::SIGINT,
     Signal::SIGHUP,
@@ -24,7 +24,7 @@ const PASSED_BY: [Signal; 6] = [
     Signal::SIGUSR2,
 ];
 
-/// Runs it with the arguments after its name, until the shim hangs up.
+/// Runs the server with the arguments after its name, until the shim closes the socket.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(library) = arguments.next() else {
@@ -41,7 +41,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn run(library: &Path) -> io::Result<()> {
-    for signal in PASSED_BY {
+    for signal in IGNORED_SIGNALS {
         sys::ignore(signal)?;
     }
     let mut stream = UnixStream::from(sys::take_stdin()?);
@@ -55,7 +55,7 @@ fn run(library: &Path) -> io::Result<()> {
     let server = match start(library, &space, &shim) {
         Ok(server) => server,
         Err(error) => {
-            shim.tell(&FromServer::Failed(error.to_string()));
+            shim.send(&FromServer::Failed(error.to_string()));
             return Ok(());
         }
     };
@@ -63,13 +63,13 @@ fn run(library: &Path) -> io::Result<()> {
         match wire::read(&mut stream, PMI_BYTES_MAX) {
             Ok(ToServer::Begin(_)) => {}
             Ok(ToServer::Fenced(bytes)) => {
-                let waits = shim.waiting().fences.pop_front();
-                waits.into_iter().for_each(|waits| waits.give(bytes.clone().map(Into::into)));
+                let reply = shim.waiting().fences.pop_front();
+                reply.into_iter().for_each(|reply| reply.give(bytes.clone().map(Into::into)));
             }
-            Ok(ToServer::Find(number, rank)) => server.find(rank, number),
-            Ok(ToServer::Found(number, bytes)) => {
-                let waits = shim.waiting().asked.remove(&number);
-                waits.into_iter().for_each(|waits| waits.give(bytes.clone().map(Into::into)));
+            Ok(ToServer::Find(request_id, rank)) => server.find(rank, request_id),
+            Ok(ToServer::Found(request_id, bytes)) => {
+                let reply = shim.waiting().lookups.remove(&request_id);
+                reply.into_iter().for_each(|reply| reply.give(bytes.clone().map(Into::into)));
             }
             // No rank is left.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
@@ -78,23 +78,24 @@ fn run(library: &Path) -> io::Result<()> {
     }
     server.clean();
     match std::fs::remove_dir_all(&space.directory) {
-        // The job may have done so.
+        // The job may have removed it already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// Starts the library's server, and tells the variables of each rank.
+/// Starts the library's server, and sends each rank's variables to the shim.
 fn start(library: &Path, space: &Space, shim: &Arc<Shim>) -> Result<Server, PmixError> {
-    let (own, host) = (space.ranks(), shim.clone());
-    let first = own.start;
-    let server = Server::start(library, space, move |event| host.on(event, first))?;
-    let variables = own.map(|rank| server.variables(rank)).collect::<Result<_, _>>()?;
-    shim.tell(&FromServer::Ready(variables));
+    let ranks = space.ranks();
+    let host = shim.clone();
+    let first = ranks.start;
+    let server = Server::start(library, space, move |event| host.on_event(event, first))?;
+    let variables = ranks.map(|rank| server.variables(rank)).collect::<Result<_, _>>()?;
+    shim.send(&FromServer::Ready(variables));
     Ok(server)
 }
 
-/// The way to the shim, and who waits for an answer of it.
+/// The connection to the shim, and the requests that wait for its replies.
 struct Shim {
     stream: Mutex<UnixStream>,
     waiting: Mutex<Waiting>,
@@ -102,10 +103,10 @@ struct Shim {
 
 #[derive(Default)]
 struct Waiting {
-    /// In their order.
+    /// Oldest first.
     fences: VecDeque<Answer>,
-    asked: BTreeMap<u64, Answer>,
-    last: u64,
+    lookups: BTreeMap<u64, Answer>,
+    last_request_id: u64,
 }
 
 impl Shim {
@@ -118,32 +119,34 @@ impl Shim {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, message: &FromServer) {
+    fn send(&self, message: &FromServer) {
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
-        // A shim that has gone takes this process with it.
+        // Ignore errors: this process exits when the shim is gone.
         let _ = stream.write_all(&wire::frame(message));
     }
 
-    /// Does what a rank wants. `first`: that of this node.
-    fn on(&self, event: Event, first: u32) {
+    /// Forwards a library event to the shim. `first` is this node's first global rank.
+    fn on_event(&self, event: Event, first: u32) {
         let local = |rank: u32| rank.saturating_sub(first);
         let message = match event {
             Event::Came(rank) => FromServer::Came(local(rank)),
             Event::Left(rank) => FromServer::Left(local(rank)),
             Event::Aborted(rank, code) => FromServer::Aborted(local(rank), code),
-            Event::Fence(bytes, waits) => {
-                self.waiting().fences.push_back(waits);
+            Event::Fence(bytes, reply) => {
+                self.waiting().fences.push_back(reply);
                 FromServer::Fence(bytes.into())
             }
-            Event::Asked(rank, waits) => {
+            Event::Asked(rank, reply) => {
                 let mut waiting = self.waiting();
-                waiting.last += 1;
-                let number = waiting.last;
-                waiting.asked.insert(number, waits);
-                FromServer::Find(number, rank)
+                waiting.last_request_id += 1;
+                let request_id = waiting.last_request_id;
+                waiting.lookups.insert(request_id, reply);
+                FromServer::Find(request_id, rank)
             }
-            Event::Found(number, bytes) => FromServer::Found(number, bytes.map(ByteVec::from)),
+            Event::Found(request_id, bytes) => {
+                FromServer::Found(request_id, bytes.map(ByteVec::from))
+            }
         };
-        self.tell(&message);
+        self.send(&message);
     }
 }

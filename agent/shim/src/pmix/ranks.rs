@@ -1,18 +1,19 @@
-//! What the ranks of one node have said, and what all nodes make of it.
+//! The shim's PMIx state machine: tracks one node's ranks, and exchanges fence data with other
+//! nodes.
 
 use minicbor::bytes::ByteVec;
 use std::collections::VecDeque;
 
-/// What is to be done for ranks, which are counted on their node.
+/// An action for the shim to perform. Ranks are local ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Give this node's part of the next round to all nodes.
+    /// Send this node's part of the next round to all nodes.
     Share(Vec<u8>),
-    /// The oldest fence is over: what all nodes have told. None: some rank never comes to it.
+    /// Complete the oldest fence with the data of all nodes; `None` if some rank never reaches it.
     Pass(Option<Vec<u8>>),
-    /// A rank has ended while others of its node wait for it, or will.
+    /// A rank has exited while other ranks of its node wait for it, or will.
     Left(u32),
-    /// Every rank of the gang has ended.
+    /// Every rank of the gang has exited.
     Over,
 }
 
@@ -20,86 +21,87 @@ pub(crate) enum Act {
 #[derive(Debug)]
 pub(crate) struct Ranks {
     ranks: Vec<Rank>,
-    /// What they tell at fences that are not over, the oldest first.
+    /// This node's data for the fences that it has not sent yet, oldest first.
     fences: VecDeque<Vec<u8>>,
-    /// This node's part of the round is with the others; whether it was of a fence.
+    /// Set once this node has sent its part of the current round: true if that part was a fence.
     shared: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Rank {
-    /// Programs of it that have begun with MPI, one after the other.
-    programs: u32,
-    /// One of them has not done with it.
-    is_in: bool,
-    has_ended: bool,
-    /// It was told of that others wait for it in vain.
-    is_missed: bool,
+    /// How many times the rank has initialized MPI. A script may run several MPI programs in turn.
+    sessions: u32,
+    /// The rank has initialized MPI, and not finalized it.
+    is_in_session: bool,
+    has_exited: bool,
+    /// The rank was already reported with `Act::Left`.
+    is_reported: bool,
 }
 
-/// What a node tells the others in a round; none: all of its ranks have ended.
+/// A node's contribution to a round: its fence data, or `None` if all its ranks have exited.
 type Part = Option<ByteVec>;
 
 impl Ranks {
-    /// For a node with so many.
+    /// Creates the state for a node with `count` ranks.
     pub(crate) fn new(count: u32) -> Ranks {
         let ranks = vec![Rank::default(); count as usize];
         Ranks { ranks, fences: VecDeque::new(), shared: None }
     }
 
-    /// One has begun with MPI.
+    /// Handles a rank's initialization of MPI.
     pub(crate) fn came(&mut self, rank: u32) -> Vec<Act> {
         if let Some(rank) = self.ranks.get_mut(rank as usize) {
-            (rank.programs, rank.is_in) = (rank.programs + 1, true);
+            rank.sessions += 1;
+            rank.is_in_session = true;
         }
-        self.missed().into_iter().collect()
+        self.report_missing().into_iter().collect()
     }
 
-    /// One has done with MPI. It may begin again.
+    /// Handles a rank's finalization of MPI. The rank may initialize it again.
     pub(crate) fn left(&mut self, rank: u32) {
         if let Some(rank) = self.ranks.get_mut(rank as usize) {
-            rank.is_in = false;
+            rank.is_in_session = false;
         }
     }
 
-    /// Whether every rank has begun.
+    /// Whether every rank has initialized MPI.
     pub(crate) fn have_come(&self) -> bool {
-        self.ranks.iter().all(|rank| rank.programs > 0)
+        self.ranks.iter().all(|rank| rank.sessions > 0)
     }
 
-    /// All of them wait for those of other nodes, and tell them this.
+    /// Handles a fence that all ranks of this node have entered with this data.
     pub(crate) fn fence(&mut self, bytes: Vec<u8>) -> Vec<Act> {
         self.fences.push_back(bytes);
         self.next_part().into_iter().collect()
     }
 
-    /// How many fences are not over, and what was told at them, in bytes.
+    /// The number of queued fences, and the total bytes of their data.
     pub(crate) fn open_fences(&self) -> (usize, usize) {
         (self.fences.len(), self.fences.iter().map(Vec::len).sum())
     }
 
-    /// One has ended.
+    /// Handles a rank's exit.
     pub(crate) fn ended(&mut self, number: u32) -> Vec<Act> {
         let Some(rank) = self.ranks.get_mut(number as usize) else { return Vec::new() };
-        rank.has_ended = true;
-        let left = std::mem::take(&mut rank.is_in).then(|| {
-            rank.is_missed = true;
+        rank.has_exited = true;
+        let left = std::mem::take(&mut rank.is_in_session).then(|| {
+            rank.is_reported = true;
             Act::Left(number)
         });
-        let missed = left.or_else(|| self.missed());
-        missed.into_iter().chain(self.next_part()).collect()
+        let missing = left.or_else(|| self.report_missing());
+        missing.into_iter().chain(self.next_part()).collect()
     }
 
-    /// The parts of all nodes for the round in which this one has shared its own.
+    /// Completes the current round with the parts of all nodes.
     pub(crate) fn shared(&mut self, parts: &[Vec<u8>]) -> Vec<Act> {
-        // Of a node whose part cannot be read, nobody will meet the others.
+        // Treat an undecodable part as a node whose ranks have exited.
         let parts = parts.iter().map(|part| minicbor::decode::<Part>(part).unwrap_or_default());
         let parts: Vec<Part> = parts.collect();
         let mut acts = Vec::new();
         if self.shared.take() == Some(true) {
             let bytes: Option<Vec<ByteVec>> = parts.into_iter().collect();
             acts.push(Act::Pass(
-                bytes.map(|bytes| bytes.iter().flat_map(|it| it.to_vec()).collect()),
+                bytes.map(|bytes| bytes.iter().flat_map(|part| part.to_vec()).collect()),
             ));
         } else if parts.iter().all(Option::is_none) {
             return vec![Act::Over];
@@ -108,13 +110,15 @@ impl Ranks {
         acts
     }
 
-    /// A rank that has ended before it came as often as one that is there: they wait for it.
-    fn missed(&mut self) -> Option<Act> {
-        let there = self.ranks.iter().filter(|rank| rank.is_in);
-        let programs = there.map(|rank| rank.programs).max()?;
-        let is_missed = |rank: &Rank| rank.has_ended && !rank.is_missed && rank.programs < programs;
-        let number = self.ranks.iter().position(is_missed)?;
-        self.ranks[number].is_missed = true;
+    /// Reports a rank that exited after fewer sessions than an active rank, which would wait for it
+    /// forever.
+    fn report_missing(&mut self) -> Option<Act> {
+        let active = self.ranks.iter().filter(|rank| rank.is_in_session);
+        let sessions = active.map(|rank| rank.sessions).max()?;
+        let is_missing =
+            |rank: &Rank| rank.has_exited && !rank.is_reported && rank.sessions < sessions;
+        let number = self.ranks.iter().position(is_missing)?;
+        self.ranks[number].is_reported = true;
         Some(Act::Left(number as u32))
     }
 
@@ -124,7 +128,7 @@ impl Ranks {
             return None;
         }
         let part: Part = self.fences.pop_front().map(ByteVec::from);
-        if part.is_none() && !self.ranks.iter().all(|rank| rank.has_ended) {
+        if part.is_none() && !self.ranks.iter().all(|rank| rank.has_exited) {
             return None;
         }
         self.shared = Some(part.is_some());
@@ -136,7 +140,8 @@ impl Ranks {
 mod tests {
     use super::*;
 
-    /// Lets all nodes hand in what they have, and hear it. Says what follows for each.
+    /// Completes a round with the part that each node shared. Returns each node's resulting
+    /// actions.
     fn exchange(nodes: &mut [Ranks], parts: Vec<Vec<Act>>) -> Vec<Vec<Act>> {
         let part = |acts: &Vec<Act>| match acts.as_slice() {
             [.., Act::Share(part)] => part.clone(),
@@ -147,20 +152,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_at_a_fence_reaches_all_nodes_in_their_order() {
+    fn fence_data_reaches_all_nodes_in_node_order() {
         let mut nodes = [Ranks::new(2), Ranks::new(1)];
         for (node, rank) in [(0, 0), (0, 1), (1, 0)] {
             assert_eq!(nodes[node].came(rank), []);
         }
         assert!(nodes.iter().all(Ranks::have_come));
         let parts = vec![nodes[0].fence(b"ab".to_vec()), nodes[1].fence(b"c".to_vec())];
-        // The next one of a quick node waits for the others.
+        // A fast node's next fence is queued until the round completes.
         assert_eq!(nodes[0].fence(Vec::new()), []);
-        let heard = exchange(&mut nodes, parts);
-        let told = Act::Pass(Some(b"abc".to_vec()));
-        assert_eq!(heard[1], std::slice::from_ref(&told));
-        let next = vec![heard[0].clone(), nodes[1].fence(Vec::new())];
-        assert_eq!(heard[0][0], told);
+        let results = exchange(&mut nodes, parts);
+        let passed = Act::Pass(Some(b"abc".to_vec()));
+        assert_eq!(results[1], std::slice::from_ref(&passed));
+        let next = vec![results[0].clone(), nodes[1].fence(Vec::new())];
+        assert_eq!(results[0][0], passed);
         assert_eq!(exchange(&mut nodes, next), vec![vec![Act::Pass(Some(Vec::new()))]; 2]);
         for (node, rank) in [(0, 0), (0, 1), (1, 0)] {
             nodes[node].left(rank);
@@ -171,24 +176,24 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_node_whose_ranks_have_ended() {
+    fn a_fence_fails_if_the_ranks_of_a_node_have_exited() {
         let mut nodes = [Ranks::new(1), Ranks::new(1)];
         nodes[1].came(0);
         let parts = vec![nodes[0].ended(0), nodes[1].fence(Vec::new())];
-        let heard = exchange(&mut nodes, parts);
-        assert_eq!(heard[1], [Act::Pass(None)]);
-        let parts = vec![heard[0].clone(), nodes[1].ended(0)];
+        let results = exchange(&mut nodes, parts);
+        assert_eq!(results[1], [Act::Pass(None)]);
+        let parts = vec![results[0].clone(), nodes[1].ended(0)];
         assert_eq!(parts[1][0], Act::Left(0), "it was in the middle of MPI");
         assert_eq!(exchange(&mut nodes, parts), [[Act::Over], [Act::Over]]);
     }
 
     #[test]
-    fn a_rank_that_never_comes_is_missed_by_those_that_do() {
+    fn a_rank_that_exits_without_initializing_is_reported_once() {
         let mut node = Ranks::new(3);
         assert_eq!(node.ended(1), []);
         assert_eq!(node.came(0), [Act::Left(1)]);
-        assert_eq!(node.came(2), [], "it was told");
-        // One runs a second program, the others do not.
+        assert_eq!(node.came(2), [], "already reported");
+        // Rank 0 runs a second MPI program, and rank 1 does not.
         let mut node = Ranks::new(2);
         for rank in [0, 1] {
             node.came(rank);
