@@ -14,6 +14,6 @@ impl Step for BatchOutput {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let worker = sandbox.launch.worker.as_ref().filter(|_| sandbox.launch.image.is_some());
-        worker.map(|it| create_directory(sandbox, self.name(), &it.output)).transpose()
+        worker.map(|worker| create_directory(sandbox, self.name(), &worker.output)).transpose()
     }
 }

@@ -15,8 +15,8 @@ impl Step for Checkpoints {
         "checkpoint.dir"
     }
 
-    /// The agent's own program comes first on `PATH`, wherever it is installed. An image gets its
-    /// own there.
+    /// Puts a `yard` wrapper first on `PATH`, wherever the agent is installed. For a job with an
+    /// image, the image step does this.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let directory = sandbox.wrappers().filter(|_| sandbox.launch.checkpoint.is_some());
         let Some(directory) = directory.filter(|_| sandbox.launch.image.is_none()) else {
@@ -30,8 +30,8 @@ impl Step for Checkpoints {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
         // Otherwise the job creates it. In an image it would be deleted with the attempt.
-        let is_needed = |own: &&Checkpoint| {
-            own.published || own.format.is_some() || sandbox.launch.image.is_some()
+        let is_needed = |spec: &&Checkpoint| {
+            spec.published || spec.format.is_some() || sandbox.launch.image.is_some()
         };
         let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(is_needed) else {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! The files that are shipped with the job, in its scratch directory: made by a program, as the
-//! job's user, of the stream that its stage has brought.
+//! Unpacks the job's code into its scratch directory. A program that runs as the job's user reads
+//! the stream that staging has downloaded.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -9,12 +9,12 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::STREAM;
 use yard_common::cause::PrepareStep;
 
-/// How long it may take, in milliseconds.
+/// The timeout for unpacking.
 const TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
 pub(super) struct Code;
 
-/// Where the files are; none: there are none.
+/// The directory of the job's code; `None` if it has none.
 pub(super) fn directory(sandbox: &Sandbox) -> Option<PathBuf> {
     sandbox.launch.code.is_some().then(|| sandbox.scratch.join("code"))
 }

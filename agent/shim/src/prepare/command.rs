@@ -1,4 +1,4 @@
-//! `prepare` of the job: its own command, once on each node.
+//! Runs the job's `prepare` command, once on each node.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

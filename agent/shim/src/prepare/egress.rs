@@ -7,9 +7,9 @@ use yard_agent_sys::EgressFilter;
 
 pub(super) fn restrict(sandbox: &mut Sandbox) -> io::Result<()> {
     let Some((policy, gang)) = &sandbox.orders.assignment.egress else { return Ok(()) };
-    let own = interface::addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
-    let own = own.iter().map(|address| address.ip);
-    let rules = policy.rules(gang.iter().filter_map(|it| it.parse().ok()).chain(own));
+    let local = interface::addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
+    let local = local.iter().map(|address| address.ip);
+    let rules = policy.rules(gang.iter().filter_map(|address| address.parse().ok()).chain(local));
     let rules = rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
     let rules: Vec<_> =
         rules.iter().map(|(to, allowed)| (to.address, to.prefix, *allowed)).collect();

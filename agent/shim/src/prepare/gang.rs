@@ -1,9 +1,9 @@
-//! What the ranks of a gang find each other by: the file of hosts, and where one program starts the
-//! ranks of all nodes, the command that stands in for `ssh`.
+//! Sets up how the ranks of a gang find each other: the hostfile and, if one launcher starts the
+//! ranks of all nodes, a replacement for `ssh`.
 //!
-//! That command is a script which asks the shim of this node, which asks the shim of that node: so
-//! every process of the gang lives in its own assignment, and no key and no `sshd` is needed. It is
-//! called as `SCRIPT HOST WORD...`; the words are for a shell.
+//! That replacement is a script that calls this node's shim, which forwards the command to the
+//! target node's shim. So every process runs in its node's assignment, and no key or `sshd` is
+//! needed. It is called as `SCRIPT HOST ARGUMENT...`, and a shell interprets the arguments.
 
 use super::{Step, scripts};
 use crate::launch::{GangNode, Sandbox};
@@ -20,15 +20,14 @@ impl Step for Gang {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.check_interface()?;
-        // In the form that Open MPI reads.
-        let of_open_mpi = |node: &GangNode| format!("{} slots={}\n", node.name, node.ranks);
+        let open_mpi_line = |node: &GangNode| format!("{} slots={}\n", node.name, node.ranks);
         let names = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
-        write_hosts(sandbox, "hostfile", names, of_open_mpi)?;
-        let is_alone = sandbox.orders.assignment.nodes.len() == 1;
-        if sandbox.launch.starts == Starts::FirstRank && !is_alone {
-            let of_mpich = |node: &GangNode| format!("{}:{}\n", node.address, node.ranks);
+        write_hosts(sandbox, "hostfile", names, open_mpi_line)?;
+        let is_single_node = sandbox.orders.assignment.nodes.len() == 1;
+        if sandbox.launch.starts == Starts::FirstRank && !is_single_node {
+            let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.ranks);
             let names = ["HYDRA_HOST_FILE", "I_MPI_HYDRA_HOST_FILE"];
-            write_hosts(sandbox, "hydra.hosts", names, of_mpich)?;
+            write_hosts(sandbox, "hydra.hosts", names, mpich_line)?;
         }
         if let Some(socket) = sandbox.socket() {
             sandbox.set("YARD_SOCKET", socket.display());
@@ -43,7 +42,7 @@ impl Step for Gang {
     }
 }
 
-/// Writes a file with a line for each node, and names it in two variables.
+/// Writes a hostfile with one line per node, and sets two variables to its path.
 fn write_hosts(
     sandbox: &mut Sandbox,
     name: &str,
@@ -68,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_with_a_quote_stays_one_word() {
+    fn the_remote_shell_quotes_the_program_path() {
         assert_eq!(remote_shell("/a b/y'd"), "#!/bin/sh\nexec '/a b/y'\\''d' shim-dial \"$@\"\n");
     }
 }

@@ -1,5 +1,5 @@
-//! The image of the job: a program makes a mount namespace of its layers, with all that the steps
-//! before have made at the same paths. From then on the job's own programs start there.
+//! Mounts the job's image. A helper builds a mount namespace from the layers, with the directories
+//! of the earlier steps at their usual paths. From then on, the job's own programs start there.
 
 use super::{Step, StepProgram, scratch, scripts};
 use crate::launch::{Container, Sandbox, text};
@@ -18,14 +18,14 @@ use yard_agent_images::root::{Gpus, Order, Root, StagedImage, Unnamed, User};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
-/// What it shows may lie on a share that does not answer, and hooks of GPUs take their time.
+/// Generous, since a bind-mounted path may be on a slow share, and GPU hooks take time.
 const TIMEOUT_MS: u64 = 120_000;
-/// What the program is told, in the directory of the shim.
+/// The file with the helper's input, in the shim's directory.
 const ORDER: &str = "image-order";
-/// How the variables begin that name what the job reads and leaves.
-const NAMED: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
+/// The prefixes of the variables that hold the paths of the job's inputs and outputs.
+const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
 
-/// Has the namespace made.
+/// Runs the helper that creates the namespace.
 pub(super) struct Mount;
 
 impl Step for Mount {
@@ -38,7 +38,7 @@ impl Step for Mount {
         scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
         let path = sandbox.programs();
         python_package::install(&path).map_err(|source| PrepareError::Scratch { path, source })?;
-        let order = order(sandbox, &image, brought(sandbox)?)?;
+        let order = order(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
         let path = sandbox.home.join(ORDER);
         fs::write(&path, bytes).map_err(|source| PrepareError::Scratch { path, source })?;
@@ -64,7 +64,7 @@ impl Step for Mount {
     }
 }
 
-/// Takes the namespace over.
+/// Receives the namespace from the helper.
 pub(super) struct Mounted;
 
 impl Step for Mounted {
@@ -75,7 +75,7 @@ impl Step for Mounted {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some([ours, _]) = sandbox.handover.take() else { return Ok(()) };
         let root = Root::receive(ours.as_fd()).map_err(PrepareError::Image)?;
-        let StagedImage { image, note, .. } = brought(sandbox)?;
+        let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
         sandbox.directory = text(&root.made.directory)?;
         sandbox.set("TMPDIR", "/tmp");
         sandbox.set("YARD_IMAGE_DIGEST", image.digest);
@@ -89,22 +89,23 @@ impl Step for Mounted {
     }
 }
 
-fn brought(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
+fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
     let bytes = fs::read(sandbox.home.join(STAGED_IMAGE)).map_err(PrepareError::Image)?;
     minicbor::decode(&bytes).map_err(|error| PrepareError::Image(io::Error::other(error)))
 }
 
-fn order(
-    sandbox: &Sandbox,
-    image: &ImageSpec,
-    brought: StagedImage,
-) -> Result<Order, PrepareError> {
-    let (account, assignment) = (&sandbox.account, &sandbox.orders.assignment);
-    let (settings, text) = (&sandbox.orders.settings, |path: &Path| path.to_string_lossy().into());
-    let groups = account.identity.as_ref().map_or(vec![account.gid], |it| it.groups.clone());
-    let (name, home) = (account.name.clone(), account.home.clone());
+fn order(sandbox: &Sandbox, image: &ImageSpec, staged: StagedImage) -> Result<Order, PrepareError> {
+    let account = &sandbox.account;
+    let assignment = &sandbox.orders.assignment;
+    let settings = &sandbox.orders.settings;
+    let text = |path: &Path| path.to_string_lossy().into();
+    let groups =
+        account.identity.as_ref().map_or(vec![account.gid], |identity| identity.groups.clone());
+    let name = account.name.clone();
+    let home = account.home.clone();
     let uuids: Vec<String> = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-    let (nodes, cdi_dirs) = (settings.gpu_nodes.clone(), brought.cdi_dirs);
+    let nodes = settings.gpu_nodes.clone();
+    let cdi_dirs = staged.cdi_dirs;
     let memory = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
     Ok(Order {
         top: text(&sandbox.home.join(TOP)),
@@ -112,32 +113,36 @@ fn order(
         as_root: image.root,
         tmp: text(&scratch::tmp(&sandbox.scratch)),
         shm_bytes: image.shm_bytes.or(memory),
-        shown: shown(sandbox, image)?.iter().map(|path| text(path)).collect(),
+        shown: bind_paths(sandbox, image)?.iter().map(|path| text(path)).collect(),
         has_job_mounts: sandbox.mounts.is_some(),
         workdir: sandbox.directory.to_string_lossy().into(),
-        unnamed: image.use_workdir.then(|| Unnamed(brought.image.config.workdir.clone())),
-        devices: brought.devices,
+        unnamed: image.use_workdir.then(|| Unnamed(staged.image.config.workdir.clone())),
+        devices: staged.devices,
         rdma: !uuids.is_empty() || assignment.nodes.len() > 1,
         gpus: (!uuids.is_empty()).then_some(Gpus { uuids, nodes, cdi_dirs }),
-        ..Order::of(&Paths::new(&settings.root), &brought.image)
+        ..Order::of(&Paths::new(&settings.root), &staged.image)
     })
 }
 
-/// All of the node that the job is told of.
-fn shown(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
-    let (launch, orders) = (&sandbox.launch, &sandbox.orders);
+/// The node's paths that the job knows about, and that must therefore be visible in the image.
+fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
+    let launch = &sandbox.launch;
+    let orders = &sandbox.orders;
     let mut paths = vec![sandbox.scratch.clone(), sandbox.home.clone(), sandbox.first_logs()?];
-    // Those that are relative lie in the scratch directory.
+    // Relative targets are in the scratch directory.
     paths.extend(launch.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
     let named = sandbox.variables.iter();
-    let named = named.filter(|(name, _)| NAMED.iter().any(|start| name.starts_with(start)));
+    let named = named
+        .filter(|(name, _)| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
     paths.extend(named.map(|(_, path)| path.into()));
-    let shared = launch.variables.iter().filter(|one| *one.name == *SHARED_TEMP);
-    paths.extend(shared.map(|one| PathBuf::from(&*one.value)));
+    let shared = launch.variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
+    paths.extend(shared.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
     paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output)));
     if launch.secrets.iter().any(|secret| !secret.as_value) {
-        paths.extend(Place::of(Path::new(&orders.settings.root), orders.id).map(|at| at.files()));
+        paths.extend(
+            Place::of(Path::new(&orders.settings.root), orders.id).map(|place| place.files()),
+        );
     }
     paths.extend(image.home.then(|| PathBuf::from(&sandbox.account.home)));
     paths.retain(|path| path.is_absolute());

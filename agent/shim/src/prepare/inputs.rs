@@ -1,5 +1,5 @@
-//! What the job reads: looked for by a program that sees what the job sees, and copied to the disk
-//! of the node by another one where the job asks for that.
+//! The job's inputs. One program checks them with the job's view of the file system. Others copy
+//! them to the node's cache, if the job requests that.
 
 use super::namespaces::MEMORY;
 use super::{Step, StepProgram, code};
@@ -21,10 +21,10 @@ use yard_common::limits::CACHE_DISK_PERCENT;
 use yard_core::launch::{InputSpec, MountSpec};
 use yard_core::locality::LocalityKey;
 
-/// They may lie on a share that does not answer.
+/// The timeout of the check. An input may be on a share that does not respond.
 const TIMEOUT_MS: u64 = 60_000;
 
-/// Looks for all of them.
+/// Checks that the inputs exist.
 pub(super) struct Find;
 
 impl Step for Find {
@@ -32,7 +32,7 @@ impl Step for Find {
         "inputs"
     }
 
-    /// Hands over the outputs of other jobs, which their stage has downloaded.
+    /// Gives the job's user ownership of other jobs' outputs, which staging has downloaded.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.inputs.iter().all(|input| input.job.is_none()) {
             return Ok(());
@@ -58,7 +58,8 @@ impl Step for Find {
     }
 }
 
-/// Tells ranks where they are, and copies for all accounts what lies on public volumes.
+/// Sets the input variables, and copies inputs on public volumes to the cache that all accounts
+/// share.
 pub(super) struct CopyPublic;
 
 impl Step for CopyPublic {
@@ -74,7 +75,7 @@ impl Step for CopyPublic {
         }
         for (input, answer) in inputs(sandbox).iter().zip(answers) {
             let path = if answer == ABSENT { "" } else { &input.path };
-            set(sandbox, input, path);
+            set_variables(sandbox, input, path);
         }
         Ok(())
     }
@@ -86,11 +87,11 @@ impl Step for CopyPublic {
         }
         let order = order(sandbox, Kind::Public, inputs(sandbox))?;
         let process = sandbox.tool_of_root("copy-public-inputs", order)?;
-        Ok(Some(copying(process, "the copy to the shared input cache")))
+        Ok(Some(copy_program(process, "the copy to the shared input cache")))
     }
 }
 
-/// Copies for the account what is to be copied else.
+/// Copies the remaining cached inputs to the account's own cache.
 pub(super) struct Copy;
 
 impl Step for Copy {
@@ -109,11 +110,11 @@ impl Step for Copy {
         }
         let order = order(sandbox, Kind::Inputs, inputs)?;
         let process = own_program(sandbox, "copy-inputs", order)?;
-        Ok(Some(copying(process, "the copy to the input cache")))
+        Ok(Some(copy_program(process, "the copy to the input cache")))
     }
 }
 
-/// Tells ranks of the copies, and notes by which names the leader knows them.
+/// Points the input variables at the cached copies, and records their locality keys.
 pub(super) struct Copied;
 
 impl Step for Copied {
@@ -136,8 +137,12 @@ impl Step for Copied {
                 let entry = directory.join(key);
                 let place = input.public.as_ref().filter(|_| kind == Kind::Public);
                 let source = place.map_or(&*input.path, |place| &*place.path);
-                set(sandbox, input, &entry.join(name_of(Path::new(source))).to_string_lossy());
-                // On a public volume the name is that of the copy for all.
+                set_variables(
+                    sandbox,
+                    input,
+                    &entry.join(name_of(Path::new(source))).to_string_lossy(),
+                );
+                // For a public volume, the locality key refers only to the shared copy.
                 let is_public = is_on_public(sandbox, input);
                 let key = locality_key(sandbox, &input.spec.id);
                 let key = key.filter(|_| is_public == (kind == Kind::Public));
@@ -148,14 +153,14 @@ impl Step for Copied {
     }
 }
 
-/// By which name the leader knows the copy of an input.
+/// The locality key of a cached input.
 fn locality_key(sandbox: &Sandbox, id: &str) -> Option<LocalityKey> {
     let mut copied = sandbox.launch.inputs.iter().filter(|input| input.cached);
-    let at = copied.position(|input| *input.id == *id)?;
-    sandbox.launch.locality.as_ref()?.inputs.get(at).copied()
+    let index = copied.position(|input| *input.id == *id)?;
+    sandbox.launch.locality.as_ref()?.inputs.get(index).copied()
 }
 
-fn set(sandbox: &mut Sandbox, input: &Input, path: &str) {
+fn set_variables(sandbox: &mut Sandbox, input: &Input, path: &str) {
     let name = input.spec.id.to_ascii_uppercase();
     sandbox.set(&format!("YARD_INPUT_{name}"), path);
     sandbox.set(&format!("AZ_BATCHAI_INPUT_{name}"), path);
@@ -166,7 +171,7 @@ fn own_program(sandbox: &Sandbox, name: &str, order: File) -> Result<Process, Pr
     Ok(Process { input: Some(order), directory: Some(c"/".into()), ..process })
 }
 
-/// What a program is to do, and where it answers.
+/// Writes a helper's input file, to which the helper also writes its results.
 fn order(sandbox: &Sandbox, kind: Kind, inputs: Vec<Input>) -> Result<File, PrepareError> {
     let settings = &sandbox.orders.settings;
     let cache = directory(sandbox, kind)?;
@@ -176,14 +181,14 @@ fn order(sandbox: &Sandbox, kind: Kind, inputs: Vec<Input>) -> Result<File, Prep
         inputs,
         bytes_max: settings.cache_bytes.unwrap_or_else(share),
         cache: cache.to_string_lossy().into_owned(),
-        // The rest is for what else there is to prepare.
+        // Leave the other half for the remaining steps.
         copy_ms: Some(sandbox.left_to_prepare_ms() / 2),
     };
     cache::ask(&sandbox.home, kind, &order)
 }
 
-/// A program that gives up by itself.
-fn copying(process: Process, name: &'static str) -> StepProgram {
+/// A copy program. It needs no timeout, since it enforces `copy_ms` itself.
+fn copy_program(process: Process, name: &'static str) -> StepProgram {
     StepProgram {
         process,
         name,
@@ -206,83 +211,85 @@ fn inputs(sandbox: &Sandbox) -> Vec<Input> {
     sandbox.launch.inputs.iter().map(|spec| input(sandbox, spec)).collect()
 }
 
-/// Where an input is. A relative one is on the mount that it begins with, else among the files of
-/// the job.
+/// Resolves the location of an input. A relative path is on the mount that it begins with, or else
+/// in the job's code.
 fn input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let named = Path::new(&*spec.path);
     let mounted = sandbox.scratch.join(ROOT).join(named);
     let code = code::directory(sandbox).map(|code| code.join(named));
-    let (path, lies, other) = match code {
+    let (path, location, other) = match code {
         _ if spec.job.is_some() => (job_input_path(&sandbox.home, spec), Location::InCode, None),
         _ if named.is_absolute() && sandbox.is_on_volume(named) => {
             (named.into(), Location::OnVolume, None)
         }
-        _ if is_of_job(sandbox, named) => (named.into(), Location::InTemp, None),
+        _ if is_in_private_tmp(sandbox, named) => (named.into(), Location::InTemp, None),
         _ if named.is_absolute() => (named.into(), Location::OnNode, None),
         code if sandbox.is_on_volume(&mounted) => (mounted, Location::OnVolume, code),
         Some(code) => (code, Location::InCode, None),
         None => (mounted, Location::OnVolume, None),
     };
-    let origin = match lies {
+    let origin = match location {
         Location::OnVolume => origin(sandbox, &path),
         Location::OnNode | Location::InTemp | Location::InCode => spec.path.to_string(),
     };
-    // What travels with the job is on the disk of the node.
-    let cached = spec.cached && lies != Location::InCode;
+    // The job's code is already on the node's disk.
+    let cached = spec.cached && location != Location::InCode;
     let public =
-        (lies == Location::OnVolume && cached).then(|| public_place(sandbox, &path)).flatten();
+        (location == Location::OnVolume && cached).then(|| public_place(sandbox, &path)).flatten();
     Input {
         spec: InputSpec { cached, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),
-        lies,
+        lies: location,
         public,
         other: other.map(|other| other.to_string_lossy().into_owned()),
         origin,
     }
 }
 
-/// The volume of the job that a path lies on, by its position, and the path there. None lies within
-/// another one.
+/// The index of the volume that contains a path, and the path within that volume. Volumes are never
+/// nested.
 fn volume_of(sandbox: &Sandbox, path: &Path) -> Option<(usize, PathBuf)> {
     let root = sandbox.scratch.join(ROOT);
-    sandbox.launch.mounts.iter().enumerate().find_map(|(at, mount)| {
+    sandbox.launch.mounts.iter().enumerate().find_map(|(index, mount)| {
         let below = path.strip_prefix(root.join(&*mount.target)).ok()?;
-        Some((at, Path::new("/").join(mount.sub.as_deref().unwrap_or_default()).join(below)))
+        Some((index, Path::new("/").join(mount.sub.as_deref().unwrap_or_default()).join(below)))
     })
 }
 
-/// What tells an input on a volume from others, wherever jobs have mounted that.
+/// Identifies an input on a volume, regardless of where a job mounts that volume.
 fn origin(sandbox: &Sandbox, path: &Path) -> String {
-    let found = volume_of(sandbox, path).map(|(at, path)| {
-        let MountSpec { kind, source, options, .. } = &sandbox.launch.mounts[at];
+    let description = volume_of(sandbox, path).map(|(index, path)| {
+        let MountSpec { kind, source, options, .. } = &sandbox.launch.mounts[index];
         format!("{kind} {source} {options:?} {}", path.display())
     });
-    found.unwrap_or_default()
+    description.unwrap_or_default()
 }
 
 fn is_on_public(sandbox: &Sandbox, input: &Input) -> bool {
     let volume = volume_of(sandbox, Path::new(&input.path));
-    volume.is_some_and(|(at, _)| sandbox.launch.mounts[at].public)
+    volume.is_some_and(|(index, _)| sandbox.launch.mounts[index].public)
 }
 
-/// Where an input is on a public volume; none: its copy is for the account alone.
+/// An input's location on a public volume; `None` if its copy is private to the account.
 fn public_place(sandbox: &Sandbox, path: &Path) -> Option<PublicPlace> {
-    let (at, path) =
-        volume_of(sandbox, path).filter(|(at, _)| sandbox.launch.mounts[*at].public)?;
+    let (index, path) =
+        volume_of(sandbox, path).filter(|(index, _)| sandbox.launch.mounts[*index].public)?;
     // Written by the agent, in the order of the volumes.
     let binds = std::fs::read(sandbox.home.join(BINDS)).ok()?;
     let binds: Binds = minicbor::decode(&binds).ok()?;
-    match &binds.all.get(at)?.source {
+    match &binds.all.get(index)?.source {
         Source::Volume(directory) => {
-            let (volume, path) = (directory.clone(), path.to_string_lossy().into_owned());
+            let volume = directory.clone();
+            let path = path.to_string_lossy().into_owned();
             Some(PublicPlace { volume, path })
         }
         Source::Local(_) | Source::Memory(_) => None,
     }
 }
 
-/// Whether a path of the machine is one of the places that the job has for itself.
-fn is_of_job(sandbox: &Sandbox, path: &Path) -> bool {
-    let mut own = sandbox.moved.iter().map(|(inside, _)| *inside);
-    own.any(|own| path.starts_with(own)) || !sandbox.moved.is_empty() && path.starts_with(MEMORY)
+/// Whether a path is in one of the job's private temporary directories, or its `/dev/shm`.
+fn is_in_private_tmp(sandbox: &Sandbox, path: &Path) -> bool {
+    let mut private = sandbox.moved.iter().map(|(inside, _)| *inside);
+    private.any(|directory| path.starts_with(directory))
+        || !sandbox.moved.is_empty() && path.starts_with(MEMORY)
 }

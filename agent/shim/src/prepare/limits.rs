@@ -1,4 +1,4 @@
-//! Limits: the control group of all processes, and those of each, as far as this node allows them.
+//! Creates the assignment's cgroup, and computes the per-process limits that this node allows.
 
 use super::Step;
 use crate::launch::{Orders, Sandbox};
@@ -12,8 +12,8 @@ use yard_agent_base::shim_dir::CPUS;
 use yard_agent_sys::ProcessLimit;
 use yard_core::launch::{self, Bound};
 
-/// As many open files as are "as many as possible": more than any program has, and few enough for
-/// those that close every number there is before they start another (some systems allow 10^9).
+/// The open file limit for `max`: more than any program needs, but low enough for programs that
+/// close every possible descriptor before `exec`. Some systems allow 10^9.
 const FILES_MAX: u64 = 1 << 20;
 
 pub(super) struct Limits;
@@ -26,7 +26,7 @@ impl Step for Limits {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.group = make_group(sandbox)?;
         sandbox.entrance = sandbox.group.open_v2()?;
-        let (limits, notes) = of(&sandbox.launch.limits);
+        let (limits, notes) = process_limits(&sandbox.launch.limits);
         sandbox.limits = limits;
         sandbox.notes.extend(notes);
         super::egress::restrict(sandbox).map_err(PrepareError::Egress)
@@ -36,16 +36,16 @@ impl Step for Limits {
 fn make_group(sandbox: &Sandbox) -> Result<Group, PrepareError> {
     let Orders { id, assignment, settings, .. } = &sandbox.orders;
     let amounts = &assignment.amounts;
-    let own = std::fs::read_to_string(sandbox.home.join(CPUS)).ok();
+    let cpu_list = std::fs::read_to_string(sandbox.home.join(CPUS)).ok();
     let limits = GroupLimits {
         memory_bytes: Some(amounts.memory_bytes).filter(|bytes| *bytes > 0),
         pids: match sandbox.launch.limits.pids {
-            None => Some(pids()),
+            None => Some(default_pids_max()),
             Some(Bound::Max) => None,
             Some(Bound::At(count)) => u32::try_from(count).ok(),
         },
         cpu_milli: Some(amounts.cpu_milli).filter(|milli| *milli > 0),
-        cpus: match own.and_then(|text| text.parse().ok()) {
+        cpus: match cpu_list.and_then(|text| text.parse().ok()) {
             Some(cpus) => CpuBound::Own(cpus),
             None if settings.cpus_bound && amounts.cpu_milli > 0 => CpuBound::Time,
             None => CpuBound::Free,
@@ -61,34 +61,35 @@ fn make_group(sandbox: &Sandbox) -> Result<Group, PrepareError> {
     Ok(group)
 }
 
-/// What each process gets, and for people, what it does not get of that which the job names. A
-/// limit that is as high as possible is never too low.
-fn of(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
-    // What no process may exceed, whoever asks.
-    let open_max = number("/proc/sys/fs/nr_open").unwrap_or(FILES_MAX);
-    let all = [
+/// The per-process limits, and a note for each requested value that this node cannot grant. A
+/// request for `max` never causes a note.
+fn process_limits(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
+    // The kernel's maximum, which even root cannot exceed.
+    let open_max = read_number("/proc/sys/fs/nr_open").unwrap_or(FILES_MAX);
+    let requests = [
         ("nofile", Resource::RLIMIT_NOFILE, libc::RLIMIT_NOFILE, Some(asked.nofile)),
         ("memlock", Resource::RLIMIT_MEMLOCK, libc::RLIMIT_MEMLOCK, Some(asked.memlock)),
         ("core", Resource::RLIMIT_CORE, libc::RLIMIT_CORE, Some(asked.core)),
         ("stack", Resource::RLIMIT_STACK, libc::RLIMIT_STACK, asked.stack),
     ];
-    let (mut limits, mut notes) = (Vec::new(), Vec::new());
-    for (name, kind, resource, wanted) in all {
+    let mut limits = Vec::new();
+    let mut notes = Vec::new();
+    for (name, kind, resource, wanted) in requests {
         let Some(wanted) = wanted else { continue };
-        let most = if name == "nofile" { open_max } else { libc::RLIM_INFINITY };
+        let ceiling = if name == "nofile" { open_max } else { libc::RLIM_INFINITY };
         let value = match wanted {
-            Bound::Max if name == "nofile" => most.min(FILES_MAX),
-            Bound::Max => most,
-            Bound::At(value) => value.min(most),
+            Bound::Max if name == "nofile" => ceiling.min(FILES_MAX),
+            Bound::Max => ceiling,
+            Bound::At(value) => value.min(ceiling),
         };
         if let Bound::At(asked) = wanted {
-            let (got, why) = match allowed(kind, value) {
+            let (got, why) = match try_raise_hard_limit(kind, value) {
                 Some(got) => (got, "the agent lacks CAP_SYS_RESOURCE to raise its own limit"),
                 None => (value, "this is the kernel's maximum (fs.nr_open)"),
             };
             if got < asked {
-                let told = format!("limits.{name}: {asked} was requested, but this node allows");
-                notes.push(format!("{told} {got}: {why}"));
+                let prefix = format!("limits.{name}: {asked} was requested, but this node allows");
+                notes.push(format!("{prefix} {got}: {why}"));
             }
         }
         limits.push(ProcessLimit { resource, value });
@@ -96,23 +97,23 @@ fn of(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
     (limits, notes)
 }
 
-/// What is allowed instead of a value, if it is less: ours is raised first, since only that says
-/// whether we may.
-fn allowed(kind: Resource, value: u64) -> Option<u64> {
+/// Raises the shim's own hard limit to `value`, since only trying shows whether that is permitted.
+/// Returns the lower hard limit if it fails.
+fn try_raise_hard_limit(kind: Resource, value: u64) -> Option<u64> {
     let (soft, hard) = getrlimit(kind).ok()?;
     let is_short = value > hard && setrlimit(kind, soft, value).is_err();
     is_short.then_some(hard)
 }
 
-/// Processes and threads of an assignment whose job does not say: half of what the machine can
-/// have, so that one that forks without end leaves room for the others, and for us.
-fn pids() -> u32 {
+/// The default limit on an assignment's processes and threads: half of the node's maximum, so that
+/// a fork bomb leaves capacity for other jobs and the agent.
+fn default_pids_max() -> u32 {
     let machine = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
-    let most = machine.into_iter().filter_map(number).min().unwrap_or(0);
-    u32::try_from(most / 2).unwrap_or(u32::MAX).max(ASSIGNMENT_PIDS_MIN)
+    let ceiling = machine.into_iter().filter_map(read_number).min().unwrap_or(0);
+    u32::try_from(ceiling / 2).unwrap_or(u32::MAX).max(ASSIGNMENT_PIDS_MIN)
 }
 
-fn number(path: &str) -> Option<u64> {
+fn read_number(path: &str) -> Option<u64> {
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -121,12 +122,13 @@ mod tests {
     use super::*;
 
     fn limits(nofile: Bound) -> (Vec<ProcessLimit>, Vec<String>) {
-        let (memlock, core) = (Bound::Max, Bound::At(0));
-        of(&launch::Limits { nofile, memlock, core, stack: None, pids: None })
+        let memlock = Bound::Max;
+        let core = Bound::At(0);
+        process_limits(&launch::Limits { nofile, memlock, core, stack: None, pids: None })
     }
 
     #[test]
-    fn what_is_as_high_as_possible_is_no_shortfall() {
+    fn a_request_for_the_maximum_causes_no_note() {
         let (limits, notes) = limits(Bound::Max);
         assert_eq!(notes, Vec::<String>::new());
         let core = limits.iter().find(|limit| limit.resource == libc::RLIMIT_CORE).unwrap();
@@ -136,15 +138,18 @@ mod tests {
     }
 
     #[test]
-    fn more_files_than_the_kernel_has_is_a_shortfall() {
+    fn a_file_limit_above_the_kernel_maximum_causes_a_note() {
         let (_, notes) = limits(Bound::At(4_000_000_000));
         assert_eq!(notes.len(), 1, "{notes:?}");
         assert!(notes[0].starts_with("limits.nofile: 4000000000 was requested"), "{notes:?}");
     }
 
     #[test]
-    fn a_job_leaves_room_for_the_others() {
-        let most = number("/proc/sys/kernel/pid_max").unwrap();
-        assert!(u64::from(pids()) <= most / 2 || pids() == ASSIGNMENT_PIDS_MIN);
+    fn the_default_process_limit_is_at_most_half_of_the_node_maximum() {
+        let ceiling = read_number("/proc/sys/kernel/pid_max").unwrap();
+        assert!(
+            u64::from(default_pids_max()) <= ceiling / 2
+                || default_pids_max() == ASSIGNMENT_PIDS_MIN
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Notes how long the job's metric files are before its ranks write to them.
+//! Records the sizes of the job's metric files before its ranks write to them.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

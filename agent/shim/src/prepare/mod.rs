@@ -1,14 +1,13 @@
-//! Prepare steps: what a node makes for an assignment before its first task, and takes away after
+//! Prepare steps: they set up a node for an assignment before its first task, and clean up after
 //! its last.
 //!
-//! **A step** is a file of this directory and its line in `STEPS`. The shim takes them in order,
-//! each to its end: what it makes at once, then its program. The first that fails ends the attempt.
-//! The agent undoes all of them in reverse once no process is left. The directory of the shim goes
-//! last: as long as it is there, the next agent finds the assignment, releases it and so undoes
-//! everything again.
+//! **A step** is a type in this directory with an entry in `STEPS`. The shim completes each step in
+//! order: first its `prepare`, then its program. The first failure fails the attempt. The agent
+//! undoes all steps in reverse order once no process is left. The shim's directory is deleted last:
+//! as long as it exists, a restarted agent finds the assignment, releases it and repeats the undo.
 //!
-//! All of it but `undo` runs in the shim: looking a user up or making a control group may take its
-//! time, and none of it may hold up the agent.
+//! Everything except `undo` runs in the shim: looking up a user or creating a cgroup can be slow,
+//! and must not block the agent.
 
 mod batch;
 mod checkpoints;
@@ -46,11 +45,11 @@ use yard_agent_base::shim_dir::log;
 use yard_common::cause::PrepareStep;
 use yard_core::locality::LocalityKey;
 
-/// In the order in which they are taken.
+/// The steps, in execution order.
 ///
-/// The control group is first, so that programs of all others run in it. Scratch is root's until
-/// `Namespaces` has mounted it: whatever root makes or mounts by its name before is what root has
-/// made. Nothing that the job can write is opened by root after that.
+/// The cgroup is first, so that the programs of all other steps run in it. Root owns the scratch
+/// directory until `Namespaces` has mounted it, so the job cannot replace any path that root
+/// creates or mounts there. After that, root opens nothing that the job can write.
 pub(crate) const STEPS: &[&dyn Step] = &[
     &limits::Limits,
     &scratch::Scratch,
@@ -86,24 +85,25 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &path_outputs::Collection,
 ];
 
-/// One thing that a node makes for an assignment.
+/// One step in preparing a node for an assignment.
 pub(crate) trait Step: Sync {
-    /// As people read it: "preparing: mounts, 4 s".
+    /// The name in status messages, such as "preparing: mounts, 4 s".
     fn name(&self) -> &'static str;
 
-    /// Whether all nodes of the gang must have taken the steps before it.
+    /// Whether all nodes of the gang must have completed the earlier steps first.
     fn is_of_gang(&self) -> bool {
         false
     }
 
-    /// Makes it, and tells the sandbox what processes find of it. It must not wait for anything:
-    /// what may take long is a program.
+    /// Does the step's immediate work, and records the result in the sandbox. It must not block:
+    /// slow work belongs in `program`.
     fn prepare(&self, _: &mut Sandbox) -> Result<(), PrepareError> {
         Ok(())
     }
 
-    /// What has to succeed before the next step. It runs as ranks do: as the job's user, in their
-    /// control group, under the lease, and whatever it leaves behind ends with it.
+    /// A program that must succeed before the next step. It runs like a rank: as the job's user, in
+    /// the job's cgroup and under the lease. Processes that it leaves behind are killed when it
+    /// exits.
     fn program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         Ok(None)
     }
@@ -114,7 +114,7 @@ pub(crate) trait Step: Sync {
         None
     }
 
-    /// Takes away what it made or had begun to make; it may be gone already.
+    /// Removes whatever the step created, even partially. Must be idempotent.
     fn undo(&self, _: &Finished<'_>) {}
 }
 
@@ -122,30 +122,30 @@ pub(crate) trait Step: Sync {
 #[derive(Debug)]
 pub(crate) struct StepProgram {
     pub(crate) process: Process,
-    /// What people know it as: "the prepare command".
+    /// The name in messages, such as "the prepare command".
     pub(crate) name: &'static str,
-    /// How long it may take, in milliseconds.
+    /// The timeout, in milliseconds.
     pub(crate) timeout_ms: u64,
-    /// What to tell if it takes longer.
+    /// The error message for a timeout.
     pub(crate) late: String,
-    /// What has failed if it does.
+    /// The step that a failure is attributed to.
     pub(crate) step: PrepareStep,
-    /// Whether it says itself what is wrong.
+    /// Whether the program prints its own error message.
     pub(crate) explains: bool,
 }
 
-/// An assignment of which no process is left.
+/// An assignment whose processes have all exited.
 pub struct Finished<'a> {
     /// The orders of the assignment.
     pub orders: &'a Orders,
-    /// The agent's directory.
+    /// The agent's data directory.
     pub paths: &'a Paths,
-    /// Removes a directory where nobody waits for it.
+    /// Removes a directory in the background.
     pub remove: &'a dyn Fn(&Path),
 }
 
-/// Notes by which name the leader knows something that stays on the node. Without it, the next jobs
-/// may be sent to nodes that lack it.
+/// Records the locality key of a cache entry. Without that record, later jobs may be placed on
+/// nodes that lack the entry.
 fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     let paths = Paths::new(&sandbox.orders.settings.root);
     let noted = key.map_or(Ok(()), |key| cache::note(&paths, key, entry));
@@ -157,9 +157,9 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     }
 }
 
-/// Takes away what all steps have made.
-pub fn undo(left: &Finished<'_>) {
-    STEPS.iter().rev().for_each(|step| step.undo(left));
+/// Undoes all steps, in reverse order.
+pub fn undo(finished: &Finished<'_>) {
+    STEPS.iter().rev().for_each(|step| step.undo(finished));
 }
 
 /// Creates the directory that a job field names, as the job's user and with its volumes.

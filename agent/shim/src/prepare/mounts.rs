@@ -1,4 +1,4 @@
-//! Volumes and other directories, where the job wants them: in its own mount namespace.
+//! Bind-mounts volumes and other directories at their targets in the job's mount namespace.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -7,7 +7,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_volumes::mounts::{BINDS, ROOT};
 use yard_common::cause::PrepareStep;
 
-/// A directory of the node may lie on a share that does not answer.
+/// The timeout for mounting. A source directory may be on a share that does not respond.
 const TIMEOUT_MS: u64 = 30_000;
 
 pub(super) struct Mounts;

@@ -1,5 +1,5 @@
-//! Shared memory and directories for temporary files that an attempt has for itself on a node. What
-//! it leaves there nobody else finds, and it goes with the attempt.
+//! Gives an attempt private shared memory and temporary directories on a node. Other jobs cannot
+//! see their contents, which are deleted with the attempt.
 
 use super::{Step, scratch};
 use crate::launch::Sandbox;
@@ -13,16 +13,15 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
 
-/// Where programs expect a directory that they share with everybody. The first is the place for
-/// temporary files.
-const SHARED: [&str; 2] = ["/tmp", "/var/tmp"];
-/// Memory that programs share by name.
+/// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
+const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
+/// POSIX shared memory.
 pub(super) const MEMORY: &str = "/dev/shm";
-/// Queues that programs share by name.
+/// POSIX message queues.
 const QUEUES: &str = "/dev/mqueue";
 
-/// What bounds shared memory, semaphores and queues.
-const LIMITS: [&str; 12] = [
+/// The sysctls that limit shared memory, semaphores and message queues.
+const IPC_SYSCTLS: [&str; 12] = [
     "kernel/msgmax",
     "kernel/msgmnb",
     "kernel/msgmni",
@@ -44,26 +43,27 @@ impl Step for Namespaces {
         "namespaces"
     }
 
-    /// Only root can make them.
+    /// Only root can create namespaces.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let is_other = sandbox.account.identity.is_some();
-        let is_apart = is_other && !sandbox.orders.settings.jobs_as_agent;
-        // System V memory outlives its processes, up to the limit of the machine. The ranks of a
-        // node have one shim, and so one such memory.
-        if is_apart && let Err(errno) = leave_memory() {
+        let switches_user = sandbox.account.identity.is_some();
+        let is_isolated = switches_user && !sandbox.orders.settings.jobs_as_agent;
+        // System V shared memory outlives its processes, and could fill the node's limit. The ranks
+        // of a node have one shim, so they share one IPC namespace.
+        if is_isolated && let Err(errno) = unshare_ipc() {
             log(format_args!("shim: cannot create a private IPC namespace for the job: {errno}"));
         }
-        let own = (is_apart && !needs_shared(sandbox)).then(|| scratch::tmp(&sandbox.scratch));
-        let mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
-        if own.is_some() || mounts {
-            make_places(sandbox, own);
+        let private_tmp =
+            (is_isolated && !needs_shared(sandbox)).then(|| scratch::tmp(&sandbox.scratch));
+        let has_mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
+        if private_tmp.is_some() || has_mounts {
+            set_up_mounts(sandbox, private_tmp);
         }
         scratch::give(&sandbox.scratch, &sandbox.account)
     }
 }
 
-/// Whether something that the job needs lies in one of the shared places: then they stay as they
-/// are.
+/// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, private
+/// mounts must not hide them.
 fn needs_shared(sandbox: &Sandbox) -> bool {
     let settings = &sandbox.orders.settings;
     let workdir = sandbox.directory.to_string_lossy();
@@ -71,17 +71,19 @@ fn needs_shared(sandbox: &Sandbox) -> bool {
     needed.into_iter().any(|path| is_shared(Path::new(path)))
 }
 
-/// Makes the mount namespace of the job. `own`: where temporary files go by their usual name; none:
-/// where those of the machine go.
-fn make_places(sandbox: &mut Sandbox, own: Option<PathBuf>) {
-    match make(own.as_deref()) {
+/// Creates the job's mount namespace. `private_tmp` is mounted over the temporary directories; with
+/// `None`, the job shares the node's.
+fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
+    match create_mount_namespace(private_tmp.as_deref()) {
         Ok(mounts) => {
-            if let Some(own) = own {
-                // Who is inside needs no other way.
+            if let Some(private_tmp) = private_tmp {
+                // If the shim stayed inside the namespace, it needs no path translation.
                 if mounts.is_some() {
-                    sandbox.moved = SHARED.map(|place| (place, own.clone())).into();
+                    sandbox.moved = TEMP_DIRECTORIES
+                        .map(|temp_directory| (temp_directory, private_tmp.clone()))
+                        .into();
                 }
-                sandbox.set("TMPDIR", SHARED[0]);
+                sandbox.set("TMPDIR", TEMP_DIRECTORIES[0]);
             }
             sandbox.mounts = mounts;
         }
@@ -89,16 +91,16 @@ fn make_places(sandbox: &mut Sandbox, own: Option<PathBuf>) {
     }
 }
 
-/// Leaves the shared memory of the machine, and takes its limits along: the kernel would begin with
-/// its own, which are too small for some programs, and which no job can raise.
-fn leave_memory() -> nix::Result<()> {
-    let limits = LIMITS.map(|name| {
+/// Enters a new IPC namespace, and copies the node's limits into it. The kernel's defaults are too
+/// small for some programs, and a job cannot raise them.
+fn unshare_ipc() -> nix::Result<()> {
+    let limits = IPC_SYSCTLS.map(|name| {
         let path = Path::new("/proc/sys").join(name);
         (std::fs::read(&path), path)
     });
     unshare(CloneFlags::CLONE_NEWIPC)?;
     for (value, path) in limits {
-        // Where they cannot be set, those of the kernel do for most.
+        // If a limit cannot be set, the kernel's default is enough for most programs.
         let _ = value.and_then(|value| std::fs::write(path, value));
     }
     Ok(())
@@ -106,46 +108,49 @@ fn leave_memory() -> nix::Result<()> {
 
 fn is_shared(path: &Path) -> bool {
     let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-    SHARED.iter().chain([&MEMORY]).any(|place| real.starts_with(place))
+    TEMP_DIRECTORIES.iter().chain([&MEMORY]).any(|temp_directory| real.starts_with(temp_directory))
 }
 
-/// Makes a mount namespace for the job's processes, and leaves it: what this process opens as root
-/// is what the node has at a path, never what the job has put there. None: whoever leaves does not
-/// come back, so this process stays there, with all that it starts.
-fn make(own: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
-    let (outside, directory) = (open_own()?, open_place(".")?);
-    let comes_back = comes_back(&outside)?;
+/// Creates a mount namespace for the job's processes and leaves it, so that paths which the shim
+/// opens as root resolve to the node's files, never the job's. Returns `None` if the shim could not
+/// return to its original namespace: it then stays in the new one, with all its children.
+fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
+    let outside = open_mount_namespace()?;
+    let directory = open_directory(".")?;
+    let can_reenter = can_reenter(&outside)?;
     fchdir(&directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
-    if !comes_back {
-        return mount_own(own).map(|()| None);
+    if !can_reenter {
+        return mount_private(private_tmp).map(|()| None);
     }
-    let made = mount_own(own).and_then(|()| open_own());
+    let made = mount_private(private_tmp).and_then(|()| open_mount_namespace());
     setns(&outside, CloneFlags::CLONE_NEWNS)?;
     fchdir(&directory)?;
     made.map(Some)
 }
 
-/// Whether a job can get a mount namespace here that its shim is not in: what volumes need. Tried
-/// in a thread, which goes with all that it has made.
+/// Whether this node can give a job a mount namespace that its shim is not in, as volumes require.
+/// The probe runs in a thread, whose namespaces disappear when it exits.
 pub fn are_possible() -> bool {
-    let try_it = || {
-        // Whoever shares its root with other threads enters none.
+    let probe = || {
+        // `setns` fails in a thread that shares its root directory with other threads.
         unshare(CloneFlags::CLONE_FS)?;
-        make(None)
+        create_mount_namespace(None)
     };
-    let made = std::thread::spawn(try_it).join();
+    let made = std::thread::spawn(probe).join();
     matches!(made, Ok(Ok(Some(_))))
 }
 
-/// Whether this process is where it was when it enters its own mount namespace. Whoever enters one
-/// is at its root: not so behind a `chroot`. And some sandboxes let nobody enter any.
-fn comes_back(own: &OwnedFd) -> nix::Result<bool> {
-    let root = open_place("/")?;
-    if setns(own, CloneFlags::CLONE_NEWNS).is_err() {
+/// Whether this process can re-enter its own mount namespace and keep its root directory. `setns`
+/// moves it to the namespace's root, which differs under `chroot`, and some sandboxes forbid
+/// `setns`.
+fn can_reenter(namespace: &OwnedFd) -> nix::Result<bool> {
+    let root = open_directory("/")?;
+    if setns(namespace, CloneFlags::CLONE_NEWNS).is_err() {
         return Ok(false);
     }
-    let (before, now) = (fstat(&root)?, stat("/")?);
+    let before = fstat(&root)?;
+    let now = stat("/")?;
     let is_same = (before.st_dev, before.st_ino) == (now.st_dev, now.st_ino);
     if !is_same {
         fchdir(&root)?;
@@ -154,32 +159,34 @@ fn comes_back(own: &OwnedFd) -> nix::Result<bool> {
     Ok(is_same)
 }
 
-fn open_own() -> nix::Result<OwnedFd> {
+fn open_mount_namespace() -> nix::Result<OwnedFd> {
     open("/proc/self/ns/mnt", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
-fn open_place(path: &str) -> nix::Result<OwnedFd> {
+fn open_directory(path: &str) -> nix::Result<OwnedFd> {
     open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
-/// Mounts what the job has for itself in the namespace that this process is in.
-fn mount_own(own: Option<&Path>) -> nix::Result<()> {
+/// Mounts the job's private directories in the current mount namespace.
+fn mount_private(private_tmp: Option<&Path>) -> nix::Result<()> {
     const NONE: Option<&str> = None;
-    // What is mounted on the machine later shows here too; what is mounted here, nowhere else.
+    // Later mounts on the node propagate into this namespace, but not the other way.
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
-    let Some(own) = own else { return Ok(()) };
+    let Some(private_tmp) = private_tmp else { return Ok(()) };
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // Its pages count as memory of whoever writes them, and so does its bound.
+    // Its pages are charged to the cgroup that writes them, so the job's memory limit applies.
     if Path::new(MEMORY).is_dir() {
         mount(Some("tmpfs"), MEMORY, Some("tmpfs"), flags, Some("mode=1777"))?;
     }
-    // It shows the queues of whoever mounts it. They work without being shown.
+    // The mount shows the queues of this IPC namespace. Queues also work without it.
     if Path::new(QUEUES).is_dir() {
         let _ = mount(Some("mqueue"), QUEUES, Some("mqueue"), flags, NONE);
     }
-    // The usual name last: it stands for the whole.
-    for place in SHARED.iter().rev().filter(|place| Path::new(place).is_dir()) {
-        mount(Some(own), *place, NONE, MsFlags::MS_BIND, NONE)?;
+    // Mount the usual name, /tmp, last: it stands for both directories.
+    for temp_directory in
+        TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
+    {
+        mount(Some(private_tmp), *temp_directory, NONE, MsFlags::MS_BIND, NONE)?;
     }
     Ok(())
 }
@@ -188,9 +195,9 @@ fn mount_own(own: Option<&Path>) -> nix::Result<()> {
 mod tests {
     use super::*;
 
-    /// In a thread, which has shared memory of its own from the first line on.
+    /// Runs in a thread with its own IPC namespace, so that the node's limits stay unchanged.
     #[test]
-    fn limits_of_shared_memory_are_those_of_the_machine() {
+    fn a_new_ipc_namespace_inherits_the_limits_of_the_node() {
         const LIMIT: &str = "/proc/sys/fs/mqueue/msg_max";
         let read = || std::fs::read_to_string(LIMIT).unwrap_or_default();
         let before = read();
@@ -198,7 +205,7 @@ mod tests {
             // Only root can try it.
             unshare(CloneFlags::CLONE_NEWIPC).ok()?;
             std::fs::write(LIMIT, "77").ok()?;
-            leave_memory().unwrap();
+            unshare_ipc().unwrap();
             Some(read())
         });
         assert!(tried.join().unwrap().is_none_or(|limit| limit.trim() == "77"));
@@ -206,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_in_a_shared_place_is_seen_behind_links() {
+    fn a_symlink_into_a_shared_directory_counts_as_shared() {
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         assert!(is_shared(directory.path()));
         assert!(!is_shared(Path::new("/usr")) && !is_shared(Path::new("/tmpfiles")));

@@ -1,5 +1,5 @@
-//! `preflight` of the job: whether its nodes reach each other, once all of them are prepared, and
-//! how fast they add up numbers.
+//! The job's `preflight`. Once all nodes are prepared, it checks that they reach each other, and
+//! measures an all-reduce.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -16,7 +16,8 @@ pub(super) struct TorchProbe;
 
 pub(super) struct NetworkCheck;
 
-/// Comes after it. It tells, and fails nothing: what a job speaks by may be something else.
+/// Runs after the network check. It only reports, and never fails the job, which may use another
+/// communication library.
 pub(super) struct AllReduce;
 
 impl Step for TorchProbe {
@@ -55,7 +56,7 @@ impl Step for AllReduce {
         Ok(process.map(|process| StepProgram {
             process,
             name: "the all-reduce",
-            // It gives up by itself before. To load PyTorch may take its time.
+            // The program has its own shorter timeout, but importing PyTorch can be slow.
             timeout_ms: 5 * TIMEOUT_MS,
             late: "the all-reduce took longer than five minutes".into(),
             step: PrepareStep::Barrier,
@@ -75,7 +76,7 @@ impl Step for NetworkCheck {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let ports = sandbox.offers.iter().map(|offer| offer.ports.first().copied());
-        // A node that offers none is of a version without the check.
+        // A node that offers no port runs a version without the check.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };
         if !sandbox.launch.preflight || ports.len() < 2 {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! The directory that output is delivered to, `logs.dir`: made by a program, as the job's user and
-//! where a file system that does not answer holds up nobody.
+//! Creates the log export directory, `logs.dir`. A separate program does so as the job's user, so
+//! that an unresponsive file system cannot block the shim.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

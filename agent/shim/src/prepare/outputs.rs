@@ -9,7 +9,7 @@ use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::OutputPlace;
 
-/// How long a volume may take to make directories, in milliseconds.
+/// The timeout for creating the directories.
 const TIMEOUT_MS: u64 = 60_000;
 
 /// Creates directories with the `mkdir` in `$0`. The arguments are the exit code for the job's own
@@ -58,13 +58,12 @@ impl Step for Outputs {
         "outputs"
     }
 
-    /// All but the last directory is root's: the job can put nothing in the place of what root
-    /// opens.
+    /// Root owns all directories but the last, so the job cannot replace a path that root opens.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
             let path = sandbox.output_directory(&output)?;
             if output.to == OutputPlace::Kept {
-                path.parent().map_or(Ok(()), |above| make_dir(above, 0o711))?;
+                path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711))?;
                 make_dir(&path, 0o700)?;
                 sandbox.account.give(&path)?;
             }
@@ -77,7 +76,8 @@ impl Step for Outputs {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut outputs = Vec::new();
-        for output in sandbox.launch.outputs.iter().filter(|it| it.to != OutputPlace::Kept) {
+        for output in sandbox.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept)
+        {
             let path = sandbox.output_directory(output)?;
             let place = match (sandbox.is_on_volume(&path), &sandbox.launch.image) {
                 (true, _) => "volume",
@@ -90,10 +90,10 @@ impl Step for Outputs {
             return Ok(None);
         }
         let job_error = EXIT_JOB_ERROR.to_string();
-        let words = ["/bin/sh", "-c", CREATE, "/bin/mkdir", job_error.as_str()];
-        let words = words.into_iter().chain(outputs.iter().map(String::as_str));
+        let argv = ["/bin/sh", "-c", CREATE, "/bin/mkdir", job_error.as_str()];
+        let argv = argv.into_iter().chain(outputs.iter().map(String::as_str));
         Ok(Some(StepProgram {
-            process: sandbox.tool(&words.collect::<Vec<_>>())?,
+            process: sandbox.tool(&argv.collect::<Vec<_>>())?,
             name: "mkdir for the output directories",
             timeout_ms: TIMEOUT_MS,
             late: format!(

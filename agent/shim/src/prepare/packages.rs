@@ -1,5 +1,5 @@
-//! The Python packages of the job: a virtual environment, which a program makes as the job's user,
-//! or finds among those that were made before.
+//! The job's Python packages. A program that runs as the job's user creates a virtual environment,
+//! or finds one in the cache.
 
 use super::{Step, StepProgram, code};
 use crate::launch::{Sandbox, text};
@@ -21,10 +21,10 @@ impl Step for Packages {
         let (Some(file), Some(code)) = (&sandbox.launch.packages, code::directory(sandbox)) else {
             return Ok(None);
         };
-        let own = directory(sandbox)?;
+        let cache_directory = directory(sandbox)?;
         let code = code.to_string_lossy();
         let order = Order {
-            cache: own.to_string_lossy().into_owned(),
+            cache: cache_directory.to_string_lossy().into_owned(),
             code: code.to_string(),
             tree: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.tree),
             file: file.to_string(),
@@ -48,7 +48,7 @@ impl Step for Packages {
     }
 }
 
-/// Everything after that finds the environment.
+/// Activates the environment for all later steps and the ranks.
 pub(super) struct Environment;
 
 impl Step for Environment {
@@ -60,8 +60,8 @@ impl Step for Environment {
         if sandbox.launch.packages.is_some() {
             let answers = cache::answers(&sandbox.home, Kind::Packages);
             let entry = answers.iter().rfind(|line| cache::is_key(line));
-            let own = directory(sandbox)?;
-            if let Some(entry) = entry.map(|entry| own.join(entry)) {
+            let cache_directory = directory(sandbox)?;
+            if let Some(entry) = entry.map(|entry| cache_directory.join(entry)) {
                 let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
                 super::note_kept(sandbox, key, &entry);
                 let report = answers.last().map_or("", String::as_str);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::outputs::{Base, PLAN, PathOutput, Place, Plan, Source};
 
-/// Sets `YARD_OUTPUT_<ID>` for each of them.
+/// Sets `YARD_OUTPUT_<ID>` for each output below the working directory.
 pub(super) struct Variables;
 
 impl Step for Variables {
@@ -55,7 +55,8 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
         let path = output.from.as_deref()?;
         let full = job_path(sandbox, path);
         let source = if sandbox.is_on_volume(&full) { Source::Volume } else { workdir.join(path) };
-        let (name, job_path) = (output.id.to_string(), text(&full));
+        let name = output.id.to_string();
+        let job_path = text(&full);
         Some(PathOutput { name, path: path.into(), job_path, source })
     });
     let outputs = outputs.collect();
@@ -107,7 +108,7 @@ fn locate(sandbox: &Sandbox, directory: &Path) -> Source {
 fn in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
     let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let found = openat2(root, directory, flags, Mode::empty(), within).ok()?;
-    let path = |open: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd()));
-    Some(path(&found).ok()?.strip_prefix(path(root).ok()?).ok()?.to_path_buf())
+    let opened = openat2(root, directory, flags, Mode::empty(), within).ok()?;
+    let path = |fd: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()));
+    Some(path(&opened).ok()?.strip_prefix(path(root).ok()?).ok()?.to_path_buf())
 }

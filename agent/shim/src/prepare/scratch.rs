@@ -1,5 +1,5 @@
-//! The job's own directory on the node. It is root's until everything is mounted that root mounts
-//! there: nobody else can put anything in the place of what is in it.
+//! The job's scratch directory on the node. Root owns it until all mounts in it are done, so that
+//! the job cannot replace a mount target.
 
 use super::{Finished, Step};
 use crate::launch::Sandbox;
@@ -11,7 +11,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::task_files::make_dir;
 use yard_agent_data::outputs::{PARKED_SCRATCH, PLAN};
 
-/// How often a directory is made whose parent goes meanwhile.
+/// How many times to try creating a directory whose parent is removed concurrently.
 const NEW_TRIES: u32 = 100;
 
 pub(super) struct Scratch;
@@ -33,54 +33,54 @@ impl Step for Scratch {
         Ok(())
     }
 
-    fn undo(&self, left: &Finished<'_>) {
-        let scratch = left.paths.scratch(left.orders.assignment.job, left.orders.id);
-        let home = left.paths.shim(left.orders.id);
+    fn undo(&self, finished: &Finished<'_>) {
+        let scratch = finished.paths.scratch(finished.orders.assignment.job, finished.orders.id);
+        let home = finished.paths.shim(finished.orders.id);
         // Files that were not collected yet wait in the shim's directory, which is removed last.
         if !home.join(PLAN).exists() || fs::rename(&scratch, home.join(PARKED_SCRATCH)).is_err() {
-            (left.remove)(&scratch);
+            (finished.remove)(&scratch);
         }
-        // Unless other tasks of the job have theirs there.
+        // Fails if other tasks of the job still have scratch directories there.
         let _ = scratch.parent().map(fs::remove_dir);
     }
 }
 
-/// Where temporary files go.
+/// The job's temporary directory.
 pub(super) fn tmp(scratch: &Path) -> PathBuf {
     scratch.join("tmp")
 }
 
-/// From now on it is the user's, who may do with it what they like.
+/// Transfers ownership to the job's user. From then on, root must not trust the contents.
 pub(super) fn give(scratch: &Path, account: &Account) -> Result<(), PrepareError> {
     account.give(&tmp(scratch))?;
     account.give(scratch)
 }
 
-/// Makes it anew. What is there already is not ours to go on with.
+/// Creates the directory and its `tmp`. Fails if it exists, since its contents are not trusted.
 fn make(path: &Path) -> Result<(), PrepareError> {
     make_new(path)?;
     let tmp = tmp(path);
     make_new(&tmp)?;
-    // Some programs want it as everybody's is. Nobody else comes through the directory above.
-    let opened = fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777));
-    opened.map_err(|source| PrepareError::Scratch { path: tmp, source })
+    // Some programs expect the mode of /tmp. The parent directory keeps other users out.
+    let result = fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777));
+    result.map_err(|source| PrepareError::Scratch { path: tmp, source })
 }
 
-/// Makes a directory that is not there yet. The agent removes the one above it whenever it is
-/// empty, and so perhaps at this moment: another task of the same job has just ended.
+/// Creates a directory that must not exist yet. The agent removes the parent whenever it is empty,
+/// which races with this function if another task of the job has just finished.
 fn make_new(path: &Path) -> Result<(), PrepareError> {
     let failed = |source| PrepareError::Scratch { path: path.into(), source };
-    let mut last = Ok(());
+    let mut last_result = Ok(());
     for _ in 0..NEW_TRIES {
-        let above = path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711));
+        let parent_result = path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711));
         match fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                last = above.and(Err(failed(error)));
+                last_result = parent_result.and(Err(failed(error)));
             }
             made => return made.map_err(failed),
         }
     }
-    last
+    last_result
 }
 
 #[cfg(test)]
@@ -91,9 +91,10 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn it_is_made_anew_and_given_away_last() {
-        let place = tempfile::tempdir().unwrap();
-        let (path, account) = (place.path().join("812/57-0"), Account::nobody());
+    fn ownership_changes_only_after_creation() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("812/57-0");
+        let account = Account::nobody();
         let owners = || [&path, &tmp(&path)].map(|path| path.metadata().unwrap().uid());
         let mode = |path: &Path| path.metadata().unwrap().mode() & 0o7777;
         make(&path).unwrap();
@@ -103,11 +104,12 @@ mod tests {
         assert_eq!((mode(&path), mode(&tmp(&path))), (0o700, 0o1777));
     }
 
-    /// What somebody has put there is neither opened to all nor given away.
+    /// A planted symlink must not redirect the mode or ownership change.
     #[test]
-    fn one_that_is_there_is_left_alone() {
-        let place = tempfile::tempdir().unwrap();
-        let (path, other) = (place.path().join("57-0"), place.path().join("other"));
+    fn an_existing_directory_is_rejected_and_left_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("57-0");
+        let other = directory.path().join("other");
         fs::create_dir_all(&path).unwrap();
         fs::DirBuilder::new().mode(0o700).create(&other).unwrap();
         symlink(&other, path.join("tmp")).unwrap();
@@ -116,14 +118,15 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_the_job_that_goes_meanwhile_is_made_again() {
-        let place = tempfile::tempdir().unwrap();
-        let (job, ends) = (place.path().join("812"), AtomicBool::new(false));
+    fn creation_survives_concurrent_removal_of_the_parent() {
+        let directory = tempfile::tempdir().unwrap();
+        let job = directory.path().join("812");
+        let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                while !ends.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     let _ = fs::remove_dir(&job);
-                    // Without a pause the kernel lets both take turns, and no try would succeed.
+                    // Without a pause the threads alternate in lockstep, and no try would succeed.
                     std::thread::sleep(Duration::from_micros(20));
                 }
             });
@@ -132,11 +135,11 @@ mod tests {
                 let made = make(&path);
                 let removed = fs::remove_dir_all(&path);
                 if made.is_err() || removed.is_err() {
-                    ends.store(true, Ordering::Relaxed);
+                    is_done.store(true, Ordering::Relaxed);
                     panic!("{number}: {made:?}, {removed:?}");
                 }
             }
-            ends.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Scripts of the job that are run from files.
+//! Writes the job's scripts to files.
 
 use super::Step;
 use crate::launch::Sandbox;
@@ -17,7 +17,7 @@ impl Step for Scripts {
         "scripts"
     }
 
-    /// They are made on every node of the gang: a launcher starts them wherever it likes.
+    /// Runs on every node of the gang, since a launcher may start a script on any of them.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for (script, path) in sandbox.scripts() {
             write(&path, &*script.text, 0o500, &sandbox.account)?;
@@ -26,7 +26,7 @@ impl Step for Scripts {
     }
 }
 
-/// Writes a program, for its user alone, into a directory that the user cannot change.
+/// Writes an executable that the job's user owns, in a directory that the user cannot change.
 pub(super) fn write(
     path: &Path,
     bytes: impl AsRef<[u8]>,

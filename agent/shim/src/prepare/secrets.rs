@@ -1,5 +1,5 @@
-//! What the job is told in confidence, as its stage has brought it: a file for each secret, which
-//! the job's user alone can read, or the value of a variable.
+//! Passes the secrets that staging has fetched to the job: each as a file that only the job's user
+//! can read, or as the value of a variable.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -11,7 +11,7 @@ use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
 
-/// It writes a few files into memory.
+/// The timeout of the helper, which only writes a few files to a tmpfs.
 const TIMEOUT_MS: u64 = 60_000;
 
 pub(super) struct Secrets;
@@ -36,9 +36,9 @@ impl Step for Secrets {
                 sandbox.set(&secret.variable, place.file(&secret.name).display());
                 continue;
             }
-            let found = values.0.iter().find(|value| value.name == *secret.name);
-            let text = found.and_then(|value| std::str::from_utf8(&value.data).ok());
-            // An error of whoever starts the process would show the value.
+            let secret_value = values.0.iter().find(|value| value.name == *secret.name);
+            let text = secret_value.and_then(|value| std::str::from_utf8(&value.data).ok());
+            // Reject NUL here: the error for an invalid variable would reveal the value.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
                 let name = &secret.name;
                 failed(io::Error::other(format!(
@@ -48,7 +48,7 @@ impl Step for Secrets {
             })?;
             sandbox.set(&secret.variable, text);
         }
-        // Where the job sees the same memory, it cannot make it by itself.
+        // If the job shares the node's tmpfs, it lacks the permission to create this directory.
         make_dir(&place.files(), 0o700)?;
         sandbox.account.give(&place.files())
     }
@@ -64,8 +64,8 @@ impl Step for Secrets {
         let directory = directory.to_string_lossy();
         let words = [&["yard", "secret-files", &*directory], &names[..]].concat();
         let mut process = sandbox.own_tool(&words)?;
-        (process.input, process.directory) =
-            (Some(place.open().map_err(failed)?), Some(c"/".into()));
+        process.input = Some(place.open().map_err(failed)?);
+        process.directory = Some(c"/".into());
         Ok(Some(StepProgram {
             process,
             name: "the secret file writer",

@@ -1,6 +1,5 @@
-//! The directory that all nodes of a gang see, `YARD_SHARED_TEMP`. It lies on storage of other
-//! machines, which may hang, and where root may do nothing: so it is made and taken away by
-//! programs that run as the job's user.
+//! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is on network storage,
+//! which may hang or deny root access, so programs that run as the job's user create and remove it.
 
 use super::{Finished, Step, StepProgram};
 use crate::launch::Sandbox;
@@ -15,17 +14,18 @@ use yard_core::launch::SHARED_TEMP;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::prepare::shared";
 
-/// Lies in the directory of the shim: the user and the directory.
+/// The file in the shim's directory that records the uid, gid and path for `undo`.
 const NOTE: &str = "shared";
 
-/// Every node makes it, and leaves a mark in it. Where others may write, somebody may have put
-/// something else in its place. A node that ends may remove it meanwhile.
+/// Creates the directory and this node's marker file. Checks the type and owner, since the parent
+/// may be world-writable. Retries, since a node that finishes may remove the directory
+/// concurrently.
 const MAKE: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \
     echo \"shared_dir: cannot create $1: make shared_dir writable by all users\" >&2; exit 1";
-/// Takes the mark away. The node whose mark is the last removes the directory. It may take long,
-/// and nobody waits for it.
+/// Removes this node's marker, and the directory if that was the last one. Runs in the background,
+/// since it may be slow.
 const REMOVE: &str = "{ rm -f \"$1/.nodes/$2\"; \
     [ -n \"$(ls -A \"$1/.nodes\")\" ] || rm -rf -- \"$1\"; } >/dev/null 2>&1 &";
 
@@ -57,14 +57,14 @@ impl Step for Shared {
         }))
     }
 
-    fn undo(&self, left: &Finished<'_>) {
-        let note = fs::read_to_string(left.paths.shim(left.orders.id).join(NOTE));
+    fn undo(&self, finished: &Finished<'_>) {
+        let note = fs::read_to_string(finished.paths.shim(finished.orders.id).join(NOTE));
         let note = note.unwrap_or_default();
         let mut parts = note.splitn(3, ' ');
         let mut number = || parts.next()?.parse::<u32>().ok();
         let (Some(uid), Some(gid)) = (number(), number()) else { return };
         let Some(directory) = parts.next() else { return };
-        let node_rank = left.orders.assignment.node_rank.to_string();
+        let node_rank = finished.orders.assignment.node_rank.to_string();
         let mut command = Command::new("/bin/sh");
         command.args(["-c", REMOVE, "sh", directory, &node_rank]).env_clear().current_dir("/");
         if nix::unistd::geteuid().is_root() {
@@ -83,5 +83,5 @@ impl Step for Shared {
 
 fn directory(sandbox: &Sandbox) -> Option<&str> {
     let mut variables = sandbox.launch.variables.iter();
-    variables.find(|one| *one.name == *SHARED_TEMP).map(|one| &*one.value)
+    variables.find(|variable| *variable.name == *SHARED_TEMP).map(|variable| &*variable.value)
 }

@@ -13,8 +13,8 @@ impl Step for Workdir {
         "workdir"
     }
 
-    /// They enter it as the user, and then it shows whether they may: root may not even look at a
-    /// home that lies on a share of another machine (`root_squash`).
+    /// Only the ranks find out whether the user may enter the directory: root may have no access to
+    /// a home directory on a share with `root_squash`.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let code = code::directory(sandbox);
         let submitted = sandbox.orders.assignment.submit_dir.as_ref().map(Path::new);
@@ -22,14 +22,14 @@ impl Step for Workdir {
         let workdir = sandbox.launch.workdir.as_deref();
         let path = workdir.map_or_else(|| root.to_path_buf(), |workdir| root.join(workdir));
         if code.is_some_and(|code| path.starts_with(code)) || sandbox.launch.image.is_some() {
-            // It is not there yet, or may be in the image. Whoever enters it says whether it is.
+            // It does not exist yet, or may be in the image. Starting a process there checks it.
             sandbox.directory = text(&path.to_string_lossy())?;
             return Ok(());
         }
         match path.metadata() {
             // It is mounted later.
             _ if sandbox.is_on_volume(&path) => {}
-            Ok(found) if found.is_dir() => {}
+            Ok(metadata) if metadata.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
             Ok(_) | Err(_) => return Err(sandbox.lacks_directory(&path)),
         }

@@ -1,4 +1,4 @@
-//! Programs of the launcher that stand before others of their name, see
+//! The launcher's wrapper programs, which shadow programs of the same name. See
 //! [`yard_core::launch::Wrapper`].
 
 use super::{Step, scripts};
@@ -13,13 +13,13 @@ impl Step for Wrappers {
         "wrappers"
     }
 
-    /// They are first on `PATH`. The environment of a framework that the command itself activates
-    /// is put before that; but before `PATH` its shell looks for functions, which it takes from
-    /// these variables.
+    /// The wrappers are first on `PATH`, but the job's command may activate an environment that
+    /// comes before them. So each is also exported as a bash function, which takes precedence over
+    /// `PATH`.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(directory) = sandbox.wrappers() else { return Ok(()) };
         for wrapper in sandbox.launch.wrappers.clone() {
-            // A name is one part of a path, whoever sent it.
+            // Do not trust the name to be a single path component.
             let Some(name) = Path::new(&*wrapper.name).file_name() else { continue };
             let path = directory.join(name);
             scripts::write(&path, &*wrapper.text, 0o500, &sandbox.account)?;
@@ -30,7 +30,7 @@ impl Step for Wrappers {
     }
 }
 
-/// A function of bash that calls a program.
+/// The body of a bash function that calls a program.
 fn function_of(path: &str) -> String {
     format!("() {{ '{}' \"$@\"; }}", path.replace('\'', "'\\''"))
 }
