@@ -1,22 +1,22 @@
-//! What ranks run: words, lines, and scripts as files.
+//! The forms of a job's command: argument lists, shell lines and script files.
 
-use crate::machine::world::{LONG_MS, Node, eventually, id, one, output, wanted};
+use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
-/// What rank 0 wrote, of a job that succeeds.
-async fn said(yaml: &str) -> String {
+/// Runs a job that must succeed, and returns the stdout of rank 0.
+async fn stdout_of(yaml: &str) -> String {
     let mut node = Node::start().await;
-    let cause = node.end_of(1, yaml).await;
+    let cause = node.run_to_exit(1, yaml).await;
     let errors = node.output(0, Writer::Rank(0), Kind::Err);
     assert_eq!(cause, ExitCause::Exited(0), "{errors}");
     node.output(0, Writer::Rank(0), Kind::Out)
 }
 
 #[tokio::test]
-async fn a_value_is_never_run() {
+async fn a_parameter_value_is_never_executed() {
     let sweep = "sweep: { name: ['$(echo X)\"; echo Y; \"'] }\n";
     let value = "$(echo X)\"; echo Y; \"\n";
     for command in [
@@ -27,10 +27,10 @@ async fn a_value_is_never_run() {
         r#"[awk, 'BEGIN { print ENVIRON["YARD_PARAM_NAME"] }']"#,
         r#"[echo, '${YARD_PARAM_NAME}']"#,
     ] {
-        assert_eq!(said(&format!("{sweep}command: {command}")).await, value, "{command}");
+        assert_eq!(stdout_of(&format!("{sweep}command: {command}")).await, value, "{command}");
     }
     let prepare = "prepare: [bash, -c, 'echo \"${YARD_PARAM_NAME}\" > $YARD_JOB_TEMP/p']\n";
-    assert_eq!(said(&format!("{sweep}{prepare}command: cat $YARD_JOB_TEMP/p")).await, value);
+    assert_eq!(stdout_of(&format!("{sweep}{prepare}command: cat $YARD_JOB_TEMP/p")).await, value);
 }
 
 const SPAWNS: &str = r#"shell: [/usr/bin/env, python3, -c]
@@ -48,74 +48,74 @@ command: |
 "#;
 
 #[tokio::test]
-async fn a_script_of_python_has_a_file_and_finds_what_was_beside_it() {
+async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("beside.py"), "def twice(x):\n  return 2 * x\n").unwrap();
-    let place = directory.path().display();
-    let yaml = format!("name: train\nworkdir: {place}\nargs: [--lr, '3']\n{SPAWNS}");
-    assert_eq!(said(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
+    let workdir = directory.path().display();
+    let yaml = format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{SPAWNS}");
+    assert_eq!(stdout_of(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
 }
 
 #[tokio::test]
-async fn a_job_may_be_called_as_what_runs_before_it() {
+async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
     let python = "shell: [/usr/bin/env, python3, -c]\nname: prepare\n";
     let prepare = "prepare: |\n  import os\n  print('before')\n";
     let command = "command: |\n  import os\n  print(os.path.basename(__file__))\n";
-    assert_eq!(said(&format!("{python}{prepare}{command}")).await, "prepare.py\n");
+    assert_eq!(stdout_of(&format!("{python}{prepare}{command}")).await, "prepare.py\n");
 }
 
 #[tokio::test]
-async fn a_script_is_a_file_of_its_user_alone() {
+async fn only_the_job_user_can_read_a_script() {
     let yaml = "name: train\ncommand: |\n  #!/bin/bash\n  [ \"${BASH_SOURCE[0]}\" = \"$0\" ] && \
                 echo \"$0\"\n  stat -c '%a %u' \"$0\"\n  id -u\n";
-    let out = said(yaml).await;
+    let out = stdout_of(yaml).await;
     let lines: Vec<&str> = out.lines().collect();
-    let [path, found, own] = lines[..] else { panic!("{out}") };
+    let [path, mode_and_owner, uid] = lines[..] else { panic!("{out}") };
     assert!(path.ends_with("/scripts/train.sh"), "{path}");
-    assert_eq!(found, format!("500 {own}"));
-    assert!(!std::path::Path::new(path).exists(), "it goes with the attempt");
+    assert_eq!(mode_and_owner, format!("500 {uid}"));
+    assert!(!std::path::Path::new(path).exists(), "it is deleted with the attempt");
 }
 
 #[tokio::test]
-async fn a_script_may_be_longer_than_a_word_of_a_command() {
+async fn a_script_may_exceed_the_size_limit_of_an_argument() {
     let filler = "  # what was tried before\n".repeat(7_000);
     for first in ["#!/bin/bash", ":"] {
         let yaml = format!("command: |\n  {first}\n{filler}  echo \"end $1\"\nargs: [x]");
-        assert_eq!(said(&yaml).await, "end x\n");
+        assert_eq!(stdout_of(&yaml).await, "end x\n");
     }
 }
 
-/// A script whose last line runs for long, and saves something when it is told to.
+/// A script that waits for a long-running child, which saves its state on SIGTERM.
 const SAVES: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c '\n  \
                      import signal\n  signals = [signal.SIGTERM]\n  \
                      signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
                      signal.sigwait(signals)\n  print(\"saved\")\n  \
                      '\n  echo never\n";
 
-/// The shell that reads a script stays the main process, and ends by a signal at once.
+/// The script's shell stays the main process, and the signal terminates it immediately.
 #[tokio::test]
-async fn what_a_script_waits_for_has_time_to_stop() {
+async fn the_child_of_a_script_gets_the_grace_period() {
     let mut node = Node::start().await;
     node.run(1, SAVES).await;
-    node.until(|heard| heard.started(id(1)) == 1).await;
+    node.wait_until(|received| received.started(id(1)) == 1).await;
     let root = node.root.path().to_path_buf();
     let out = || output(&root, 0, Writer::Rank(0), Kind::Out);
     eventually("it runs", || out() == "on\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
-    node.desire(vec![wanted(1, one(), stop)], Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
+    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(out(), "on\nsaved\n");
 }
 
 #[tokio::test]
-async fn lines_of_windows_run_as_lines() {
+async fn windows_line_endings_are_normalized() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().display();
+    let workdir = directory.path().display();
     let yaml = format!(
-        "workdir: {place}\nprepare: \"echo a > a.txt\\r\\n\"\n\
+        "workdir: {workdir}\nprepare: \"echo a > a.txt\\r\\n\"\n\
          command: \"\\uFEFF#!/bin/bash\\r\\necho b > b.txt\\r\\nls\\r\\n\""
     );
-    assert_eq!(said(&yaml).await, "a.txt\nb.txt\n");
+    assert_eq!(stdout_of(&yaml).await, "a.txt\nb.txt\n");
     let mode = std::fs::metadata(directory.path().join("a.txt")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }

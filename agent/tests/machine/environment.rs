@@ -1,9 +1,9 @@
-//! What processes of jobs find in their environment, by launcher: `environment.txt` holds it all.
-//! Of what is no plain rank, only what differs from one stands there; `-NAME`: it has none.
+//! The environment of a job's processes, by launcher, compared with `environment.txt`. That file
+//! lists a plain rank in full, and only the differences for the others. `-NAME` means unset.
 //!
-//! `UPDATE=1` writes down what they find now, to be read as a diff.
+//! `UPDATE=1` rewrites the file, so that you can review the diff.
 
-use crate::machine::world::{Node, Root, assignment, id, one, variables, wanted};
+use crate::machine::world::{Node, Root, assignment, desired_entry, id, single_task, variables};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -13,21 +13,21 @@ use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_shim::launch::TaskParams;
 use yard_core::agent::DesiredPhase;
 
-/// What differs between machines.
-const OF_MACHINE: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
+/// Variables that differ between machines.
+const MACHINE_SPECIFIC: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
 
-/// Stands in for a launcher's program: says how it was called and what it found; starts nothing.
-const PROGRAM: &str = "#!/bin/sh\n\
+/// A fake launcher: prints its arguments and its environment, and starts nothing.
+const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
     for word; do at=$((at + 1)); printf 'word %02d=%s\\n' $at \"$word\"; done\n\
     tr '\\0' '\\n' </proc/$$/environ\n";
 
-/// What the command and `prepare` of a job find.
-async fn found(launch: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
-    // More than one it starts itself.
+/// The environments of a job's command and of its `prepare`.
+async fn environments(launch: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
+    // A custom launcher starts further ranks itself.
     let ranks = if launch == "custom" { 1 } else { 2 };
     let tools = tempfile::tempdir().unwrap();
     let program = tools.path().join("mpirun");
-    std::fs::write(&program, PROGRAM).unwrap();
+    std::fs::write(&program, FAKE_LAUNCHER).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
     let path = format!("{}:{}", tools.path().display(), Options::JOB_PATH);
     let mut node = Node::with(Root::new(), "n1", |options| options.job_path = path).await;
@@ -39,56 +39,65 @@ async fn found(launch: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
     detail.gpus = (0..2).map(gpu).collect();
     detail.params = vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())] }];
-    node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    let own = [(tools.path(), "<TOOLS>"), (node.root.path(), "<ROOT>")];
-    [writer, Writer::Prepare].map(|writer| told(&node.output(0, writer, Kind::Out), &own))
+    node.send_desired(
+        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
+        vec![(id(1), detail)],
+    )
+    .await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let placeholders = [(tools.path(), "<TOOLS>"), (node.root.path(), "<ROOT>")];
+    [writer, Writer::Prepare]
+        .map(|writer| normalize(&node.output(0, writer, Kind::Out), &placeholders))
 }
 
-/// What is the same whenever and wherever it runs.
-fn told(output: &str, own: &[(&Path, &str)]) -> BTreeMap<String, String> {
+/// Parses the variables, and removes or masks everything that varies between runs.
+fn normalize(output: &str, placeholders: &[(&Path, &str)]) -> BTreeMap<String, String> {
     let mut output = output.to_string();
-    for (path, name) in own {
+    for (path, name) in placeholders {
         output = output.replace(&path.display().to_string(), name);
     }
-    let mut all = variables(&output);
-    all.retain(|name, _| !OF_MACHINE.contains(&name.as_str()));
-    // It is another one where somebody has the usual one.
-    if let Some(port) = all.get("MASTER_PORT").cloned() {
-        all.values_mut().for_each(|value| *value = value.replace(&port, "<PORT>"));
+    let mut env = variables(&output);
+    env.retain(|name, _| !MACHINE_SPECIFIC.contains(&name.as_str()));
+    // The port differs if another program holds the usual one.
+    if let Some(port) = env.get("MASTER_PORT").cloned() {
+        env.values_mut().for_each(|value| *value = value.replace(&port, "<PORT>"));
     }
-    all
+    env
 }
 
 #[tokio::test]
-async fn what_jobs_find_is_what_was_written_down() {
-    let mut now = String::new();
-    let mut usual = BTreeMap::new();
+async fn job_environments_match_the_recorded_file() {
+    let mut actual = String::new();
+    let mut baseline = BTreeMap::new();
     for (launch, writer) in [
         ("plain", Writer::Rank(1)),
         ("torch", Writer::Rank(1)),
         ("mpi", Writer::Launcher),
         ("custom", Writer::Rank(0)),
     ] {
-        for (what, all) in ["command", "prepare"].into_iter().zip(found(launch, writer).await) {
-            assert!(!all.is_empty(), "{launch}, {what}: it has said nothing");
-            now += &format!("{launch}, {what}\n");
-            for (name, value) in all.iter().filter(|(name, value)| usual.get(*name) != Some(*value))
+        for (process, env) in
+            ["command", "prepare"].into_iter().zip(environments(launch, writer).await)
+        {
+            assert!(!env.is_empty(), "{launch}, {process}: it printed nothing");
+            actual += &format!("{launch}, {process}\n");
+            for (name, value) in
+                env.iter().filter(|(name, value)| baseline.get(*name) != Some(*value))
             {
-                now += &format!("  {name}={value}\n");
+                actual += &format!("  {name}={value}\n");
             }
-            let gone = usual.keys().filter(|name| !all.contains_key(*name));
-            gone.for_each(|name| now += &format!("  -{name}\n"));
-            if usual.is_empty() {
-                usual = all;
+            let unset = baseline.keys().filter(|name| !env.contains_key(*name));
+            unset.for_each(|name| actual += &format!("  -{name}\n"));
+            if baseline.is_empty() {
+                baseline = env;
             }
         }
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/machine/environment.txt");
     if std::env::var_os("UPDATE").is_some() {
-        return std::fs::write(&path, &now).unwrap();
+        return std::fs::write(&path, &actual).unwrap();
     }
-    let then = include_str!("environment.txt");
-    let differs = then.lines().zip(now.lines()).find(|(then, now)| then != now);
-    assert!(then == now, "{}: {differs:?}\n{now}", path.display());
+    let expected = include_str!("environment.txt");
+    let first_difference =
+        expected.lines().zip(actual.lines()).find(|(expected, actual)| expected != actual);
+    assert!(expected == actual, "{}: {first_difference:?}\n{actual}", path.display());
 }

@@ -1,7 +1,7 @@
-//! How frameworks are started on the second node of a gang: stand-ins for their programs say how
-//! they were called.
+//! How frameworks are started on the second node of a gang. Fakes of their programs print their
+//! arguments.
 
-use crate::machine::world::{Node, Root, assignment, eventually, id, one, wanted};
+use crate::machine::world::{Node, Root, assignment, desired_entry, eventually, id, single_task};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::Options;
 use yard_agent_base::cgroup::GrantedGpu;
@@ -11,13 +11,14 @@ use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;
 
-/// Says its words, those of paths without their directories, and what is in a file of hosts.
+/// Prints its arguments without their directories, and the content of a hostfile.
 const PROGRAM: &str = "#!/bin/sh\n\
     for word; do printf '%s ' \"${word##*/}\"; done; echo\n\
     if [ \"$1\" = --hostfile ]; then cat \"$2\"; fi\n";
 
-/// What a job says there. `TOOLS` in it is the directory of the stand-ins.
-async fn said(yaml: &str) -> String {
+/// Runs a job on the second node and returns its logs. `TOOLS` stands for the directory of the
+/// fakes.
+async fn logs_of(yaml: &str) -> String {
     let tools = tempfile::tempdir().unwrap();
     let directory = tools.path().display().to_string();
     for name in ["accelerate", "deepspeed"] {
@@ -35,15 +36,19 @@ async fn said(yaml: &str) -> String {
     detail.node_rank = 1;
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
     detail.gpus = (0..2).map(gpu).collect();
-    node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
+    node.send_desired(
+        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
+        vec![(id(1), detail)],
+    )
+    .await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
     let writer = Writer::Rank(1);
     node.output(0, writer, Kind::Out) + &node.output(0, writer, Kind::Err)
 }
 
 #[tokio::test]
-async fn accelerate_is_told_of_the_gang_however_it_is_called() {
-    let all = "launch --config_file accelerate.yaml --num_machines 2 --machine_rank 1 \
+async fn accelerate_gets_the_gang_arguments_however_it_is_called() {
+    let expected = "launch --config_file accelerate.yaml --num_machines 2 --machine_rank 1 \
                --num_processes 4 --main_process_ip 10.0.0.1 --main_process_port 20001 \
                --deepspeed_multinode_launcher standard --quiet train.py \n";
     for command in [
@@ -53,41 +58,41 @@ async fn accelerate_is_told_of_the_gang_however_it_is_called() {
         "|\n  #!/bin/bash\n  . TOOLS/activate\n  accelerate launch --quiet train.py",
     ] {
         assert_eq!(
-            said(&format!("launch: accelerate\ncommand: {command}")).await,
-            all,
+            logs_of(&format!("launch: accelerate\ncommand: {command}")).await,
+            expected,
             "{command}"
         );
     }
-    assert_eq!(said("launch: accelerate\ncommand: accelerate env").await, "env \n");
+    assert_eq!(logs_of("launch: accelerate\ncommand: accelerate env").await, "env \n");
 }
 
 #[tokio::test]
 async fn deepspeed_finds_its_hosts_and_needs_no_ssh() {
-    let said = said("launch: deepspeed\ncommand: deepspeed train.py --epochs 3").await;
+    let logs = logs_of("launch: deepspeed\ncommand: deepspeed train.py --epochs 3").await;
     assert_eq!(
-        said,
+        logs,
         "--hostfile deepspeed.hosts --no_ssh --node_rank 1 --master_addr 10.0.0.1 \
          --master_port 20001 train.py --epochs 3 \nnode-0 slots=2\nnode-1 slots=2\n"
     );
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_is_named() {
-    let said = said("launch: deepspeed\nenv: {PATH: /bin}\ncommand: deepspeed train.py").await;
-    assert!(said.starts_with("deepspeed: not found on n1: install it there"), "{said}");
+async fn a_missing_framework_program_is_named() {
+    let logs = logs_of("launch: deepspeed\nenv: {PATH: /bin}\ncommand: deepspeed train.py").await;
+    assert!(logs.starts_with("deepspeed: not found on n1: install it there"), "{logs}");
 }
 
 #[tokio::test]
-async fn jax_gets_what_its_scripts_hand_on() {
-    let said = said("launch: jax\ncommand: env | grep ^JAX_ | sort").await;
+async fn jax_gets_its_coordinator_variables() {
+    let logs = logs_of("launch: jax\ncommand: env | grep ^JAX_ | sort").await;
     assert_eq!(
-        said,
+        logs,
         "JAX_COORDINATOR_ADDRESS=10.0.0.1:20001\nJAX_NUM_PROCESSES=2\nJAX_PROCESS_ID=1\n"
     );
 }
 
 #[tokio::test]
-async fn what_the_nodes_of_a_job_share_goes_with_it() {
+async fn the_shared_directory_is_removed_with_the_job() {
     let share = tempfile::tempdir().unwrap();
     let directory = share.path().display().to_string();
     let yaml = "command: cd $YARD_SHARED_TEMP && touch a && ls $AZ_BATCHAI_SHARED_JOB_TEMP";
@@ -99,9 +104,9 @@ async fn what_the_nodes_of_a_job_share_goes_with_it() {
     let launch = launch::compile(&spec, &gang, &launch::Sources::NONE).unwrap();
     let detail = Assignment { launch: Some(launch), spec: String::new(), ..detail };
     let mut node = Node::with(Root::new(), "n1", |_| ()).await;
-    let wanted = vec![wanted(1, one(), DesiredPhase::Run)];
-    node.desire_as_told(wanted, vec![(id(1), detail)]).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
+    let entries = vec![desired_entry(1, single_task(), DesiredPhase::Run)];
+    node.send_desired_uncompiled(entries, vec![(id(1), detail)]).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "a\n");
     eventually("nothing is left of it", || !share.path().join("yard-0").exists());
 }

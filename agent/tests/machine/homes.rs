@@ -1,6 +1,6 @@
-//! Working directories below homes that belong to their users alone.
+//! Working directories below home directories that only their owners can access.
 
-use crate::machine::world::{HOST, Node, Root, assignment, id, wanted};
+use crate::machine::world::{HOST, Node, Root, assignment, desired_entry, id};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use yard_agent_base::logs::{Kind, Writer};
@@ -9,26 +9,26 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::AttemptNumber;
 use yard_core::agent::{Chain, DesiredPhase};
 
-/// On a share of another machine root is nobody (`root_squash`), and may not look below a home that
-/// is its user's alone. Here it is root without the rights that let it look everywhere.
+/// With `root_squash`, root cannot access a private home directory on a share. The test simulates
+/// that by dropping the capabilities that bypass file permissions.
 #[tokio::test]
-async fn a_home_that_root_may_not_look_into_is_worked_in_as_root() {
+async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let place = tempfile::tempdir().unwrap();
-    fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();
-    let home = place.path().join("ann");
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
+    let home = directory.path().join("ann");
     fs::create_dir_all(home.join("work")).unwrap();
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     for path in [home.join("work"), home.clone()] {
         chown(&path, Some(nobody.uid.as_raw()), Some(nobody.gid.as_raw())).unwrap();
         fs::set_permissions(path, Permissions::from_mode(0o700)).unwrap();
     }
-    let program = place.path().join("yard");
-    let drop = "setpriv --bounding-set=-dac_override,-dac_read_search";
-    fs::write(&program, format!("#!/bin/sh\nexec {drop} {HOST} \"$@\"\n")).unwrap();
+    let program = directory.path().join("yard");
+    let drop_capabilities = "setpriv --bounding-set=-dac_override,-dac_read_search";
+    fs::write(&program, format!("#!/bin/sh\nexec {drop_capabilities} {HOST} \"$@\"\n")).unwrap();
     fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
     let mut node = Node::with(Root::new(), "n1", |options| options.program = program).await;
-    // The output of the first task is the user's when it is opened again.
+    // Each task runs twice: the second time, the user already owns its log files.
     for (allocation, task, name, cause) in [
         (1, 0, "work", ExitCause::Exited(0)),
         (2, 0, "work", ExitCause::Exited(0)),
@@ -39,13 +39,13 @@ async fn a_home_that_root_may_not_look_into_is_worked_in_as_root() {
         let mut detail = assignment("command: pwd");
         detail.login = Some("nobody".into());
         detail.submit_dir = Some(home.join(name).display().to_string());
-        node.desire(
-            vec![wanted(allocation, chain, DesiredPhase::Run)],
+        node.send_desired(
+            vec![desired_entry(allocation, chain, DesiredPhase::Run)],
             vec![(id(allocation), detail)],
         )
         .await;
-        node.until(|heard| heard.is_reaped(id(allocation))).await;
-        assert_eq!(node.heard.causes(id(allocation)), [cause], "{name}");
+        node.wait_until(|received| received.is_reaped(id(allocation))).await;
+        assert_eq!(node.received.causes(id(allocation)), [cause], "{name}");
     }
     let work = format!("{}\n", home.join("work").display());
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), work.repeat(2));

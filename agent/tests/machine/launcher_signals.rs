@@ -1,14 +1,14 @@
 //! The checkpoint signal and the stop signal reach the training program, wherever it runs below
 //! the main process.
 
-use crate::machine::world::{LONG_MS, Node, eventually, id, one, wanted};
+use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, single_task};
 use tempfile::TempDir;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
-/// Behaves like `torchrun` with no patience: USR1 terminates it, and on TERM it kills its workers.
-/// After they have exited it waits for other nodes, if `BARRIER` is set.
+/// Behaves like `torchrun` without a grace period: USR1 terminates it, and on TERM it kills its
+/// workers. After they have exited it waits for other nodes, if `BARRIER` is set.
 const LAUNCHER: &str = r#"
 import os, signal, subprocess, sys
 workers = [subprocess.Popen([sys.executable] + sys.argv[1:]) for _ in range(2)]
@@ -56,7 +56,7 @@ os.write(1, b"on\n")
 time.sleep(1000)
 "#;
 
-/// A job that runs a command among these scripts.
+/// A running job whose working directory contains these scripts.
 struct Job {
     node: Node,
     _scripts: TempDir,
@@ -81,8 +81,12 @@ impl Job {
         let mut detail = crate::machine::world::assignment(&yaml);
         // With a notice of the same length, a checkpoint is requested at the start.
         detail.time_limit_ms = Some(600_000);
-        node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;
-        node.until(|heard| heard.started(id(1)) == 1).await;
+        node.send_desired(
+            vec![desired_entry(1, single_task(), DesiredPhase::Run)],
+            vec![(id(1), detail)],
+        )
+        .await;
+        node.wait_until(|received| received.started(id(1)) == 1).await;
         Job { node, _scripts: scripts }
     }
 
@@ -90,9 +94,9 @@ impl Job {
         self.node.output(0, Writer::Rank(0), kind)
     }
 
-    async fn end(&mut self) -> ExitCause {
-        self.node.until(|heard| heard.is_reaped(id(1))).await;
-        self.node.heard.causes(id(1))[0]
+    async fn wait_for_exit(&mut self) -> ExitCause {
+        self.node.wait_until(|received| received.is_reaped(id(1))).await;
+        self.node.received.causes(id(1))[0]
     }
 }
 
@@ -110,7 +114,7 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
     ];
     let run = async |(command, expected): (&str, &str)| {
         let mut job = Job::start(command, CHECKPOINT).await;
-        assert_eq!(job.end().await, ExitCause::Exited(0), "{command}");
+        assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0), "{command}");
         assert_eq!(job.output(Kind::Out), expected, "{command}");
         assert!(!job.output(Kind::Err).contains("terminated"), "{command}");
     };
@@ -121,15 +125,15 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
 async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
     let waits = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
     let mut job = Job::start(waits, CHECKPOINT).await;
-    assert_eq!(job.end().await, ExitCause::Exited(0));
+    assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0));
     let warning = "no process of the job handles checkpoint.signal (USR1)";
     assert!(job.output(Kind::Err).contains(&format!("yard: {warning}")));
 }
 
 #[tokio::test]
-async fn a_trap_that_lets_the_checkpoint_signal_end_the_job_is_named() {
+async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
     let mut job = Job::start("sleep 1000 & trap 'kill -USR1 $!' USR1; wait $!", CHECKPOINT).await;
-    assert_eq!(job.end().await, ExitCause::Exited(128 + 10));
+    assert_eq!(job.wait_for_exit().await, ExitCause::Exited(128 + 10));
     let errors = job.output(Kind::Err);
     assert!(errors.contains("yard: the checkpoint request terminated the job"), "{errors}");
 }
@@ -150,8 +154,8 @@ async fn workers_get_the_stop_signal_and_the_time_to_save() {
         let started = "on\n".repeat(workers);
         eventually("the handlers are installed", || job.output(Kind::Out) == started);
         let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: LONG_MS };
-        job.node.desire(vec![wanted(1, one(), stop)], Vec::new()).await;
-        assert_eq!(job.end().await, ExitCause::Cancelled, "{command}");
+        job.node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+        assert_eq!(job.wait_for_exit().await, ExitCause::Cancelled, "{command}");
         assert_eq!(
             job.output(Kind::Out),
             started + &"saved\n".repeat(workers),

@@ -1,4 +1,4 @@
-//! The agent with real processes: every story runs a driver, its shims, and ranks that exit, hang,
+//! The agent with real processes: every test runs a driver, its shims, and ranks that exit, hang,
 //! fork and are killed.
 
 mod adoption;

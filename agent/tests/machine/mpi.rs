@@ -1,7 +1,7 @@
-//! Ranks of MPI with real libraries: Debian has MPICH and Open MPI beside each other.
+//! MPI ranks with real libraries. Debian can install MPICH and Open MPI side by side.
 
 use crate::machine::gangs::{nodes, start};
-use crate::machine::world::{Node, id, one, wanted};
+use crate::machine::world::{Node, desired_entry, id, single_task};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use yard_agent_base::logs::{Kind, Writer};
@@ -9,7 +9,7 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::DesiredPhase;
 
-/// `ring.c`, built with one of them for one test.
+/// Builds `ring.c` with one MPI, into a file for one test.
 fn ring(mpi: &str, test: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/ring.c");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ring-{test}-{mpi}"));
@@ -20,14 +20,15 @@ fn ring(mpi: &str, test: &str) -> PathBuf {
     program
 }
 
-/// Runs it with three ranks on a node of its own. Returns how it ended, by which rank, and where.
+/// Runs a program with three ranks on a new node. Returns the exit cause, the blamed rank and the
+/// node.
 async fn run(program: &Path, rest: &str) -> (ExitCause, Option<u32>, Node) {
     let mut node = Node::start().await;
     let program = program.display();
     let yaml = format!("ranks_per_node: 3\nlaunch: mpi\ncommand: {program} {rest}");
     node.run(1, &yaml).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    let (cause, _, rank) = node.heard.exits(id(1))[0];
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let (cause, _, rank) = node.received.exits(id(1))[0];
     (cause, rank, node)
 }
 
@@ -45,7 +46,7 @@ async fn ranks_find_each_other_whichever_mpi_they_are_built_with() {
 }
 
 #[tokio::test]
-async fn the_first_rank_that_fails_ends_all_and_is_named() {
+async fn the_first_failing_rank_stops_all_and_is_named() {
     for mpi in ["mpich", "openmpi"] {
         let program = ring(mpi, "fails");
         for (way, cause) in [
@@ -53,7 +54,7 @@ async fn the_first_rank_that_fails_ends_all_and_is_named() {
             ("kill", ExitCause::Signaled(9)),
             ("abort", ExitCause::Exited(7)),
         ] {
-            // The shell of the line becomes its only program, so that a signal is seen as one.
+            // The shell execs its only command, so a signal is reported as a signal.
             let (ended, rank, _) = run(&program, &format!("1 {way}")).await;
             assert_eq!((ended, rank), (cause, Some(1)), "{mpi}: {way}");
         }
@@ -61,7 +62,7 @@ async fn the_first_rank_that_fails_ends_all_and_is_named() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_rank_that_has_left() {
+async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
     for mpi in ["mpich", "openmpi"] {
         let (cause, _, _) = run(&ring(mpi, "left"), "2 leave").await;
         assert!(!cause.is_success(), "{mpi}: a ring that is not closed is no success");
@@ -69,42 +70,42 @@ async fn nobody_waits_for_a_rank_that_has_left() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_the_only_rank_of_another_node() {
+async fn ranks_do_not_wait_for_the_exited_only_rank_of_another_node() {
     for mpi in ["mpich", "openmpi"] {
         let program = ring(mpi, "only").display().to_string();
         let yaml = format!("nodes: 2\nranks_per_node: 1\nlaunch: mpi\ncommand: {program} 0 leave");
-        let (_meeting, mut both) = nodes(2).await;
-        start(&mut both, &yaml, 1).await;
-        both[0].until(|heard| heard.is_reaped(id(1))).await;
-        if both[0].heard.causes(id(1)) == [ExitCause::Exited(1)] {
-            // The coordinator ends the others for it.
+        let (_shared_dir, mut gang) = nodes(2).await;
+        start(&mut gang, &yaml, 1).await;
+        gang[0].wait_until(|received| received.is_reaped(id(1))).await;
+        if gang[0].received.causes(id(1)) == [ExitCause::Exited(1)] {
+            // Stop the other node, as the coordinator would.
             let stop = DesiredPhase::Stop { cause: ExitCause::Exited(1), grace_ms: 1_000 };
-            both[1].desire(vec![wanted(1, one(), stop)], Vec::new()).await;
+            gang[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         }
-        // Otherwise the other rank has seen by itself that nobody is there.
-        both[1].until(|heard| heard.is_reaped(id(1))).await;
-        let causes = [&both[0], &both[1]].map(|node| node.heard.causes(id(1)));
+        // Otherwise the other rank has noticed that its peer is gone.
+        gang[1].wait_until(|received| received.is_reaped(id(1))).await;
+        let causes = [&gang[0], &gang[1]].map(|node| node.received.causes(id(1)));
         assert!(causes.iter().flatten().any(|cause| !cause.is_success()), "{mpi}: {causes:?}");
     }
 }
 
 #[tokio::test]
-async fn a_rank_may_run_one_program_of_mpi_after_the_other() {
-    // The first one of MPICH shuts the way down for all.
+async fn a_rank_may_run_several_mpi_programs_in_turn() {
+    // Not with MPICH, whose first program shuts the PMI socket down for later ones.
     let program = ring("openmpi", "twice").display().to_string();
     let yaml = format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} && {program}");
-    let (_meeting, mut both) = nodes(2).await;
-    start(&mut both, &yaml, 2).await;
-    both[1].until(|heard| heard.is_reaped(id(1))).await;
-    let errors = both[1].output(0, Writer::Rank(2), Kind::Err);
-    assert_eq!((both[1].heard.causes(id(1)), &*errors), (vec![ExitCause::Exited(0)], ""));
-    let text = both[1].output(0, Writer::Rank(2), Kind::Out);
+    let (_shared_dir, mut gang) = nodes(2).await;
+    start(&mut gang, &yaml, 2).await;
+    gang[1].wait_until(|received| received.is_reaped(id(1))).await;
+    let errors = gang[1].output(0, Writer::Rank(2), Kind::Err);
+    assert_eq!((gang[1].received.causes(id(1)), &*errors), (vec![ExitCause::Exited(0)], ""));
+    let text = gang[1].output(0, Writer::Rank(2), Kind::Out);
     assert_eq!(text, "rank 2 of 4: ring 10, all 10\n".repeat(2));
 }
 
 #[tokio::test]
-async fn ranks_are_bound_as_the_job_wishes() {
-    // With one rank for each CPU, each has one.
+async fn ranks_are_bound_to_cpus_as_requested() {
+    // With one rank per CPU, binding to cores gives each rank one CPU.
     let count = std::thread::available_parallelism().unwrap().get();
     for (bind, each) in [("core", 1), ("numa", count), ("unbound", count)] {
         let mut node = Node::start().await;
@@ -112,31 +113,31 @@ async fn ranks_are_bound_as_the_job_wishes() {
             "ranks_per_node: {count}\nlaunch: mpi\nlaunch_options: {{mpi: mpich, bind: {bind}}}\n\
              command: env -u OMP_NUM_THREADS nproc"
         );
-        assert_eq!(node.end_of(1, &yaml).await, ExitCause::Exited(0));
+        assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
         let text = node.output(0, Writer::Rank(0), Kind::Out);
         assert_eq!(text, format!("{each}\n"), "{bind}");
     }
 }
 
 #[tokio::test]
-async fn ranks_are_not_started_for_another_mpi_than_theirs() {
+async fn a_program_linked_against_another_mpi_is_rejected() {
     let (cause, _, node) = run(&ring("mpich", "other"), "\nlaunch_options: {mpi: openmpi}").await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let said = node.output(0, Writer::Prepare, Kind::Err);
+    let errors = node.output(0, Writer::Prepare, Kind::Err);
     let fix = "uses MPICH (libmpich.so.12), but its ranks are started for Open MPI: set \
                launch_options.mpi: mpich";
-    assert!(said.contains(fix), "{said}");
+    assert!(errors.contains(fix), "{errors}");
 }
 
 #[tokio::test]
-async fn ranks_that_load_another_mpi_are_no_worlds_of_their_own() {
-    // As a Python does whose mpi4py is of Open MPI.
+async fn ranks_that_load_another_mpi_at_run_time_fail() {
+    // Mimics a Python whose mpi4py was built for Open MPI.
     let loads = "-c \"import ctypes, time; ctypes.CDLL('libmpi.so.40'); time.sleep(100)\"";
     let rest = format!("{loads}\nlaunch_options: {{mpi: mpich}}");
     let (cause, _, node) = run(Path::new("/usr/bin/python3"), &rest).await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let said = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(said.contains(" uses Open MPI (libmpi.so.40"), "{said}");
+    let errors = node.output(0, Writer::Prepare, Kind::Err);
+    assert!(errors.contains(" uses Open MPI (libmpi.so.40"), "{errors}");
 }
 
 #[tokio::test]
@@ -154,21 +155,21 @@ async fn find_each_other(program: &Path) {
         let program = program.display();
         format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} {rest}")
     };
-    let (_meeting, mut both) = nodes(2).await;
-    start(&mut both, &yaml(""), 2).await;
-    for (first, node) in (0..).step_by(2).zip(&mut both) {
-        node.until(|heard| heard.is_reaped(id(1))).await;
+    let (_shared_dir, mut gang) = nodes(2).await;
+    start(&mut gang, &yaml(""), 2).await;
+    for (first, node) in (0..).step_by(2).zip(&mut gang) {
+        node.wait_until(|received| received.is_reaped(id(1))).await;
         let errors = node.output(0, Writer::Rank(first), Kind::Err);
-        assert_eq!(node.heard.causes(id(1)), [ExitCause::Exited(0)], "{errors}");
+        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)], "{errors}");
         for rank in first..first + 2 {
             let text = node.output(0, Writer::Rank(rank), Kind::Out);
             assert_eq!(text, format!("rank {rank} of 4: ring 10, all 10\n"));
         }
     }
-    // Its own node says which it is, whatever the others make of it.
-    let (_meeting, mut both) = nodes(2).await;
-    start(&mut both, &yaml("3 exit"), 2).await;
-    both[1].until(|heard| heard.is_reaped(id(1))).await;
-    let (cause, _, rank) = both[1].heard.exits(id(1))[0];
+    // The failing rank's node names it, whatever the other nodes report.
+    let (_shared_dir, mut gang) = nodes(2).await;
+    start(&mut gang, &yaml("3 exit"), 2).await;
+    gang[1].wait_until(|received| received.is_reaped(id(1))).await;
+    let (cause, _, rank) = gang[1].received.exits(id(1))[0];
     assert_eq!((cause, rank), (ExitCause::Exited(9), Some(1)));
 }

@@ -7,7 +7,7 @@ use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::launch::PORTS;
 
-/// The preflight log of the first node, where `python3` is this shell script; none: it is missing.
+/// The first node's preflight log, with this shell script as `python3`; `None` for no `python3`.
 async fn preflight_log(python: Option<&str>) -> String {
     let tools = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if let Some(script) = python {
@@ -15,13 +15,13 @@ async fn preflight_log(python: Option<&str>) -> String {
         std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
-    let (_meeting, mut nodes) = nodes(2).await;
+    let (_shared_dir, mut nodes) = nodes(2).await;
     let path = tools.path().display();
     let yaml = format!("nodes: 2\npreflight: true\nenv: {{PATH: {path}}}\ncommand: [/bin/true]");
     start(&mut nodes, &yaml, 1).await;
     for node in &mut nodes {
-        node.until(|heard| heard.is_reaped(id(1))).await;
-        assert_eq!(node.heard.causes(id(1)), [ExitCause::Exited(0)]);
+        node.wait_until(|received| received.is_reaped(id(1))).await;
+        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
     }
     [Kind::Out, Kind::Err].map(|kind| nodes[0].output(0, Writer::Prepare, kind)).concat()
 }

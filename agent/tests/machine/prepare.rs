@@ -1,8 +1,8 @@
-//! What there is before the ranks, and what is left of it: steps, and the job's own command.
+//! Prepare steps and the job's `prepare` command: what runs before the ranks, and its cleanup.
 
 use crate::machine::world::{
-    Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, eventually, id, lives, need_cgroups,
-    one, set, shim_directory, wanted,
+    Agent, LONG_MS, Node, ReportLog, Root, TIMEOUT, assignment, desired_entry, desired_set,
+    eventually, id, is_alive, need_cgroups, shim_directory, single_task,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::logs::{Kind, Writer};
@@ -14,7 +14,7 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 const FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
 
 #[tokio::test]
-async fn it_runs_once_before_all_tasks_where_they_run() {
+async fn prepare_runs_once_before_all_tasks_of_a_chain() {
     let mut node = Node::start().await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
@@ -22,9 +22,10 @@ async fn it_runs_once_before_all_tasks_where_they_run() {
                 prepare: 'echo made for ${YARD_RANK-nobody} in $PWD by $SEED | tee -a \
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
     let detail = assignment(yaml);
-    node.desire(vec![wanted(1, chain, DesiredPhase::Run)], vec![(id(1), detail)]).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    assert_eq!(node.heard.causes(id(1)), [ExitCause::Exited(0); 3]);
+    node.send_desired(vec![desired_entry(1, chain, DesiredPhase::Run)], vec![(id(1), detail)])
+        .await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0); 3]);
     let made = node.output(0, Writer::Prepare, Kind::Out);
     assert!(made.starts_with("made for nobody in /") && made.ends_with(" by 7\n"), "{made}");
     for task in 0..3 {
@@ -33,16 +34,20 @@ async fn it_runs_once_before_all_tasks_where_they_run() {
 }
 
 #[tokio::test]
-async fn a_gang_is_ready_when_it_has_succeeded() {
+async fn a_gang_is_ready_once_prepare_has_succeeded() {
     let mut node = Node::start().await;
-    let folder = tempfile::tempdir().unwrap();
-    let gate = folder.path().join("gate");
+    let directory = tempfile::tempdir().unwrap();
+    let gate = directory.path().join("gate");
     let yaml = format!(
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
         gate.display()
     );
     let detail = assignment(&yaml);
-    node.desire(vec![wanted(1, one(), DesiredPhase::Prepare)], vec![(id(1), detail)]).await;
+    node.send_desired(
+        vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
+        vec![(id(1), detail)],
+    )
+    .await;
     let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
         yard_common::id::JobId(812),
         0,
@@ -50,58 +55,58 @@ async fn a_gang_is_ready_when_it_has_succeeded() {
     );
     let out = || std::fs::read_to_string(logs.join("prepare.out")).unwrap_or_default();
     eventually("it runs", || out().ends_with('\n'));
-    assert!(!node.heard.is_ready(id(1)));
+    assert!(!node.received.is_ready(id(1)));
     std::fs::write(&gate, "").unwrap();
-    node.until(|heard| heard.is_ready(id(1))).await;
+    node.wait_until(|received| received.is_ready(id(1))).await;
     let pid: i32 = out().trim().parse().unwrap();
-    assert!(!lives(pid), "it is over");
-    node.desire(vec![wanted(1, one(), DesiredPhase::Run)], Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
+    assert!(!is_alive(pid), "prepare has exited");
+    node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Run)], Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "ran\n");
 }
 
 #[tokio::test]
-async fn what_it_says_and_how_it_ended_is_there_when_it_failed() {
+async fn a_failed_prepare_logs_its_output_and_exit_code() {
     let mut node = Node::start().await;
     let yaml = "command: echo ran\nprepare: 'echo no such package >&2; exit 3'";
-    assert_eq!(node.end_of(1, yaml).await, FAILED);
-    assert_eq!(node.heard.started(id(1)), 0);
+    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
+    assert_eq!(node.received.started(id(1)), 0);
     let text = node.output(0, Writer::Prepare, Kind::Err);
     assert_eq!(text, "no such package\nthe prepare command failed: Exited(3)\n");
 }
 
 #[tokio::test]
-async fn one_that_cannot_start_says_why() {
+async fn a_prepare_that_cannot_start_logs_the_reason() {
     let mut node = Node::start().await;
     let yaml = "command: echo ran\nprepare: [no-such-program]";
-    assert_eq!(node.end_of(1, yaml).await, FAILED);
+    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
     let text = node.output(0, Writer::Prepare, Kind::Err);
     assert!(text.starts_with("the prepare command did not start: No such file"), "{text}");
 }
 
 #[tokio::test]
-async fn one_that_takes_too_long_is_ended_with_all_that_it_started() {
+async fn a_prepare_that_times_out_is_killed_with_its_children() {
     let mut node = Node::start().await;
     let yaml = "command: echo ran\nprepare: 'setsid sleep 1000 & echo $!; sleep 1000'\n\
                 prepare_timeout: 1s";
-    assert_eq!(node.end_of(1, yaml).await, FAILED);
+    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
     let text = node.output(0, Writer::Prepare, Kind::Err);
     assert_eq!(text, "the prepare command took longer than its prepare_timeout of 1 s\n");
-    let left = node.output(0, Writer::Prepare, Kind::Out).trim().parse().unwrap();
-    assert!(!lives(left), "process {left} was left behind");
+    let orphan = node.output(0, Writer::Prepare, Kind::Out).trim().parse().unwrap();
+    assert!(!is_alive(orphan), "process {orphan} was left behind");
 }
 
 #[tokio::test]
-async fn what_it_leaves_behind_ends_before_the_first_rank() {
+async fn orphans_of_prepare_are_killed_before_the_first_rank() {
     let mut node = Node::start().await;
     let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null; echo $?'\n\
                 prepare: 'setsid sleep 1000 & echo $! >$YARD_JOB_TEMP/pid'";
-    assert_eq!(node.end_of(1, yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "1\n");
 }
 
 #[tokio::test]
-async fn a_job_that_is_stopped_meanwhile_ends() {
+async fn a_job_can_be_stopped_during_prepare() {
     let mut node = Node::start().await;
     let yaml =
         "command: echo ran\nprepare: 'trap \"\" TERM; echo $$; sleep 1000 & wait; sleep 1000'";
@@ -114,39 +119,39 @@ async fn a_job_that_is_stopped_meanwhile_ends() {
     let out = || std::fs::read_to_string(logs.join("prepare.out")).unwrap_or_default();
     eventually("it runs", || out().ends_with('\n'));
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
-    node.desire(vec![wanted(1, one(), phase)], Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    assert_eq!(node.heard.started(id(1)), 0);
-    assert!(!lives(out().trim().parse().unwrap()));
+    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    assert_eq!(node.received.started(id(1)), 0);
+    assert!(!is_alive(out().trim().parse().unwrap()));
 }
 
 #[tokio::test]
-async fn the_directory_of_the_output_is_made_before_the_command() {
+async fn the_log_export_directory_is_created_before_prepare() {
     let mut node = Node::start().await;
-    let folder = tempfile::tempdir().unwrap();
-    let share = folder.path().join("new/share").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let share = directory.path().join("new/share").display().to_string();
     let yaml = format!(
         "command: echo ran\nprepare: 'cd {share}/812 && find . -mindepth 1 | sort'\n\
          logs: {{dir: {share}}}"
     );
-    assert_eq!(node.end_of(1, &yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
     assert_eq!(node.output(0, Writer::Prepare, Kind::Out), "./attempt-1\n");
     let yaml = format!("{yaml}\narray: 4-5");
-    assert_eq!(node.end_of(2, &yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(2, &yaml).await, ExitCause::Exited(0));
     let out = node.output(0, Writer::Prepare, Kind::Out);
     assert!(out.ends_with("./task-0\n./task-0/attempt-1\n"), "{out}");
 }
 
 #[tokio::test]
-async fn a_directory_of_output_that_cannot_be_made_is_named_with_its_node() {
+async fn a_log_export_directory_that_cannot_be_created_is_named_with_its_node() {
     let mut node = Node::start().await;
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("file"), "").unwrap();
-    let dir = folder.path().join("file/logs").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("file"), "").unwrap();
+    let dir = directory.path().join("file/logs").display().to_string();
     let yaml = format!("command: echo ran\nlogs: {{dir: {dir}}}");
     let failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
-    assert_eq!(node.end_of(1, &yaml).await, failed);
-    assert_eq!(node.heard.started(id(1)), 0);
+    assert_eq!(node.run_to_exit(1, &yaml).await, failed);
+    assert_eq!(node.received.started(id(1)), 0);
     let text = node.output(0, Writer::Prepare, Kind::Err);
     let why = format!("logs.dir: cannot create {dir}/812/attempt-1 on node n1: Not a directory\n");
     assert!(text.starts_with(&why), "{text}");
@@ -154,34 +159,34 @@ async fn a_directory_of_output_that_cannot_be_made_is_named_with_its_node() {
 }
 
 #[tokio::test]
-async fn the_directory_of_the_output_is_made_as_the_owner_of_the_job_as_root() {
+async fn the_log_export_directory_is_created_as_the_job_user_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let mut node = Node::with(Root::open_to_all(), "n1", |_| {}).await;
-    let folder = Root::open_to_all();
+    let directory = Root::open_to_all();
     let failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
     for (allocation, mode, cause) in [(1, 0o755, failed), (2, 0o777, ExitCause::Exited(0))] {
         let mode = std::fs::Permissions::from_mode(mode);
-        std::fs::set_permissions(folder.path(), mode).unwrap();
-        let yaml = format!("command: echo ran\nlogs: {{dir: {}}}", folder.path().display());
+        std::fs::set_permissions(directory.path(), mode).unwrap();
+        let yaml = format!("command: echo ran\nlogs: {{dir: {}}}", directory.path().display());
         let mut detail = assignment(&yaml);
         detail.login = Some("nobody".into());
-        let wanted = wanted(allocation, one(), DesiredPhase::Run);
-        node.desire(vec![wanted], vec![(id(allocation), detail)]).await;
-        node.until(|heard| heard.is_reaped(id(allocation))).await;
-        assert_eq!(node.heard.causes(id(allocation)), [cause]);
+        let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
+        node.send_desired(vec![entry], vec![(id(allocation), detail)]).await;
+        node.wait_until(|received| received.is_reaped(id(allocation))).await;
+        assert_eq!(node.received.causes(id(allocation)), [cause]);
     }
-    let made = folder.path().join("812/attempt-1").metadata().unwrap();
+    let made = directory.path().join("812/attempt-1").metadata().unwrap();
     assert_eq!((made.uid(), made.gid()), (nobody.uid.as_raw(), nobody.gid.as_raw()));
     let text = node.output(0, Writer::Prepare, Kind::Err);
     assert!(text.contains("on node n1: Permission denied\n"), "{text}");
 }
 
 #[tokio::test]
-async fn a_step_that_takes_its_time_is_told() {
+async fn a_slow_step_is_reported() {
     let mut node = Node::start().await;
     node.run(1, "command: 'true'\nprepare: sleep 1000").await;
-    let told = async {
+    let poll_step = async {
         loop {
             let (_, shares) = node.handle.shares().await.unwrap();
             match shares.iter().find_map(|share| share.preparing.clone()) {
@@ -190,10 +195,11 @@ async fn a_step_that_takes_its_time_is_told() {
             }
         }
     };
-    let (step, _) = tokio::time::timeout(PATIENCE, told).await.expect("the node says what it does");
+    let (step, _) =
+        tokio::time::timeout(TIMEOUT, poll_step).await.expect("the node reports its step");
     assert_eq!(step, "prepare");
-    node.desire(Vec::new(), Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
+    node.send_desired(Vec::new(), Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
 }
 
 #[tokio::test]
@@ -205,27 +211,30 @@ async fn a_step_that_takes_too_long_is_named() {
     }
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
-    node.desire(vec![wanted(1, one(), phase)], Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    let said = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(said.starts_with("begun\nprepare: not ready after "), "{said}");
+    node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let errors = node.output(0, Writer::Prepare, Kind::Err);
+    assert!(errors.starts_with("begun\nprepare: not ready after "), "{errors}");
 }
 
-/// What the agent that dies did not get to undo, the next one does.
+/// The next agent undoes the steps that a killed agent could not.
 #[test]
 fn nothing_is_left_of_steps_whose_agent_was_killed_as_root() {
     let root = Root::new();
     let mut agent = Agent::start(root.path());
     agent.lease(LONG_MS);
     let detail = assignment("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
-    agent.desire(&set(1, vec![wanted(1, one(), DesiredPhase::Run)]), &[(id(1), detail)]);
+    agent.send_desired(
+        &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
+        &[(id(1), detail)],
+    );
     let job = root.path().join("jobs/812");
     eventually("a step runs", || job.join("1-0/begun").exists());
     agent.kill();
     let mut agent = Agent::start(root.path());
     agent.lease(LONG_MS);
-    agent.desire(&set(2, Vec::new()), &[]);
-    agent.until(&mut Heard::default(), |heard| heard.is_reaped(id(1)));
+    agent.send_desired(&desired_set(2, Vec::new()), &[]);
+    agent.wait_until(&mut ReportLog::default(), |received| received.is_reaped(id(1)));
     let support = need_cgroups(root.path(), &[]);
     let groups = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
     let groups: Vec<_> = groups.map(|group| group.join("1-0")).collect();

@@ -1,18 +1,18 @@
-//! Who hears the signal that asks a job to stop: main processes, or everybody.
+//! Which processes receive the stop signal: the main processes, or all.
 
-use crate::machine::world::{LONG_MS, Node, eventually, id, one, output, wanted};
+use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
-/// Two lines for a shell: the second program runs as a child of it.
-const LINES: &str = r#"command: |
+/// A shell script, whose worker runs as a child of the shell.
+const SHELL_SCRIPT: &str = r#"command: |
   W='trap "echo worker; exit 3" TERM; echo on; while :; do sleep 0.01; done'
   sh -c "$W"
   echo after
 "#;
 
-/// A program with two workers, which it stops itself before it ends.
+/// A program with two workers, which it stops itself before it exits.
 const WORKERS: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal
@@ -37,17 +37,17 @@ const WORKERS: &str = r#"command: |
   '
 "#;
 
-async fn stopped(yaml: &str, running: usize) -> (ExitCause, Vec<String>) {
+async fn run_and_stop(yaml: &str, running: usize) -> (ExitCause, Vec<String>) {
     let mut node = Node::start().await;
     node.run(1, yaml).await;
-    node.until(|heard| heard.started(id(1)) == 1).await;
+    node.wait_until(|received| received.started(id(1)) == 1).await;
     let root = node.root.path().to_path_buf();
     let out = || output(&root, 0, Writer::Rank(0), Kind::Out);
     eventually("it runs", || out().lines().filter(|line| *line == "on").count() == running);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
-    node.desire(vec![wanted(1, one(), stop)], Vec::new()).await;
-    node.until(|heard| heard.is_reaped(id(1))).await;
-    let (cause, status, _) = node.heard.exits(id(1))[0];
+    node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
+    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let (cause, status, _) = node.received.exits(id(1))[0];
     assert_eq!(cause, ExitCause::Preempted);
     let mut lines: Vec<String> = out().lines().skip(running).map(String::from).collect();
     lines.sort_unstable();
@@ -56,29 +56,29 @@ async fn stopped(yaml: &str, running: usize) -> (ExitCause, Vec<String>) {
 
 #[tokio::test]
 async fn a_shell_exits_and_the_program_that_it_waits_for_gets_the_signal() {
-    let (status, lines) = stopped(LINES, 1).await;
+    let (status, lines) = run_and_stop(SHELL_SCRIPT, 1).await;
     assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
 }
 
 #[tokio::test]
-async fn if_everybody_is_asked_everybody_hears_it() {
-    let yaml = format!("{LINES}stop: {{ to: all }}\n");
-    let (status, lines) = stopped(&yaml, 1).await;
-    // The shell ends at once, and what it waited for still has its time.
+async fn with_stop_to_all_every_process_gets_the_signal() {
+    let yaml = format!("{SHELL_SCRIPT}stop: {{ to: all }}\n");
+    let (status, lines) = run_and_stop(&yaml, 1).await;
+    // The shell exits immediately, and its child still gets the grace period.
     assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
 }
 
 #[tokio::test]
 async fn a_program_has_time_to_stop_its_workers() {
-    let (status, lines) = stopped(WORKERS, 2).await;
+    let (status, lines) = run_and_stop(WORKERS, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGUSR1", "worker SIGUSR1"]);
 }
 
 #[tokio::test]
-async fn workers_that_are_asked_too_end_before_their_program_does() {
+async fn with_stop_to_all_workers_exit_before_their_parent() {
     let yaml = format!("{WORKERS}stop: {{ to: all }}\nenv: {{ ASKED: '1' }}\n");
-    let (status, lines) = stopped(&yaml, 2).await;
+    let (status, lines) = run_and_stop(&yaml, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGTERM", "worker SIGTERM"]);
 }

@@ -1,42 +1,43 @@
-//! What jobs leave on the disk of a node cannot stop its agent.
+//! Files that jobs leave on a node's disk cannot crash or block its agent.
 
 use crate::machine::world::{Agent, Node, Root, eventually, id};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use yard_common::ExitCause;
 
-/// Makes 16,000 directories in each other: whoever removes them one call in the other dies.
+/// Creates 16,000 nested directories. A recursive removal would overflow the stack.
 const DEEP: &str = "import os\nos.chdir(os.environ['YARD_JOB_TEMP'])\n\
                     for _ in range(16000):\n  os.mkdir('d')\n  os.chdir('d')";
 
-fn is_empty(at: &Path) -> bool {
-    std::fs::read_dir(at).is_ok_and(|mut entries| entries.next().is_none())
+fn is_empty(directory: &Path) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Some disks take milliseconds for the removal of a directory: in memory, if there is a place.
+/// A data directory in memory, if possible: some disks take milliseconds to remove a directory.
 fn quick_root() -> Root {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { Root::below(memory) } else { Root::new() }
 }
 
 #[tokio::test]
-async fn an_agent_outlives_the_deepest_tree() {
+async fn an_agent_survives_a_very_deep_directory_tree() {
     let mut node = Node::with(quick_root(), "n1", |_| {}).await;
     assert_eq!(
-        node.end_of(1, &format!("command: [python3, -c, {DEEP:?}]")).await,
+        node.run_to_exit(1, &format!("command: [python3, -c, {DEEP:?}]")).await,
         ExitCause::Exited(0)
     );
-    node.desire(Vec::new(), Vec::new()).await;
-    let (jobs, trash) = (node.root.path().join("jobs"), node.root.path().join("trash"));
+    node.send_desired(Vec::new(), Vec::new()).await;
+    let jobs = node.root.path().join("jobs");
+    let trash = node.root.path().join("trash");
     eventually("nothing is left of the job", || is_empty(&jobs) && is_empty(&trash));
-    assert_eq!(node.end_of(2, "command: 'true'").await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(2, "command: 'true'").await, ExitCause::Exited(0));
     assert!(node.handle.litter().borrow().is_none());
     node.handle.shutdown().await.unwrap();
 }
 
-/// An agent that died of it is started again and again.
+/// If such a tree crashed the agent, it would do so at every restart.
 #[test]
-fn an_agent_starts_over_the_deepest_tree() {
+fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     let root = quick_root();
     let trash = root.path().join("trash");
     std::fs::create_dir_all(trash.join("1")).unwrap();
@@ -45,25 +46,28 @@ fn an_agent_starts_over_the_deepest_tree() {
     assert!(deep.status().unwrap().success());
     let agent = Agent::start(root.path());
     eventually("the trash is empty", || is_empty(&trash));
-    agent.leave();
+    agent.shutdown();
 }
 
-/// Many files are removed beside other jobs. `YARD_ALL_MOMENTS=1`: a million, on a real disk, with
-/// the time that it takes.
+/// Other jobs run while many files are removed. With `YARD_ALL_MOMENTS=1`, the test uses a million
+/// files on a real disk, and prints the timing.
 #[tokio::test]
-async fn others_run_while_much_is_removed() {
-    let all = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let (count, root) = if all { (1_000_000, Root::new()) } else { (5_000, quick_root()) };
+async fn other_jobs_run_while_many_files_are_removed() {
+    let is_full_scale = std::env::var_os("YARD_ALL_MOMENTS").is_some();
+    let (count, root) =
+        if is_full_scale { (1_000_000, Root::new()) } else { (5_000, quick_root()) };
     let mut node = Node::with(root, "n1", |_| {}).await;
     let make = format!("import os\nfor n in range({count}):\n  os.mknod(str(n))");
     let make = format!("command: [python3, -c, {make:?}]");
-    assert_eq!(node.end_of(1, &make).await, ExitCause::Exited(0));
-    let (begin, trash) = (Instant::now(), node.root.path().join("trash"));
-    let (mut others, mut longest) = (1, Duration::ZERO);
+    assert_eq!(node.run_to_exit(1, &make).await, ExitCause::Exited(0));
+    let begin = Instant::now();
+    let trash = node.root.path().join("trash");
+    let mut others = 1;
+    let mut longest = Duration::ZERO;
     while others == 1 || !is_empty(&trash) {
         let begin = Instant::now();
         others += 1;
-        assert_eq!(node.end_of(others, "command: 'true'").await, ExitCause::Exited(0));
+        assert_eq!(node.run_to_exit(others, "command: 'true'").await, ExitCause::Exited(0));
         longest = longest.max(begin.elapsed());
     }
     println!("{count} files: {:?}, {others} jobs, the longest {longest:?}", begin.elapsed());
@@ -71,38 +75,40 @@ async fn others_run_while_much_is_removed() {
     node.handle.shutdown().await.unwrap();
 }
 
-/// Of a mount that a job left only people can say what is to become of it. One in the place of the
-/// scratch directory itself cannot even be moved.
+/// Only an operator can decide about a mount that a job left behind. If it covers the scratch
+/// directory itself, that directory cannot even be moved to the trash.
 #[tokio::test]
-async fn a_mount_that_is_left_is_told_and_what_is_in_it_stays_as_root() {
+async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    for place in ["jobs/812/1-0/m", "jobs/812/1-0"] {
+    for relative_path in ["jobs/812/1-0/m", "jobs/812/1-0"] {
         let mut node = Node::start().await;
-        let (at, gate) = (node.root.path().join(place), node.root.path().join("gate"));
-        let until = format!("until test -e {}; do sleep 0.1; done", gate.display());
-        node.run(1, &format!("command: 'mkdir $YARD_JOB_TEMP/m; {until}'")).await;
+        let target = node.root.path().join(relative_path);
+        let gate = node.root.path().join("gate");
+        let wait_for_gate = format!("until test -e {}; do sleep 0.1; done", gate.display());
+        node.run(1, &format!("command: 'mkdir $YARD_JOB_TEMP/m; {wait_for_gate}'")).await;
         eventually("the directory is there", || node.root.path().join("jobs/812/1-0/m").is_dir());
         let other = tempfile::tempdir().unwrap();
         std::fs::write(other.path().join("kept"), "").unwrap();
-        let (bind, none) = (nix::mount::MsFlags::MS_BIND, None::<&str>);
-        nix::mount::mount(Some(other.path()), &at, none, bind, none).unwrap();
+        let bind = nix::mount::MsFlags::MS_BIND;
+        let none = None::<&str>;
+        nix::mount::mount(Some(other.path()), &target, none, bind, none).unwrap();
         std::fs::write(&gate, "").unwrap();
-        node.until(|heard| heard.is_reaped(id(1))).await;
-        let mut litter = node.handle.litter();
-        let told = litter.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-        assert!(told.why.ends_with(": it contains a mount point"), "{told:?}");
+        node.wait_until(|received| received.is_reaped(id(1))).await;
+        let mut cleanup_failure = node.handle.litter();
+        let failure = cleanup_failure.wait_for(Option::is_some).await.unwrap().clone().unwrap();
+        assert!(failure.why.ends_with(": it contains a mount point"), "{failure:?}");
         assert!(other.path().join("kept").exists());
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
         let root = node.root.path().display().to_string();
-        let mut places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        let mounted = places.find(|at| at.starts_with(&root)).unwrap();
-        let of_job = mounted.strip_suffix("/m").unwrap_or(mounted);
-        assert!(told.why.contains(of_job), "{told:?}, {mounted}");
+        let mut mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        let mounted = mount_points.find(|path| path.starts_with(&root)).unwrap();
+        let job_directory = mounted.strip_suffix("/m").unwrap_or(mounted);
+        assert!(failure.why.contains(job_directory), "{failure:?}, {mounted}");
         nix::mount::umount(mounted).unwrap();
         node.handle.clean_all().await.unwrap();
-        litter.wait_for(Option::is_none).await.unwrap();
+        cleanup_failure.wait_for(Option::is_none).await.unwrap();
         assert!(is_empty(&node.root.path().join("trash")));
-        assert!(!at.exists());
+        assert!(!target.exists());
         node.handle.shutdown().await.unwrap();
     }
 }

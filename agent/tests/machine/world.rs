@@ -1,4 +1,4 @@
-//! What the stories have in common: a node with a driver, and what a coordinator would say.
+//! The test harness: a node with a driver, and the messages that a coordinator would send it.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -23,11 +23,11 @@ use yard_core::agent::{
 };
 use yard_core::launch;
 
-/// The program that is shim and killable agent.
+/// The test executable, which acts as the shim and as a killable agent.
 pub(crate) const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
-/// No story takes this long. What waits longer fails.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-/// A lease that nobody outlives.
+/// The timeout of every wait. It only detects hangs.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+/// A lease duration that outlasts every test.
 pub(crate) const LONG_MS: u64 = 3_600_000;
 
 /// An assignment of group 0.
@@ -39,7 +39,7 @@ pub(crate) fn id(allocation: u64) -> AssignmentId {
 pub(crate) fn assignment(yaml: &str) -> Assignment {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let ranks = spec.ranks_per_node.fixed().map_or(1, |ranks| ranks.get());
-    let own = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
     let tasks = spec.sweep.iter().flat_map(|sweep| {
         (0..spec.task_count().unwrap_or(1)).map(move |task| (task, sweep.task(task)))
     });
@@ -55,7 +55,7 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
         workspace: "default".into(),
         experiment: None,
         owner: "ann".into(),
-        login: Some(own.name),
+        login: Some(user.name),
         spec: spec.to_json(),
         task_count: spec.task_count().unwrap_or(1),
         group: 0,
@@ -86,7 +86,7 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
     }
 }
 
-/// With its launch spec in place of the job's text, as a coordinator of today tells it.
+/// Replaces the job file with a launch spec, as a current coordinator does.
 fn compiled(assignment: Assignment) -> Assignment {
     let nodes = assignment.nodes.iter();
     let nodes: Vec<_> = nodes
@@ -103,8 +103,12 @@ fn compiled(assignment: Assignment) -> Assignment {
     Assignment { launch, spec: String::new(), ..assignment }
 }
 
-/// What the coordinator wants of one assignment.
-pub(crate) fn wanted(allocation: u64, chain: Chain, phase: DesiredPhase) -> DesiredAssignment {
+/// The desired set's entry for one assignment.
+pub(crate) fn desired_entry(
+    allocation: u64,
+    chain: Chain,
+    phase: DesiredPhase,
+) -> DesiredAssignment {
     DesiredAssignment {
         id: id(allocation),
         job: JobId(812),
@@ -120,17 +124,17 @@ pub(crate) fn wanted(allocation: u64, chain: Chain, phase: DesiredPhase) -> Desi
 }
 
 /// The chain of one task.
-pub(crate) fn one() -> Chain {
+pub(crate) fn single_task() -> Chain {
     Chain::one(0, AttemptNumber(1))
 }
 
-/// A set of the given generation.
-pub(crate) fn set(generation: u64, assignments: Vec<DesiredAssignment>) -> Desired {
+/// A desired set of the given generation.
+pub(crate) fn desired_set(generation: u64, assignments: Vec<DesiredAssignment>) -> Desired {
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }
 }
 
-/// A lease whose deadlines are all so far ahead.
+/// A lease whose deadlines are all `ahead_ms` from now.
 pub(crate) fn lease(ahead_ms: u64) -> Lease {
     let at_ms = yard_agent_sys::boot_ms() + ahead_ms;
     Lease {
@@ -155,7 +159,7 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
         cgroups,
         jobs_as_agent: false,
         cpus_bound: true,
-        // The stories run as whoever runs the tests.
+        // Jobs run as the user who runs the tests.
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
@@ -168,19 +172,19 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
     }
 }
 
-/// The control groups of this machine, under a name of the story's own.
+/// This machine's cgroup support, under a cgroup name that is unique to the test.
 pub(crate) fn cgroups(root: &Path) -> Support {
     Support::detect(&group_name(root))
 }
 
-/// The same for a test that needs these controllers, of either version.
+/// Like [`cgroups`], but fails unless these controllers are available in either version.
 pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> Support {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let support = cgroups(root);
     assert_ne!(support, Support::none(), "this test needs a writable /sys/fs/cgroup");
     for controller in controllers {
-        let mut found = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
-        let is_enabled = found.any(|name| name == controller);
+        let mut available = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
+        let is_enabled = available.any(|name| name == controller);
         assert!(is_enabled, "this test needs the cgroup controller {controller}: enable it");
     }
     support
@@ -191,8 +195,8 @@ pub(crate) fn group_name(root: &Path) -> String {
     format!("yard-test-{}", name.trim_start_matches('.'))
 }
 
-/// A directory of an agent, that leaves neither processes nor groups when the story is over, even
-/// if it went wrong.
+/// An agent's data directory. Dropping it removes the test's processes and cgroups, even after a
+/// failure.
 pub(crate) struct Root(TempDir);
 
 impl Root {
@@ -200,13 +204,13 @@ impl Root {
         Root(tempfile::tempdir().unwrap())
     }
 
-    /// Below a directory of the story's own.
+    /// A data directory below `directory`.
     pub(crate) fn below(directory: &Path) -> Root {
         Root(tempfile::tempdir_in(directory).unwrap())
     }
 
-    /// Outside the places that jobs have for themselves, and where other users can pass. Only
-    /// root can make it.
+    /// A data directory that other users can traverse, outside the jobs' private temporary
+    /// directories. Requires root.
     pub(crate) fn open_to_all() -> Root {
         let directory = tempfile::tempdir_in("/var/lib").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
@@ -227,14 +231,15 @@ impl Drop for Root {
         for group in groups {
             let inner = std::fs::read_dir(group).into_iter().flatten().flatten();
             for inner in inner.filter(|entry| entry.path().is_dir()) {
-                // A group empties a moment after its processes have ended: those that stood by end
-                // by themselves, and whoever inherits them reaps them.
-                let end = std::time::Instant::now() + Duration::from_secs(10);
-                while std::fs::remove_dir(inner.path()).is_err() && std::time::Instant::now() < end
+                // A cgroup empties shortly after its processes exit. Standby shims exit on their
+                // own, and their new parent reaps them.
+                let deadline = std::time::Instant::now() + Duration::from_secs(10);
+                while std::fs::remove_dir(inner.path()).is_err()
+                    && std::time::Instant::now() < deadline
                 {
                     let _ = std::fs::write(inner.path().join("cgroup.kill"), "1");
-                    let left = std::fs::read_to_string(inner.path().join("cgroup.procs"));
-                    for pid in left.iter().flat_map(|pids| pids.lines()) {
+                    let remaining = std::fs::read_to_string(inner.path().join("cgroup.procs"));
+                    for pid in remaining.iter().flat_map(|pids| pids.lines()) {
                         let pid = nix::unistd::Pid::from_raw(pid.parse().unwrap_or(0));
                         if pid.as_raw() > 1 {
                             let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL);
@@ -245,7 +250,7 @@ impl Drop for Root {
             }
             let _ = std::fs::remove_dir(group);
         }
-        // What jobs left may be too deep for whoever removes it otherwise.
+        // A job's directory tree may be too deep for `TempDir` to remove.
         let _ = yard_agent_base::tree::remove_whole(self.path());
     }
 }
@@ -254,70 +259,76 @@ impl Drop for Root {
 pub(crate) struct Node {
     pub(crate) root: Root,
     pub(crate) handle: Handle,
-    pub(crate) heard: Heard,
+    pub(crate) received: ReportLog,
     reports: tokio::sync::mpsc::Receiver<Report>,
     generation: u64,
 }
 
-/// What a coordinator has heard.
+/// The reports that a coordinator would have received.
 #[derive(Default, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct ReportLog {
     pub(crate) reports: Vec<Report>,
 }
 
-impl Heard {
-    /// How each task ended, in order, and with what evidence.
+impl ReportLog {
+    /// The exit cause, process status and blamed rank of each task, in order.
     pub(crate) fn exits(
         &self,
-        of: AssignmentId,
+        assignment: AssignmentId,
     ) -> Vec<(ExitCause, Option<ExitCause>, Option<u32>)> {
-        let of = self.reports.iter().filter(|report| report.assignment == of);
-        let exits = of.filter_map(|report| match &report.what {
+        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
+        let exits = matching.filter_map(|report| match &report.what {
             ReportKind::Exited(exits) => Some(exits),
             _ => None,
         });
-        let each = |exit: &Exit| {
-            let one = (exit.cause, exit.status, exit.rank);
-            vec![one; exit.link.tasks.len as usize]
+        let per_task = |exit: &Exit| {
+            let outcome = (exit.cause, exit.status, exit.rank);
+            vec![outcome; exit.link.tasks.len as usize]
         };
-        exits.flatten().flat_map(each).collect()
+        exits.flatten().flat_map(per_task).collect()
     }
 
-    /// The causes alone.
-    pub(crate) fn causes(&self, of: AssignmentId) -> Vec<ExitCause> {
-        self.exits(of).into_iter().map(|(cause, _, _)| cause).collect()
+    /// The exit cause of each task, in order.
+    pub(crate) fn causes(&self, assignment: AssignmentId) -> Vec<ExitCause> {
+        self.exits(assignment).into_iter().map(|(cause, _, _)| cause).collect()
     }
 
-    /// Tasks that were reported as started.
-    pub(crate) fn started(&self, of: AssignmentId) -> u32 {
-        let of = self.reports.iter().filter(|report| report.assignment == of);
-        of.map(|report| match &report.what {
-            ReportKind::Started(chain) => chain.len(),
-            _ => 0,
-        })
-        .sum()
+    /// The number of tasks that were reported as started.
+    pub(crate) fn started(&self, assignment: AssignmentId) -> u32 {
+        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
+        matching
+            .map(|report| match &report.what {
+                ReportKind::Started(chain) => chain.len(),
+                _ => 0,
+            })
+            .sum()
     }
 
-    /// Tasks that were given back.
-    pub(crate) fn recalled(&self, of: AssignmentId) -> u32 {
-        let of = self.reports.iter().filter(|report| report.assignment == of);
-        of.map(|report| match &report.what {
-            ReportKind::Recalled(tail) => tail.len(),
-            _ => 0,
-        })
-        .sum()
+    /// The number of tasks that were reported as recalled.
+    pub(crate) fn recalled(&self, assignment: AssignmentId) -> u32 {
+        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
+        matching
+            .map(|report| match &report.what {
+                ReportKind::Recalled(tail) => tail.len(),
+                _ => 0,
+            })
+            .sum()
     }
 
-    pub(crate) fn is_reaped(&self, of: AssignmentId) -> bool {
-        self.reports.iter().any(|r| r.assignment == of && r.what == ReportKind::Reaped)
+    pub(crate) fn is_reaped(&self, assignment: AssignmentId) -> bool {
+        self.reports
+            .iter()
+            .any(|report| report.assignment == assignment && report.what == ReportKind::Reaped)
     }
 
-    pub(crate) fn is_ready(&self, of: AssignmentId) -> bool {
-        self.reports.iter().any(|r| r.assignment == of && r.what == ReportKind::Ready)
+    pub(crate) fn is_ready(&self, assignment: AssignmentId) -> bool {
+        self.reports
+            .iter()
+            .any(|report| report.assignment == assignment && report.what == ReportKind::Ready)
     }
 
-    /// Takes a report in; one that was heard before changes nothing.
-    pub(crate) fn hear(&mut self, report: Report) {
+    /// Records a report, unless it is a duplicate.
+    pub(crate) fn record(&mut self, report: Report) {
         if self.reports.last().is_none_or(|last| last.sequence < report.sequence) {
             self.reports.push(report);
         }
@@ -336,50 +347,50 @@ impl Node {
         let handle = Driver::start(options).await.unwrap();
         let reports = handle.connected(Sequence(0)).await.unwrap();
         handle.lease(lease(LONG_MS)).await.unwrap();
-        Node { root, handle, reports, heard: Heard::default(), generation: 0 }
+        Node { root, handle, reports, received: ReportLog::default(), generation: 0 }
     }
 
-    pub(crate) async fn desire(
+    pub(crate) async fn send_desired(
         &mut self,
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
     ) {
         let details = details.into_iter().map(|(id, detail)| (id, compiled(detail))).collect();
-        self.desire_as_told(assignments, details).await;
+        self.send_desired_uncompiled(assignments, details).await;
     }
 
-    /// With details as they are.
-    pub(crate) async fn desire_as_told(
+    /// Sends a desired set without compiling the details into launch specs.
+    pub(crate) async fn send_desired_uncompiled(
         &mut self,
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
     ) {
         self.generation += 1;
-        self.handle.desired(set(self.generation, assignments), details).await.unwrap();
+        self.handle.desired(desired_set(self.generation, assignments), details).await.unwrap();
     }
 
-    /// Runs one job of one node.
+    /// Starts a single-node job.
     pub(crate) async fn run(&mut self, allocation: u64, yaml: &str) {
-        let wanted = wanted(allocation, one(), DesiredPhase::Run);
-        self.desire(vec![wanted], vec![(id(allocation), assignment(yaml))]).await;
+        let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
+        self.send_desired(vec![entry], vec![(id(allocation), assignment(yaml))]).await;
     }
 
-    /// Hears reports until something holds.
-    pub(crate) async fn until(&mut self, holds: impl Fn(&Heard) -> bool) {
-        while !holds(&self.heard) {
-            let next = tokio::time::timeout(PATIENCE, self.reports.recv()).await;
-            let report = next.unwrap_or_else(|_| panic!("heard only {:#?}", self.heard));
-            let report = report.expect("the driver goes on");
+    /// Receives and acknowledges reports until the condition holds.
+    pub(crate) async fn wait_until(&mut self, condition: impl Fn(&ReportLog) -> bool) {
+        while !condition(&self.received) {
+            let next = tokio::time::timeout(TIMEOUT, self.reports.recv()).await;
+            let report = next.unwrap_or_else(|_| panic!("received only {:#?}", self.received));
+            let report = report.expect("the driver is running");
             self.handle.acknowledged(report.sequence).await.unwrap();
-            self.heard.hear(report);
+            self.received.record(report);
         }
     }
 
-    /// Runs a job to its end, and says how it ended.
-    pub(crate) async fn end_of(&mut self, allocation: u64, yaml: &str) -> ExitCause {
+    /// Runs a job until it is reaped, and returns its exit cause.
+    pub(crate) async fn run_to_exit(&mut self, allocation: u64, yaml: &str) -> ExitCause {
         self.run(allocation, yaml).await;
-        self.until(|heard| heard.is_reaped(id(allocation))).await;
-        self.heard.causes(id(allocation))[0]
+        self.wait_until(|received| received.is_reaped(id(allocation))).await;
+        self.received.causes(id(allocation))[0]
     }
 
     pub(crate) fn output(&self, task: u32, writer: Writer, kind: Kind) -> String {
@@ -387,11 +398,11 @@ impl Node {
     }
 }
 
-/// What a rank wrote in the first attempt of a task.
+/// The start of a log of a task's first attempt.
 pub(crate) fn output(root: &Path, task: u32, writer: Writer, kind: Kind) -> String {
     let logs = AttemptLogs::new(&Paths::new(root), JobId(812), task, AttemptNumber(1));
     let reader = match logs.open(writer, kind) {
-        // Errors have a file from their first byte on.
+        // The stderr file is created with its first byte.
         Err(LogError::Missing) if kind == Kind::Err => return String::new(),
         reader => reader.unwrap(),
     };
@@ -400,17 +411,17 @@ pub(crate) fn output(root: &Path, task: u32, writer: Writer, kind: Kind) -> Stri
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Looks until something holds that nobody tells of, such as a file.
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = std::time::Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(std::time::Instant::now() < end, "it never came about: {what}");
+/// Polls for a condition that no report announces, such as a file.
+pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(std::time::Instant::now() < deadline, "timed out waiting until: {description}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// Whether a process lives.
-pub(crate) fn lives(pid: i32) -> bool {
+/// Whether a process exists and is not a zombie.
+pub(crate) fn is_alive(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     state.is_some_and(|state| !matches!(state, 'Z' | 'X'))
@@ -422,7 +433,7 @@ pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
     lines.map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
-/// An agent in a process of its own, to be killed.
+/// An agent in its own process, so that a test can kill it.
 pub(crate) struct Agent {
     child: Child,
     input: ChildStdin,
@@ -438,7 +449,7 @@ impl Agent {
         Agent::run(Command::new(HOST).arg("agent").arg(root).arg(cgroup))
     }
 
-    /// By a command that becomes the agent.
+    /// Starts an agent with a command that execs it.
     pub(crate) fn run(command: &mut Command) -> Agent {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let input = child.stdin.take().unwrap();
@@ -454,76 +465,85 @@ impl Agent {
         Agent { child, input, lines }
     }
 
-    fn say(&mut self, line: &str) {
-        // An agent that was killed does not hear it.
+    fn send_line(&mut self, line: &str) {
+        // Ignore errors: the agent may have been killed.
         let _ = writeln!(self.input, "{line}");
     }
 
     pub(crate) fn lease(&mut self, ahead_ms: u64) {
-        self.say(&format!("lease {ahead_ms} {ahead_ms}"));
+        self.send_line(&format!("lease {ahead_ms} {ahead_ms}"));
     }
 
-    /// A lease after which `fenced` ranks live on.
+    /// Grants a lease with a separate deadline for `fenced` ranks.
     pub(crate) fn lease_fenced(&mut self, ahead_ms: u64, fenced_ms: u64) {
-        self.say(&format!("lease {ahead_ms} {fenced_ms}"));
+        self.send_line(&format!("lease {ahead_ms} {fenced_ms}"));
     }
 
     pub(crate) fn acknowledge(&mut self, up_to: Sequence) {
-        self.say(&format!("acknowledged {up_to}"));
+        self.send_line(&format!("acknowledged {up_to}"));
     }
 
-    pub(crate) fn desire(&mut self, set: &Desired, details: &[(AssignmentId, Assignment)]) {
-        let hex = |bytes: Vec<u8>| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-        let set = hex(minicbor::to_vec(set).unwrap());
+    pub(crate) fn send_desired(
+        &mut self,
+        desired: &Desired,
+        details: &[(AssignmentId, Assignment)],
+    ) {
+        let hex =
+            |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let desired = hex(minicbor::to_vec(desired).unwrap());
         let details = hex(minicbor::to_vec(details).unwrap());
-        self.say(&format!("desired {set} {details}"));
+        self.send_line(&format!("desired {desired} {details}"));
     }
 
     /// The next report.
     pub(crate) fn report(&mut self) -> Report {
-        decode(&self.lines.recv_timeout(PATIENCE).expect("the agent reports"))
+        decode(&self.lines.recv_timeout(TIMEOUT).expect("the agent reports"))
     }
 
-    /// Hears reports until something holds.
-    pub(crate) fn until(&mut self, heard: &mut Heard, holds: impl Fn(&Heard) -> bool) {
-        while !holds(heard) {
+    /// Receives and acknowledges reports until the condition holds.
+    pub(crate) fn wait_until(
+        &mut self,
+        received: &mut ReportLog,
+        condition: impl Fn(&ReportLog) -> bool,
+    ) {
+        while !condition(received) {
             let report = self.report();
             self.acknowledge(report.sequence);
-            heard.hear(report);
+            received.record(report);
         }
     }
 
-    /// Hears reports until something holds. Returns false if the agent died first.
-    pub(crate) fn until_or_death(
+    /// Like [`Agent::wait_until`], but returns false if the agent dies first.
+    pub(crate) fn wait_until_or_death(
         &mut self,
-        heard: &mut Heard,
-        holds: impl Fn(&Heard) -> bool,
+        received: &mut ReportLog,
+        condition: impl Fn(&ReportLog) -> bool,
     ) -> bool {
-        while !holds(heard) {
-            let report = match self.lines.recv_timeout(PATIENCE) {
+        while !condition(received) {
+            let report = match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) => decode(&line),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return false,
-                Err(mpsc::RecvTimeoutError::Timeout) => panic!("heard only {heard:#?}"),
+                Err(mpsc::RecvTimeoutError::Timeout) => panic!("received only {received:#?}"),
             };
             self.acknowledge(report.sequence);
-            heard.hear(report);
+            received.record(report);
         }
         true
     }
 
-    /// Its process.
+    /// The agent's pid.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// As one that is stopped in order.
-    pub(crate) fn leave(self) {
+    /// Stops the agent gracefully, by closing its standard input.
+    pub(crate) fn shutdown(self) {
         let Agent { mut child, input, .. } = self;
         drop(input);
         assert!(child.wait().unwrap().success());
     }
 
-    /// As `kill -9` does.
+    /// Kills the agent with SIGKILL.
     pub(crate) fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -531,8 +551,8 @@ impl Agent {
 }
 
 fn decode(line: &str) -> Report {
-    let digit = |at: usize| u8::from_str_radix(&line[at..at + 2], 16).unwrap();
-    let bytes: Vec<u8> = (0..line.len()).step_by(2).map(digit).collect();
+    let byte_at = |offset: usize| u8::from_str_radix(&line[offset..offset + 2], 16).unwrap();
+    let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte_at).collect();
     minicbor::decode(&bytes).unwrap()
 }
 

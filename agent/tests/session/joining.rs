@@ -1,8 +1,10 @@
-//! A machine becomes a node, once.
+//! A machine joins the cluster as a node, exactly once.
 
 use crate::session::cluster::Cluster;
 use crate::session::member::Event;
-use crate::session::node::{Root, detail, join_options, joined, options, set, told};
+use crate::session::node::{
+    Root, desired_message, desired_set, detail, join_cluster, join_options, options,
+};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use yard_agent::join::{JoinError, join};
@@ -14,51 +16,53 @@ use yard_core::command::Inventory;
 use yard_proto::internal::Hello;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
-/// Requests to join that were heard so far.
-fn asked(cluster: &mut Cluster) -> Vec<Event> {
-    let mut all = Vec::new();
+/// Drains the events so far, which are all join requests.
+fn join_requests(cluster: &mut Cluster) -> Vec<Event> {
+    let mut events = Vec::new();
     while let Ok(event) = cluster.events.try_recv() {
-        all.push(event);
+        events.push(event);
     }
-    all
+    events
 }
 
 #[tokio::test]
-async fn a_good_token_makes_a_node() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
+async fn a_valid_token_creates_a_node() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
     let token = cluster.token();
     let options = join_options(&root, token.clone(), vec![cluster.address(1)]);
     let node = join(options.clone()).await.unwrap();
     assert_eq!((node.node, &*node.name), (NodeId(7), "n1"));
-    let folder = root.path().join("identity");
-    let identity = Identity::load(&folder).unwrap();
+    let directory = root.path().join("identity");
+    let identity = Identity::load(&directory).unwrap();
     assert_eq!(identity.peer().principal, Principal::Node(NodeId(7)));
     assert_eq!(identity.trust().fingerprint(), token.fingerprint);
-    let mode = |name: &str| std::fs::metadata(folder.join(name)).unwrap().mode() & 0o777;
+    let mode = |name: &str| std::fs::metadata(directory.join(name)).unwrap().mode() & 0o777;
     assert_eq!((mode("identity.pem"), mode("node")), (0o600, 0o600));
-    assert!(!folder.join("join").exists());
-    // Again, with the token that it has joined with: nothing is asked.
-    assert_eq!(asked(&mut cluster).len(), 1);
+    assert!(!directory.join("join").exists());
+    // Joining again with the same token sends no request.
+    assert_eq!(join_requests(&mut cluster).len(), 1);
     assert_eq!(join(options).await.unwrap(), node);
-    assert!(asked(&mut cluster).is_empty());
+    assert!(join_requests(&mut cluster).is_empty());
 }
 
 #[tokio::test]
-async fn a_retry_asks_for_the_very_same() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
+async fn a_retry_repeats_the_same_join_request() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
     let mut options = join_options(&root, cluster.token(), vec![cluster.address(1)]);
-    // The first process gives up without having heard of its success.
-    cluster.book.lock().unwrap().joins_lost = 1;
+    // The first process gives up because the reply to its successful request is lost.
+    cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.patience = Duration::ZERO;
     let error = join(options.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::Nobody { .. }), "{error}");
-    // The second hears of it, but only at its second try; and it has another name in mind.
-    cluster.book.lock().unwrap().joins_lost = 1;
+    // The second process, with another node name, gets the reply at its second try.
+    cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.patience = Duration::from_secs(30);
     options.name = "other".into();
     let node = join(options).await.unwrap();
     assert_eq!((node.node, &*node.name), (NodeId(7), "n1"));
-    let ids: Vec<_> = asked(&mut cluster)
+    let ids: Vec<_> = join_requests(&mut cluster)
         .into_iter()
         .map(|event| match event {
             Event::Join(request, key_sha256) => (request, key_sha256),
@@ -70,17 +74,19 @@ async fn a_retry_asks_for_the_very_same() {
 
 #[tokio::test]
 async fn a_used_token_is_refused_and_leaves_no_node() {
-    let (first, second, cluster) = (Root::new(), Root::new(), Cluster::start(1).await);
+    let first = Root::new();
+    let second = Root::new();
+    let cluster = Cluster::start(1).await;
     let token = cluster.token();
-    let at = vec![cluster.address(1)];
-    join(join_options(&first, token.clone(), at.clone())).await.unwrap();
-    let error = join(join_options(&second, token.clone(), at.clone())).await.unwrap_err();
+    let addresses = vec![cluster.address(1)];
+    join(join_options(&first, token.clone(), addresses.clone())).await.unwrap();
+    let error = join(join_options(&second, token.clone(), addresses.clone())).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "the cluster refused the join request: the token is not valid (Y2012)"
     );
-    // The first directory is taken, whatever token comes.
-    let error = join(join_options(&first, cluster.token(), at)).await.unwrap_err();
+    // The first directory already belongs to a node, so even a new token is refused.
+    let error = join(join_options(&first, cluster.token(), addresses)).await.unwrap_err();
     assert!(matches!(error, JoinError::Taken { .. }), "{error}");
     let error = Service::start(options(&second)).await.unwrap_err();
     assert!(matches!(error, ServiceError::NotJoined(_)), "{error}");
@@ -89,23 +95,25 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
 }
 
 #[tokio::test]
-async fn a_foreign_cluster_never_hears_the_secret() {
-    let (root, cluster, mut foreign) =
-        (Root::new(), Cluster::start(1).await, Cluster::start(1).await);
+async fn a_foreign_cluster_never_receives_the_secret() {
+    let root = Root::new();
+    let cluster = Cluster::start(1).await;
+    let mut foreign = Cluster::start(1).await;
     let token = cluster.token();
-    // It would even be let in there: only the CAs differ.
-    foreign.book.lock().unwrap().tokens.insert(token.id, token.secret.sha256());
+    // The foreign cluster would accept the token: only the CAs differ.
+    foreign.shared.lock().unwrap().tokens.insert(token.id, token.secret.sha256());
     let options = join_options(&root, token, vec![foreign.address(1)]);
     let error = join(options).await.unwrap_err();
     assert!(matches!(error, JoinError::Foreign { .. }), "{error}");
     assert!(error.to_string().contains("the secret was not sent"), "{error}");
-    assert!(asked(&mut foreign).is_empty());
+    assert!(join_requests(&mut foreign).is_empty());
     assert!(!root.path().join("identity/node").exists());
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_before_anything_is_asked() {
-    let (root, cluster) = (Root::new(), Cluster::start(1).await);
+async fn invalid_options_are_rejected_before_any_request() {
+    let root = Root::new();
+    let cluster = Cluster::start(1).await;
     let good = join_options(&root, cluster.token(), vec![cluster.address(1)]);
     let login = Token::mint(TokenKind::Login, good.token.fingerprint);
     let error = join(yard_agent::join::Options { token: login, ..good.clone() }).await.unwrap_err();
@@ -117,8 +125,9 @@ async fn what_cannot_be_is_refused_before_anything_is_asked() {
 
 #[tokio::test]
 async fn a_directory_has_one_agent() {
-    let (root, cluster) = (Root::new(), Cluster::start(1).await);
-    joined(&root, &cluster).await;
+    let root = Root::new();
+    let cluster = Cluster::start(1).await;
+    join_cluster(&root, &cluster).await;
     let handle = Service::start(options(&root)).await.unwrap();
     let error = Service::start(options(&root)).await.unwrap_err();
     assert!(matches!(error, ServiceError::InUse(_)), "{error}");
@@ -126,17 +135,18 @@ async fn a_directory_has_one_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_knows_less_than_the_cluster_begins_anew() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
-    joined(&root, &cluster).await;
-    cluster.wills[&1].lock().unwrap().heard = 7;
+async fn an_agent_that_is_behind_the_cluster_starts_with_a_new_boot_id() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
+    join_cluster(&root, &cluster).await;
+    cluster.behaviors[&1].lock().unwrap().reported_sequence = 7;
     let running = tokio::spawn(yard_agent::service::run(options(&root)));
     let boot = |hello: Hello| Inventory::from_payload(&hello.inventory).unwrap().boot;
     let first = boot(cluster.hello().await.1);
     let (member, hello) = cluster.hello().await;
-    assert_ne!(first, boot(hello), "the cluster ends what it believes to run there");
-    // Its reports go on where those end that were heard.
-    cluster.say(member, told(&set(2, &[57]), vec![detail(57, "true")])).await;
+    assert_ne!(first, boot(hello), "a new boot id makes the cluster end its old attempts");
+    // Its reports continue after the last one that the cluster received.
+    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, "true")])).await;
     let reports = cluster.reports(true, |report| report.what == ReportKind::Reaped).await;
     assert_eq!(reports[0].1.sequence, Sequence(8));
     running.abort();

@@ -1,8 +1,10 @@
-//! Renewals, certificates, and leaving on purpose.
+//! Lease renewals, certificate rotation and planned agent restarts.
 
-use crate::session::cluster::{Cluster, PATIENCE};
+use crate::session::cluster::{Cluster, TIMEOUT};
 use crate::session::member::Event;
-use crate::session::node::{Root, detail, id, joined, options, set, started, told};
+use crate::session::node::{
+    Root, desired_message, desired_set, detail, id, join_cluster, options, start_agent,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -30,51 +32,54 @@ fn deadlines(root: &Root) -> Lease {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewals_reach_every_member_and_a_stuck_one_delays_nobody() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(3).await);
-    // The leader tells of the others.
-    cluster.book.lock().unwrap().told_at_join = 1;
-    cluster.wills[&2].lock().unwrap().stuck = true;
-    joined(&root, &cluster).await;
-    let handle = started(&root).await;
-    let mut heard = BTreeSet::new();
-    while heard.len() < 3 {
+async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(3).await;
+    // The join reply names one coordinator, and the leader announces the others.
+    cluster.shared.lock().unwrap().members_in_join_reply = 1;
+    cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
+    join_cluster(&root, &cluster).await;
+    let handle = start_agent(&root).await;
+    let mut reached = BTreeSet::new();
+    while reached.len() < 3 {
         let (member, renewal) = cluster.next(renewed).await;
         assert_eq!((renewal.node, renewal.lease), (NodeId(7), LeaseId(1)));
         assert_eq!(renewal.lease_ms, 3_000);
-        heard.insert(member);
+        reached.insert(member);
     }
-    // With one of three stuck, and each of the others sending on without it.
-    let mut last = [0; 2];
-    for (at, member) in [1u64, 3].into_iter().enumerate() {
+    // While coordinator 2 is stuck, the other two keep receiving renewals.
+    let mut last_sent_ms = [0; 2];
+    for (index, member) in [1u64, 3].into_iter().enumerate() {
         for _ in 0..4 {
-            let (_, renewal) =
-                cluster.next(|e| renewed(e).filter(|(found, _)| *found == member)).await;
-            assert!(renewal.sent_ms > last[at], "a renewal is sent once to each");
-            last[at] = renewal.sent_ms;
+            let (_, renewal) = cluster
+                .next(|event| renewed(event).filter(|(receiver, _)| *receiver == member))
+                .await;
+            assert!(renewal.sent_ms > last_sent_ms[index], "a renewal is sent once to each");
+            last_sent_ms[index] = renewal.sent_ms;
         }
     }
     assert!(handle.holds_lease());
     let lease = deadlines(&root);
     assert_eq!(lease.id, LeaseId(1));
-    assert!(lease.strict_ms >= last[0], "{lease:?}");
+    assert!(lease.strict_ms >= last_sent_ms[0], "{lease:?}");
     assert_eq!(lease.fenced_ms - lease.strict_ms, 57_000);
     handle.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_of_members_is_no_lease() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(3).await);
-    for stuck in [2, 3] {
-        cluster.wills[&stuck].lock().unwrap().stuck = true;
+async fn a_minority_of_coordinators_grants_no_lease() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(3).await;
+    for member in [2, 3] {
+        cluster.behaviors[&member].lock().unwrap().ignores_renewals = true;
     }
-    joined(&root, &cluster).await;
-    let handle = started(&root).await;
+    join_cluster(&root, &cluster).await;
+    let handle = start_agent(&root).await;
     for _ in 0..3 {
-        cluster.next(|e| renewed(e).filter(|(member, _)| *member == 1)).await;
+        cluster.next(|event| renewed(event).filter(|(member, _)| *member == 1)).await;
     }
     assert!(!handle.holds_lease());
-    cluster.wills[&3].lock().unwrap().stuck = false;
+    cluster.behaviors[&3].lock().unwrap().ignores_renewals = false;
     while !handle.holds_lease() {
         cluster.next(renewed).await;
     }
@@ -83,22 +88,23 @@ async fn a_minority_of_members_is_no_lease() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_is_replaced_in_place() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
-    // It begins an hour in the past, so that two thirds and a tenth of it are over.
-    cluster.book.lock().unwrap().life_ms = 10 * 60_000;
-    joined(&root, &cluster).await;
-    let folder = root.path().join("identity");
-    let before = Identity::load(&folder).unwrap().peer().serial.clone();
-    let handle = started(&root).await;
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
+    // Its validity starts an hour in the past, so it is already due for renewal.
+    cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
+    join_cluster(&root, &cluster).await;
+    let directory = root.path().join("identity");
+    let before = Identity::load(&directory).unwrap().peer().serial.clone();
+    let handle = start_agent(&root).await;
     cluster.next(|event| matches!(event, Event::Certificate).then_some(())).await;
-    // The stream comes again under the new one.
+    // The agent reconnects with the new certificate.
     let serial = cluster
         .next(|event| match event {
             Event::Hello(_, _, serial) if serial != before => Some(serial),
             _ => None,
         })
         .await;
-    let after = Identity::load(&folder).unwrap().peer().clone();
+    let after = Identity::load(&directory).unwrap().peer().clone();
     assert_eq!(after.serial, serial);
     assert_eq!(after.principal.number(), 7);
     handle.reload().unwrap();
@@ -106,20 +112,21 @@ async fn a_certificate_is_replaced_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_of_a_clock_that_is_ahead_takes_no_place() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
-    cluster.book.lock().unwrap().life_ms = 10 * 60_000;
-    joined(&root, &cluster).await;
+async fn a_certificate_that_is_not_yet_valid_is_discarded() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
+    cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
+    join_cluster(&root, &cluster).await;
     let serial = || Identity::load(&root.path().join("identity")).unwrap().peer().serial.clone();
     let before = serial();
-    cluster.book.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
-    let handle = started(&root).await;
-    let asked = |event| matches!(event, Event::Certificate).then_some(());
-    cluster.next(asked).await;
-    // It asks again, and so has thrown the first one away.
-    cluster.next(asked).await;
+    cluster.shared.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
+    let handle = start_agent(&root).await;
+    let certificate_issued = |event| matches!(event, Event::Certificate).then_some(());
+    cluster.next(certificate_issued).await;
+    // A second request shows that the agent discarded the first certificate.
+    cluster.next(certificate_issued).await;
     assert_eq!(serial(), before);
-    cluster.book.lock().unwrap().clock_ahead_ms = 0;
+    cluster.shared.lock().unwrap().clock_ahead_ms = 0;
     let hello = |event| match event {
         Event::Hello(_, _, serial) if serial != before => Some(serial),
         _ => None,
@@ -128,88 +135,93 @@ async fn a_certificate_of_a_clock_that_is_ahead_takes_no_place() {
     handle.stop().await.unwrap();
 }
 
-/// What the agent asked for when it left or came back, the nth time.
-async fn asked(cluster: &Cluster, nth: usize) -> (u64, bool) {
-    let found = async {
+/// Waits for the agent's nth maintenance request: its duration, and whether the agent is back.
+async fn maintenance_request(cluster: &Cluster, nth: usize) -> (u64, bool) {
+    let request = async {
         loop {
-            if let Some(found) = cluster.book.lock().unwrap().maintenance.get(nth) {
-                return *found;
+            if let Some(request) = cluster.shared.lock().unwrap().maintenance.get(nth) {
+                return *request;
             }
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, found).await.expect("it asks in time")
+    timeout(TIMEOUT, request).await.expect("the request arrives in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_runs_goes_on_while_the_agent_is_away() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
-    joined(&root, &cluster).await;
-    let handle = started(&root).await;
+async fn jobs_keep_running_during_a_planned_agent_restart() {
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
+    join_cluster(&root, &cluster).await;
+    let handle = start_agent(&root).await;
     let (member, _) = cluster.hello().await;
     let gate = root.path().join("gate");
     let command = format!("until test -e {}; do sleep 0.1; done; exit 3", gate.display());
-    cluster.say(member, told(&set(2, &[57]), vec![detail(57, &command)])).await;
-    let begun = cluster.reports(true, |r| matches!(r.what, ReportKind::Started(_))).await;
+    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, &command)])).await;
+    let begun = cluster.reports(true, |report| matches!(report.what, ReportKind::Started(_))).await;
     assert_eq!(begun[0].1.assignment, id(57));
     handle.leave().await.unwrap();
-    assert_eq!(asked(&cluster, 0).await, (120_000, false));
+    assert_eq!(maintenance_request(&cluster, 0).await, (120_000, false));
     let lease = deadlines(&root);
     let left_ms = lease.maintenance_ms - yard_agent_sys::boot_ms();
     assert!((60_000..120_000).contains(&left_ms), "{lease:?}");
-    // It ends meanwhile, and the next agent tells how.
+    // The job exits meanwhile, and the next agent reports its status.
     std::fs::write(&gate, "").unwrap();
     let handle = Service::start(options(&root)).await.unwrap();
     let (_, hello) = cluster.hello().await;
     assert_eq!(hello.sent, 0);
-    let ended = cluster.reports(true, |r| matches!(r.what, ReportKind::Reaped)).await;
+    let ended = cluster.reports(true, |report| matches!(report.what, ReportKind::Reaped)).await;
     let exits = ended.iter().find_map(|(_, report)| match &report.what {
         ReportKind::Exited(exits) => Some(exits.clone()),
         _ => None,
     });
     assert_eq!(exits.unwrap()[0].cause, yard_common::ExitCause::Exited(3));
-    // Ranks count on what was granted, so it is not given back; but there is work again.
-    assert_eq!(asked(&cluster, 1).await, (0, true));
-    cluster.say(member, told(&set(3, &[]), Vec::new())).await;
-    // Whoever starts from now on reads of that time as well.
+    // Ranks rely on the granted time, so the agent keeps it, and only reports that it is back.
+    assert_eq!(maintenance_request(&cluster, 1).await, (0, true));
+    cluster.send(member, desired_message(&desired_set(3, &[]), Vec::new())).await;
+    // Shims that start from now on also read that deadline.
     handle.leave().await.unwrap();
-    assert_eq!(asked(&cluster, 2).await, (120_000, false));
-    let handle = started(&root).await;
-    assert_eq!(asked(&cluster, 3).await, (0, true));
-    // Once nobody counts on it any more, all of it is given back.
+    assert_eq!(maintenance_request(&cluster, 2).await, (120_000, false));
+    let handle = start_agent(&root).await;
+    assert_eq!(maintenance_request(&cluster, 3).await, (0, true));
+    // Once no shim relies on the deadline, the agent returns the remaining time.
     handle.leave().await.unwrap();
-    assert_eq!(asked(&cluster, 4).await, (120_000, false));
+    assert_eq!(maintenance_request(&cluster, 4).await, (120_000, false));
     std::fs::remove_file(root.path().join("lease")).unwrap();
-    let handle = started(&root).await;
-    assert_eq!(asked(&cluster, 5).await, (0, false));
+    let handle = start_agent(&root).await;
+    assert_eq!(maintenance_request(&cluster, 5).await, (0, false));
     handle.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_leaves_while_it_says_that_it_is_back_says_so_again() {
-    let (root, cluster) = (Root::new(), Cluster::start(1).await);
-    joined(&root, &cluster).await;
-    started(&root).await.leave().await.unwrap();
-    assert_eq!(asked(&cluster, 0).await, (120_000, false));
-    cluster.wills[&1].lock().unwrap().back_waits = true;
-    let handle = started(&root).await;
-    assert_eq!(asked(&cluster, 1).await, (0, false));
+async fn a_return_from_maintenance_that_is_interrupted_is_sent_again() {
+    let root = Root::new();
+    let cluster = Cluster::start(1).await;
+    join_cluster(&root, &cluster).await;
+    start_agent(&root).await.leave().await.unwrap();
+    assert_eq!(maintenance_request(&cluster, 0).await, (120_000, false));
+    cluster.behaviors[&1].lock().unwrap().delays_maintenance_reply = true;
+    let handle = start_agent(&root).await;
+    assert_eq!(maintenance_request(&cluster, 1).await, (0, false));
     handle.leave().await.unwrap();
-    assert_eq!(asked(&cluster, 2).await, (120_000, false));
-    let handle = started(&root).await;
-    assert_eq!(asked(&cluster, 3).await, (0, false));
+    assert_eq!(maintenance_request(&cluster, 2).await, (120_000, false));
+    let handle = start_agent(&root).await;
+    assert_eq!(maintenance_request(&cluster, 3).await, (0, false));
     handle.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_agent_adopts_a_changed_lease_duration() {
-    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
-    joined(&root, &cluster).await;
-    let handle = started(&root).await;
+    let root = Root::new();
+    let mut cluster = Cluster::start(1).await;
+    join_cluster(&root, &cluster).await;
+    let handle = start_agent(&root).await;
     let (member, _) = cluster.hello().await;
     for lease_ms in [30_000, 2_000] {
-        cluster.say(member, What::Pong(Pong { lease_ms })).await;
-        cluster.next(|event| renewed(event).filter(|(_, it)| it.lease_ms == lease_ms)).await;
+        cluster.send(member, What::Pong(Pong { lease_ms })).await;
+        cluster
+            .next(|event| renewed(event).filter(|(_, renewal)| renewal.lease_ms == lease_ms))
+            .await;
     }
     handle.stop().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! A member that does what the test says, and tells what it hears.
+//! A fake coordinator: the test controls its behavior, and receives its events.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -15,10 +15,10 @@ use yard_core::agent::Report;
 use yard_core::lease::{Ack, Membership, MembershipId, Renewal};
 use yard_proto::convert;
 use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_message::What as Heard;
+use yard_proto::internal::agent_message::What as FromAgent;
 use yard_proto::internal::agent_service_server::AgentService;
-use yard_proto::internal::coordinator_message::What as Told;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::coordinator_message::What as ToAgent;
+use yard_proto::internal::member_data::What as DataRequest;
 use yard_proto::internal::{
     AgentCertificate, AgentData, AgentMessage, CoordinatorMessage, CopyLogsRequest,
     CopyLogsResponse, FetchTreeRequest, Goodbye, Hello, JoinRequest, JoinResponse, LogCopy,
@@ -33,7 +33,7 @@ use yard_proto::v1::node_service_server::NodeService;
 use yard_runtime::identity::{Authority, Principal, Secret, key_sha256};
 use yard_runtime::tls::Caller;
 
-/// What a member heard. Where there is one, the first number is its own.
+/// A message that a coordinator received. A leading `u64` is that coordinator's id.
 #[derive(Debug)]
 pub(crate) enum Event {
     Join(RequestId, [u8; 32]),
@@ -44,87 +44,91 @@ pub(crate) enum Event {
     Closed,
     Data(Box<AgentData>),
     Certificate,
-    /// What a member was brought.
+    /// Log replicas that a coordinator received.
     Copies(Vec<LogCopy>),
 }
 
-/// What all members know.
+/// The state that all fake coordinators share.
 #[derive(Debug)]
-pub(crate) struct Book {
+pub(crate) struct SharedState {
     pub(crate) authority: Authority,
-    /// Members, with their addresses.
+    /// The coordinators' ids and addresses.
     pub(crate) members: Vec<(u64, String)>,
     /// Tokens that are not used yet.
     pub(crate) tokens: BTreeMap<TokenId, [u8; 32]>,
-    /// Nodes by the request that made them.
+    /// Node ids, by the join request that created them.
     pub(crate) nodes: BTreeMap<RequestId, u32>,
-    /// What agents asked for when they left and came back: how long, or that they are back.
+    /// The maintenance requests of agents: the duration, and whether the agent is back.
     pub(crate) maintenance: Vec<(u64, bool)>,
-    /// Answers to joins that get lost, after the effect.
-    pub(crate) joins_lost: u32,
-    /// Life of the certificates that are given out.
-    pub(crate) life_ms: u64,
-    /// By how much the clock of those that sign them is ahead.
+    /// How many successful join requests lose their reply.
+    pub(crate) join_replies_to_drop: u32,
+    /// The lifetime of issued certificates.
+    pub(crate) certificate_lifetime_ms: u64,
+    /// How far the clock that signs certificates is ahead.
     pub(crate) clock_ahead_ms: u64,
-    /// Members that are told to those who join; the leader tells of the rest.
-    pub(crate) told_at_join: usize,
+    /// How many coordinators a join reply names. The leader announces the rest.
+    pub(crate) members_in_join_reply: usize,
 }
 
-/// What the test wants of one member.
+/// The behavior of one coordinator, which the test sets.
 #[derive(Debug, Default)]
-pub(crate) struct Will {
+pub(crate) struct Behavior {
     /// Renewals are never answered.
-    pub(crate) stuck: bool,
+    pub(crate) ignores_renewals: bool,
     /// Pings are not answered.
-    pub(crate) silent: bool,
-    /// What gives time back is answered once the agent leaves again.
-    pub(crate) back_waits: bool,
-    /// Another one leads.
+    pub(crate) ignores_pings: bool,
+    /// The reply to a return from maintenance is delayed until the agent leaves again.
+    pub(crate) delays_maintenance_reply: bool,
+    /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader: Option<u64>,
-    /// The last report that it has heard of the node before.
-    pub(crate) heard: u64,
-    /// The life of the cluster that it is of; 0: it does not say.
-    pub(crate) life: u32,
-    /// What goes to the agent on the present stream.
+    /// The sequence number of the node's last report that the cluster has received.
+    pub(crate) reported_sequence: u64,
+    /// The cluster incarnation that it reports; 0 for none.
+    pub(crate) incarnation: u32,
+    /// The sender of the current control stream.
     pub(crate) out: Option<mpsc::Sender<Result<CoordinatorMessage, Status>>>,
-    /// What the next data stream is asked.
-    pub(crate) want: Option<Want>,
-    /// What follows that, whatever the agent says.
-    pub(crate) more: Vec<Want>,
+    /// The request for the next data stream.
+    pub(crate) want: Option<DataRequest>,
+    /// Messages to send after that request, regardless of the agent's responses.
+    pub(crate) follow_ups: Vec<DataRequest>,
 }
 
-/// The services of one member.
+/// The gRPC services of one fake coordinator.
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
+pub(crate) struct FakeCoordinator {
     pub(crate) id: u64,
-    pub(crate) book: Arc<Mutex<Book>>,
-    pub(crate) will: Arc<Mutex<Will>>,
+    pub(crate) shared: Arc<Mutex<SharedState>>,
+    pub(crate) behavior: Arc<Mutex<Behavior>>,
     pub(crate) events: mpsc::UnboundedSender<Event>,
 }
 
-pub(crate) fn said(what: Told) -> CoordinatorMessage {
+pub(crate) fn coordinator_message(what: ToAgent) -> CoordinatorMessage {
     CoordinatorMessage { what: Some(what) }
 }
 
-impl Member {
-    fn tell(&self, event: Event) {
+impl FakeCoordinator {
+    fn emit(&self, event: Event) {
         // The test may be over.
         let _ = self.events.send(event);
     }
 
     fn members(&self, count: usize, index: u64) -> Members {
-        let book = self.book.lock().unwrap();
-        let one = |(id, at): &(u64, String)| MemberAddress { member_id: *id, address: at.clone() };
-        Members { members: book.members.iter().take(count).map(one).collect(), index }
+        let shared = self.shared.lock().unwrap();
+        let to_address = |(id, address): &(u64, String)| MemberAddress {
+            member_id: *id,
+            address: address.clone(),
+        };
+        Members { members: shared.members.iter().take(count).map(to_address).collect(), index }
     }
 
     fn issue(&self, csr: &[u8], node: u32) -> Result<AgentCertificate, Status> {
-        let book = self.book.lock().unwrap();
-        let now_ms = crate::session::cluster::wall_ms() + book.clock_ahead_ms;
+        let shared = self.shared.lock().unwrap();
+        let now_ms = crate::session::cluster::wall_ms() + shared.clock_ahead_ms;
         let principal = Principal::Node(NodeId(node));
-        let issued = book.authority.issue(csr, principal, &[], now_ms, book.life_ms);
+        let issued =
+            shared.authority.issue(csr, principal, &[], now_ms, shared.certificate_lifetime_ms);
         let issued = issued.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let trust = book.authority.trust().certificates();
+        let trust = shared.authority.trust().certificates();
         Ok(AgentCertificate {
             chain_der: vec![issued.certificate.into()],
             trust_der: trust.iter().map(|der| Bytes::copy_from_slice(der)).collect(),
@@ -132,12 +136,13 @@ impl Member {
         })
     }
 
-    /// Waits until what was asked is overtaken, or whoever was overtaken has heard.
-    async fn answer_late(&self, asked: (u64, bool)) {
+    /// Delays the reply to a maintenance request. A return waits for the next request, and that
+    /// request waits until the agent has received the earlier reply.
+    async fn answer_late(&self, request: (u64, bool)) {
         let moment = std::time::Duration::from_millis(20);
-        match asked.0 {
+        match request.0 {
             0 => {
-                while self.book.lock().unwrap().maintenance.last() == Some(&asked) {
+                while self.shared.lock().unwrap().maintenance.last() == Some(&request) {
                     tokio::time::sleep(moment).await;
                 }
             }
@@ -145,7 +150,7 @@ impl Member {
         }
     }
 
-    /// Which node a join makes or finds.
+    /// Redeems a join token, and returns the id of the new or existing node.
     fn redeem(&self, request: &JoinRequest) -> Result<u32, Status> {
         let refused = || {
             let code = ErrorCode::BadToken;
@@ -157,18 +162,19 @@ impl Member {
         };
         let id = convert::request_id(&request.request_id).map_err(|_| refused())?;
         let token = convert::token_id(&request.token_id).map_err(|_| refused())?;
-        let secret = request.token_secret.as_ref().and_then(|s| Secret::from_text(&s.text));
+        let secret =
+            request.token_secret.as_ref().and_then(|secret| Secret::from_text(&secret.text));
         let secret = secret.ok_or_else(refused)?;
-        let mut book = self.book.lock().unwrap();
-        if let Some(node) = book.nodes.get(&id) {
+        let mut shared = self.shared.lock().unwrap();
+        if let Some(node) = shared.nodes.get(&id) {
             return Ok(*node);
         }
-        if book.tokens.get(&token) != Some(&secret.sha256()) {
+        if shared.tokens.get(&token) != Some(&secret.sha256()) {
             return Err(refused());
         }
-        book.tokens.remove(&token);
-        let node = book.nodes.len() as u32 + 7;
-        book.nodes.insert(id, node);
+        shared.tokens.remove(&token);
+        let node = shared.nodes.len() as u32 + 7;
+        shared.nodes.insert(id, node);
         Ok(node)
     }
 }
@@ -185,7 +191,7 @@ fn node_of<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
 type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl AgentService for Member {
+impl AgentService for FakeCoordinator {
     type RelayStream = Out<RelayPiece>;
 
     async fn relay(
@@ -246,17 +252,17 @@ impl AgentService for Member {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
         let id = convert::request_id(&request.request_id).unwrap();
-        self.tell(Event::Join(id, key_sha256(&request.csr_der).unwrap()));
+        self.emit(Event::Join(id, key_sha256(&request.csr_der).unwrap()));
         let node_id = self.redeem(&request)?;
         {
-            let mut book = self.book.lock().unwrap();
-            if book.joins_lost > 0 {
-                book.joins_lost -= 1;
+            let mut shared = self.shared.lock().unwrap();
+            if shared.join_replies_to_drop > 0 {
+                shared.join_replies_to_drop -= 1;
                 return Err(Status::unavailable("the answer got lost"));
             }
         }
-        let told = self.book.lock().unwrap().told_at_join;
-        let cluster = self.book.lock().unwrap().authority.trust().cluster();
+        let member_count = self.shared.lock().unwrap().members_in_join_reply;
+        let cluster = self.shared.lock().unwrap().authority.trust().cluster();
         Ok(Response::new(JoinResponse {
             certificate: Some(self.issue(&request.csr_der, node_id)?),
             node_id,
@@ -264,7 +270,7 @@ impl AgentService for Member {
             generation: 1,
             cluster_id: convert::cluster_id_bytes(cluster),
             incarnation: 1,
-            members: Some(self.members(told, 1)),
+            members: Some(self.members(member_count, 1)),
             lease_ms: 3_000,
             is_managed: false,
         }))
@@ -277,12 +283,12 @@ impl AgentService for Member {
         let (node, _) = node_of(&request)?;
         let renewal = Renewal::from_payload(&request.into_inner().renewal).unwrap();
         assert_eq!(renewal.node, NodeId(node));
-        self.tell(Event::Renewed(self.id, renewal));
-        if self.will.lock().unwrap().stuck {
+        self.emit(Event::Renewed(self.id, renewal));
+        if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
-        let all = self.book.lock().unwrap().members.clone();
-        let voters = all.iter().map(|(id, _)| MemberId(*id));
+        let members = self.shared.lock().unwrap().members.clone();
+        let voters = members.iter().map(|(id, _)| MemberId(*id));
         let ack = Ack {
             member: MemberId(self.id),
             node: renewal.node,
@@ -313,18 +319,18 @@ impl AgentService for Member {
         let (_, serial) = node_of(&request)?;
         let mut inbound = request.into_inner();
         let (out, queue) = mpsc::channel(64);
-        let leader = self.will.lock().unwrap().leader;
+        let leader = self.behavior.lock().unwrap().leader;
         if let Some(leader) = leader {
-            let at = self.book.lock().unwrap().members.clone();
-            let (member_id, address) = at.into_iter().find(|(id, _)| *id == leader).unwrap();
+            let members = self.shared.lock().unwrap().members.clone();
+            let (member_id, address) = members.into_iter().find(|(id, _)| *id == leader).unwrap();
             let leader = Some(MemberAddress { member_id, address });
             let goodbye = Goodbye { leader, reason: "another one leads".into(), removed: false };
-            out.send(Ok(said(Told::Goodbye(goodbye)))).await.unwrap();
+            out.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
             return Ok(Response::new(Box::pin(ReceiverStream::new(queue))));
         }
-        let (heard, life) = {
-            let will = self.will.lock().unwrap();
-            (will.heard, will.life)
+        let (reported_sequence, incarnation) = {
+            let behavior = self.behavior.lock().unwrap();
+            (behavior.reported_sequence, behavior.incarnation)
         };
         let welcome = Welcome {
             feature_level: 0,
@@ -332,35 +338,38 @@ impl AgentService for Member {
             member_id: self.id,
             members: Some(self.members(usize::MAX, 2)),
             lease_ms: 3_000,
-            reported_sequence: heard,
-            incarnation: life,
+            reported_sequence,
+            incarnation,
             wall_ms: 0,
         };
-        self.will.lock().unwrap().out = Some(out.clone());
+        self.behavior.lock().unwrap().out = Some(out.clone());
         let member = self.clone();
         tokio::spawn(async move {
             let mut welcome = Some(welcome);
             while let Some(Ok(message)) = inbound.next().await {
                 match message.what.unwrap() {
-                    Heard::Hello(hello) => {
-                        // First of all: the test may say something once it knows of the stream.
+                    FromAgent::Hello(hello) => {
+                        // Send the welcome first: the test may send messages as soon as it sees the
+                        // event.
                         if let Some(welcome) = welcome.take() {
-                            let _ = out.send(Ok(said(Told::Welcome(welcome)))).await;
+                            let _ =
+                                out.send(Ok(coordinator_message(ToAgent::Welcome(welcome)))).await;
                         }
-                        member.tell(Event::Hello(member.id, Box::new(hello), serial.clone()));
+                        member.emit(Event::Hello(member.id, Box::new(hello), serial.clone()));
                     }
-                    Heard::Reports(reports) => {
+                    FromAgent::Reports(reports) => {
                         let batch = Vec::<Report>::from_payload(&reports.payload).unwrap();
-                        member.tell(Event::Reports(member.id, reports.nth, batch));
+                        member.emit(Event::Reports(member.id, reports.nth, batch));
                     }
-                    Heard::Facts(_) | Heard::Kept(_) | Heard::Receipt(_) => {}
-                    Heard::Ping(_) if member.will.lock().unwrap().silent => {}
-                    Heard::Ping(_) => {
-                        let _ = out.send(Ok(said(Told::Pong(Pong::default())))).await;
+                    FromAgent::Facts(_) | FromAgent::Kept(_) | FromAgent::Receipt(_) => {}
+                    FromAgent::Ping(_) if member.behavior.lock().unwrap().ignores_pings => {}
+                    FromAgent::Ping(_) => {
+                        let _ =
+                            out.send(Ok(coordinator_message(ToAgent::Pong(Pong::default())))).await;
                     }
                 }
             }
-            member.tell(Event::Closed);
+            member.emit(Event::Closed);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
     }
@@ -374,23 +383,23 @@ impl AgentService for Member {
         node_of(&request)?;
         let mut inbound = request.into_inner();
         let (out, queue) = mpsc::channel(1);
-        let (want, more) = {
-            let mut will = self.will.lock().unwrap();
-            (will.want.take(), std::mem::take(&mut will.more))
+        let (want, follow_ups) = {
+            let mut behavior = self.behavior.lock().unwrap();
+            (behavior.want.take(), std::mem::take(&mut behavior.follow_ups))
         };
         let member = self.clone();
         tokio::spawn(async move {
-            let said = async {
-                for what in [want].into_iter().chain(more.into_iter().map(Some)) {
+            let send_requests = async {
+                for what in [want].into_iter().chain(follow_ups.into_iter().map(Some)) {
                     let _ = out.send(Ok(MemberData { what })).await;
                 }
             };
-            let heard = async {
+            let forward_responses = async {
                 while let Some(Ok(data)) = inbound.next().await {
-                    member.tell(Event::Data(Box::new(data)));
+                    member.emit(Event::Data(Box::new(data)));
                 }
             };
-            tokio::join!(said, heard);
+            tokio::join!(send_requests, forward_responses);
             drop(out);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
@@ -401,9 +410,9 @@ impl AgentService for Member {
         request: Request<RenewAgentCertificateRequest>,
     ) -> Result<Response<AgentCertificate>, Status> {
         let (node, _) = node_of(&request)?;
-        self.book.lock().unwrap().life_ms = crate::session::cluster::LONG_MS;
+        self.shared.lock().unwrap().certificate_lifetime_ms = crate::session::cluster::LONG_MS;
         let issued = self.issue(&request.into_inner().csr_der, node)?;
-        self.tell(Event::Certificate);
+        self.emit(Event::Certificate);
         Ok(Response::new(issued))
     }
 
@@ -441,16 +450,16 @@ impl AgentService for Member {
         request: Request<CopyLogsRequest>,
     ) -> Result<Response<CopyLogsResponse>, Status> {
         node_of(&request)?;
-        self.tell(Event::Copies(request.into_inner().copies));
+        self.emit(Event::Copies(request.into_inner().copies));
         Ok(Response::new(CopyLogsResponse::default()))
     }
 }
 
-/// The service, with calls that no agent makes.
+/// Implements `NodeService`, with stubs for the listed calls, which no agent makes.
 macro_rules! node_service {
     ($($name:ident: $request:ident -> $response:ident;)+) => {
         #[tonic::async_trait]
-        impl NodeService for Member {
+        impl NodeService for FakeCoordinator {
             async fn maintenance(
                 &self,
                 request: Request<v1::MaintenanceRequest>,
@@ -458,10 +467,10 @@ macro_rules! node_service {
                 node_of(&request)?;
                 let request = request.into_inner();
                 assert_eq!(request.node, crate::session::node::NAME);
-                let asked = (request.for_ms, request.back);
-                self.book.lock().unwrap().maintenance.push(asked);
-                if self.will.lock().unwrap().back_waits {
-                    self.answer_late(asked).await;
+                let entry = (request.for_ms, request.back);
+                self.shared.lock().unwrap().maintenance.push(entry);
+                if self.behavior.lock().unwrap().delays_maintenance_reply {
+                    self.answer_late(entry).await;
                 }
                 Ok(Response::new(v1::Changed { applied_index: 3 }))
             }

@@ -1,4 +1,4 @@
-//! The agent against a coordinator that the test plays: real TLS, real streams, real processes.
+//! The agent against fake coordinators, with real TLS, streams and processes.
 
 mod cluster;
 mod data;

@@ -12,17 +12,17 @@ use yard_convert::wire::Payload;
 use yard_core::agent::{
     AssignmentId, Chain, Desired, DesiredAssignment, DesiredPhase, Fence, Isolation,
 };
-use yard_proto::internal::coordinator_message::What as Told;
+use yard_proto::internal::coordinator_message::What as ToAgent;
 use yard_proto::internal::{self, AssignmentRef, Detail, DetailTask, GangNode};
 use yard_proto::v1;
 use yard_runtime::identity::Token;
 
-/// The program that is shim.
+/// The test executable, which acts as the shim.
 const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NAME: &str = "n1";
 pub(crate) const JOB: u64 = 812;
 
-/// A directory of an agent, that leaves no process when the story is over.
+/// An agent's data directory. Dropping it kills the test's remaining processes.
 pub(crate) struct Root(TempDir);
 
 impl Root {
@@ -30,7 +30,8 @@ impl Root {
         Root(tempfile::tempdir().unwrap())
     }
 
-    /// One that jobs of other users can pass, outside the places that they have for themselves.
+    /// A data directory that other users can traverse, outside the jobs' private temporary
+    /// directories.
     pub(crate) fn open_to_all() -> Root {
         let directory = tempfile::tempdir_in("/var/lib").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
@@ -64,8 +65,8 @@ pub(crate) fn join_options(root: &Root, token: Token, addresses: Vec<String>) ->
     }
 }
 
-/// Joins through the first member.
-pub(crate) async fn joined(root: &Root, cluster: &Cluster) -> Joined {
+/// Joins through the first coordinator.
+pub(crate) async fn join_cluster(root: &Root, cluster: &Cluster) -> Joined {
     let options = join_options(root, cluster.token(), vec![cluster.address(1)]);
     join::join(options).await.unwrap()
 }
@@ -76,12 +77,12 @@ pub(crate) fn options(root: &Root) -> Options {
     options.address = Some("127.0.0.1".into());
     options.cgroup = Some("none".into());
     options.listen = None;
-    // Jobs run as whoever runs the tests.
+    // Jobs run as the user who runs the tests.
     options.root_logins = vec!["root".into()];
     options
 }
 
-pub(crate) async fn started(root: &Root) -> Handle {
+pub(crate) async fn start_agent(root: &Root) -> Handle {
     Service::start(options(root)).await.unwrap()
 }
 
@@ -89,13 +90,13 @@ pub(crate) fn id(allocation: u64) -> AssignmentId {
     AssignmentId { allocation: AllocationId(allocation), group: 0 }
 }
 
-/// A set of one-task assignments that run.
-pub(crate) fn set(generation: u64, allocations: &[u64]) -> Desired {
+/// A desired set of running assignments, each with one task.
+pub(crate) fn desired_set(generation: u64, allocations: &[u64]) -> Desired {
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-    let one = |allocation: &u64| DesiredAssignment {
+    let entry = |allocation: &u64| DesiredAssignment {
         id: id(*allocation),
         job: JobId(JOB),
-        // One task each: of one task, only the highest attempt runs.
+        // Use a different task for each, since only a task's highest attempt runs.
         chain: Chain::one(*allocation as u32, AttemptNumber(1)),
         keep: 1,
         phase: DesiredPhase::Run,
@@ -105,15 +106,15 @@ pub(crate) fn set(generation: u64, allocations: &[u64]) -> Desired {
         checkpoint_ms: None,
         permit: None,
     };
-    let assignments = allocations.iter().map(one).collect();
+    let assignments = allocations.iter().map(entry).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }
 }
 
-/// Everything that the launcher needs of a job on this node.
+/// The details of a single-node job with this command.
 pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
-    let own = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
     let node = GangNode {
         group: 0,
         group_name: "main".into(),
@@ -132,7 +133,7 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
         job_name: "j".into(),
         workspace: "default".into(),
         owner: "ann".into(),
-        unix_login: own.name,
+        unix_login: user.name,
         spec: spec.to_json(),
         group_name: "main".into(),
         gang: vec![node],
@@ -146,13 +147,13 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
     }
 }
 
-/// A set as the leader tells it.
-pub(crate) fn told(set: &Desired, details: Vec<Detail>) -> Told {
-    Told::Desired(internal::Desired { payload: set.to_payload().unwrap(), details })
+/// The message in which the leader sends a desired set.
+pub(crate) fn desired_message(desired: &Desired, details: Vec<Detail>) -> ToAgent {
+    ToAgent::Desired(internal::Desired { payload: desired.to_payload().unwrap(), details })
 }
 
-/// The only task of an assignment.
-pub(crate) fn reference(allocation: u64) -> Option<AssignmentRef> {
+/// A reference to the only task of an assignment.
+pub(crate) fn assignment_ref(allocation: u64) -> Option<AssignmentRef> {
     Some(AssignmentRef {
         allocation_id: allocation,
         group: 0,

@@ -1,7 +1,9 @@
-//! Volumes of jobs. Only root mounts.
+//! The volumes of jobs. Mounting requires root.
 
 use crate::session::cluster::Cluster;
-use crate::session::node::{Root, detail, id, joined, set, started, told};
+use crate::session::node::{
+    Root, desired_message, desired_set, detail, id, join_cluster, start_agent,
+};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::paths::Paths;
@@ -13,7 +15,7 @@ use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, MountSpec, Sources};
 use yard_proto::internal::Detail;
 
-/// A directory that others can pass.
+/// A directory that other users can traverse.
 fn open_directory() -> tempfile::TempDir {
     let directory = tempfile::tempdir_in("/var/lib").unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
@@ -34,18 +36,18 @@ fn volume(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
     }
 }
 
-/// A job of the user `nobody`, whose volumes are those of `found`.
-fn job(allocation: u64, yaml: &str, found: &dyn Fn(&str) -> Option<MountSpec>) -> Detail {
+/// A job of the user `nobody`, whose volumes are resolved by `find_volume`.
+fn job(allocation: u64, yaml: &str, find_volume: &dyn Fn(&str) -> Option<MountSpec>) -> Detail {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let nodes = [launch::GangNode { group: 0, address: "127.0.0.1", ranks: 1 }];
     let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
     let gang = launch::Gang::new(&nodes, 0, amounts);
-    let sources = Sources { volume: found, ..Sources::NONE };
+    let sources = Sources { volume: find_volume, ..Sources::NONE };
     let launch = launch::compile(&spec, &gang, &sources).unwrap().to_payload().unwrap();
     Detail { launch, unix_login: "nobody".into(), ..detail(allocation, "true") }
 }
 
-/// Runs a job to its end: how it ended, what it wrote, and what was said of it.
+/// Runs a job until it is released. Returns its exit cause, its stdout and its prepare log.
 async fn run(
     root: &Root,
     cluster: &mut Cluster,
@@ -53,7 +55,7 @@ async fn run(
     job: Detail,
 ) -> (ExitCause, String, String) {
     let allocation = job.allocation_id;
-    cluster.say(member, told(&set(generation, &[allocation]), vec![job])).await;
+    cluster.send(member, desired_message(&desired_set(generation, &[allocation]), vec![job])).await;
     let is_own = |report: &Report| report.assignment == id(allocation);
     let is_last = |report: &Report| is_own(report) && report.what == ReportKind::Reaped;
     let reports = cluster.reports(true, is_last).await;
@@ -63,29 +65,31 @@ async fn run(
     });
     let logs = root.path().join(format!("logs/812/{allocation}.1"));
     let read = |name: &str| fs::read_to_string(logs.join(name)).unwrap_or_default();
-    let said = read("prepare.err");
+    let prepare_log = read("prepare.err");
     let home = root.path().join(format!("shims/{allocation}-0"));
     while home.exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    (cause.unwrap(), read("0.out"), said)
+    (cause.unwrap(), read("0.out"), prepare_log)
 }
 
-/// What the node has mounted for its jobs.
+/// The mounts below the node's directories, in this process's mount namespace.
 fn mounted(root: &Root) -> Vec<String> {
-    let own = [root.path(), &Paths::new(root.path()).volumes()].map(|at| at.display().to_string());
+    let directories =
+        [root.path(), &Paths::new(root.path()).volumes()].map(|path| path.display().to_string());
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let of_jobs = table.lines().filter(|line| own.iter().any(|at| line.contains(at)));
-    of_jobs.map(str::to_string).collect()
+    let mounts = table.lines().filter(|line| directories.iter().any(|path| line.contains(path)));
+    mounts.map(str::to_string).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_finds_its_volumes_and_nobody_else_does_as_root() {
+async fn volumes_are_mounted_only_for_their_job_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let (root, mut cluster, share) =
-        (Root::open_to_all(), Cluster::start(1).await, open_directory());
-    joined(&root, &cluster).await;
-    let handle = started(&root).await;
+    let root = Root::open_to_all();
+    let mut cluster = Cluster::start(1).await;
+    let share = open_directory();
+    join_cluster(&root, &cluster).await;
+    let handle = start_agent(&root).await;
     let (member, _) = cluster.hello().await;
     fs::create_dir_all(share.path().join("sets/a")).unwrap();
     fs::write(share.path().join("sets/a/one"), "1\n").unwrap();
@@ -95,7 +99,7 @@ async fn a_job_finds_its_volumes_and_nobody_else_does_as_root() {
     fs::set_permissions(private.join("open"), Permissions::from_mode(0o777)).unwrap();
     fs::set_permissions(&private, Permissions::from_mode(0o700)).unwrap();
     let path = share.path().display().to_string();
-    let found = |name: &str| match name {
+    let find_volume = |name: &str| match name {
         "data" => Some(volume("local", &path, &[])),
         "private" => Some(volume("local", &format!("{path}/private/open"), &[])),
         "fast" => Some(volume("tmpfs", "", &[("size", "1m")])),
@@ -106,19 +110,20 @@ async fn a_job_finds_its_volumes_and_nobody_else_does_as_root() {
                 grep \" $PWD/\" /proc/self/mountinfo | cut -d\" \" -f6'\n\
                 mounts: [{name: data, sub: sets/a, path: in, read_only: true}, \
                          {name: fast, path: fast}]";
-    let (cause, out, said) = run(&root, &mut cluster, (member, 2), job(57, yaml, &found)).await;
-    assert_eq!((cause, &*said), (ExitCause::Exited(0), ""));
+    let (cause, out, prepare_log) =
+        run(&root, &mut cluster, (member, 2), job(57, yaml, &find_volume)).await;
+    assert_eq!((cause, &*prepare_log), (ExitCause::Exited(0), ""));
     let (text, flags) = out.split_at(out.find("full\n").unwrap() + 5);
     assert_eq!(text, "1\nread-only\nfull\n");
     assert_eq!(flags.lines().count(), 2, "{flags}");
     assert!(flags.lines().all(|line| line.contains("nosuid,nodev")), "{flags}");
     assert_eq!(mounted(&root), [""; 0]);
-    // The way there is open whatever the job takes from the mode of its own files.
+    // The mount point is accessible regardless of the job's umask.
     let yaml = "umask: \"0077\"\ncommand: 'cat $YARD_JOB_MOUNT_ROOT/in/one'\n\
                 mounts: [{name: data, sub: sets/a, path: in}]";
-    let (cause, out, _) = run(&root, &mut cluster, (member, 57), job(56, yaml, &found)).await;
+    let (cause, out, _) = run(&root, &mut cluster, (member, 57), job(56, yaml, &find_volume)).await;
     assert_eq!((cause, &*out), (ExitCause::Exited(0), "1\n"));
-    // What the user may not see stays so, and nothing leads out of a volume.
+    // Mounts do not bypass the user's permissions, and `sub` cannot escape its volume.
     for (allocation, mount, why) in [
         (58, "{name: private, path: in}", "Permission denied"),
         (59, "{name: data, sub: out, path: in}", "sub: out: "),
@@ -126,10 +131,10 @@ async fn a_job_finds_its_volumes_and_nobody_else_does_as_root() {
         (61, "{name: data, path: /yard-test/none}", "this node has no such directory"),
     ] {
         let yaml = format!("command: 'true'\nmounts: [{mount}]");
-        let job = job(allocation, &yaml, &found);
-        let (cause, _, said) = run(&root, &mut cluster, (member, allocation), job).await;
-        assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{said}");
-        assert!(said.starts_with("mounts: ") && said.contains(why), "{said}");
+        let job = job(allocation, &yaml, &find_volume);
+        let (cause, _, prepare_log) = run(&root, &mut cluster, (member, allocation), job).await;
+        assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
+        assert!(prepare_log.starts_with("mounts: ") && prepare_log.contains(why), "{prepare_log}");
     }
     assert_eq!(mounted(&root), [""; 0]);
     handle.stop().await.unwrap();

@@ -1,5 +1,5 @@
-//! The program that tests run as shim, as the stand-in for `ssh`, and as an agent of its own that
-//! they can kill: `host agent ROOT CGROUP`, driven by lines on its standard input.
+//! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
+//! agent: `host agent ROOT CGROUP`, which reads commands from its standard input.
 #![forbid(unsafe_code)]
 
 use std::io::{BufRead, Write};
@@ -45,7 +45,7 @@ fn agent(arguments: Vec<String>) -> ExitCode {
     });
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split(' ').collect();
-        let done = match words.as_slice() {
+        let succeeded = match words.as_slice() {
             ["desired", set, details] => {
                 let set: Option<Desired> = minicbor::decode(&unhex(set)).ok();
                 let details: Option<Vec<(AssignmentId, Assignment)>> =
@@ -54,8 +54,9 @@ fn agent(arguments: Vec<String>) -> ExitCode {
                 runtime.block_on(handle.desired(set, details)).is_ok()
             }
             ["lease", ahead_ms, fenced_ms] => {
-                let at_ms = |ahead: &str| yard_agent_sys::boot_ms() + ahead.parse().unwrap_or(0);
-                let (at_ms, fenced_ms) = (at_ms(ahead_ms), at_ms(fenced_ms));
+                let deadline = |ahead: &str| yard_agent_sys::boot_ms() + ahead.parse().unwrap_or(0);
+                let at_ms = deadline(ahead_ms);
+                let fenced_ms = deadline(fenced_ms);
                 let lease = Lease {
                     id: LeaseId(1),
                     strict_ms: at_ms,
@@ -72,13 +73,13 @@ fn agent(arguments: Vec<String>) -> ExitCode {
             }
             _ => false,
         };
-        if !done {
+        if !succeeded {
             return ExitCode::FAILURE;
         }
     }
-    let ended = runtime.block_on(handle.shutdown()).is_ok();
+    let stopped_cleanly = runtime.block_on(handle.shutdown()).is_ok();
     let _ = runtime.block_on(printer);
-    if ended { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if stopped_cleanly { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn options(root: &str, group: &str) -> Options {
@@ -109,6 +110,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    let digit = |at: usize| u8::from_str_radix(text.get(at..at + 2).unwrap_or("0"), 16);
-    (0..text.len()).step_by(2).map(|at| digit(at).unwrap_or(0)).collect()
+    let byte_at =
+        |offset: usize| u8::from_str_radix(text.get(offset..offset + 2).unwrap_or("0"), 16);
+    (0..text.len()).step_by(2).map(|offset| byte_at(offset).unwrap_or(0)).collect()
 }

@@ -1,5 +1,5 @@
-//! The metadata service of a cloud, on loopback: it answers what a test has put there, to those who
-//! send the header that the real one wants.
+//! A fake cloud metadata service on loopback. It serves the items that a test sets, to clients that
+//! send the headers which the real service requires.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,66 +12,69 @@ pub(crate) const EC2_TOKEN: &str = "/latest/api/token";
 pub(crate) const EC2_SPOT: &str = "/latest/meta-data/spot/instance-action";
 pub(crate) const GCP_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 pub(crate) const GCP_MAINTENANCE: &str = "/computeMetadata/v1/instance/maintenance-event";
-/// What its clock says, always: it is years behind that of any machine.
+/// The server's fixed clock, which is years behind that of any machine.
 pub(crate) const DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
-/// An item that is never answered.
+/// As an item's value: requests for the item never get a response.
 pub(crate) const HANGS: &str = "hangs";
 
 #[derive(Default)]
-struct Book {
+struct ServerState {
     items: BTreeMap<String, String>,
     /// Method, path and body of each request.
-    asked: Vec<String>,
+    requests: Vec<String>,
     hanging: Vec<TcpStream>,
 }
 
-/// It serves until the process of the test ends.
+/// The server, which runs until the test process exits.
 pub(crate) struct MetadataServer {
     pub(crate) address: SocketAddr,
-    book: Arc<Mutex<Book>>,
+    state: Arc<Mutex<ServerState>>,
 }
 
 impl MetadataServer {
     pub(crate) fn start(items: &[(&str, &str)]) -> MetadataServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a port");
         let address = listener.local_addr().expect("it is bound");
-        let server = MetadataServer { address, book: Arc::default() };
+        let server = MetadataServer { address, state: Arc::default() };
         items.iter().for_each(|(path, text)| server.put(path, text));
-        let book = server.book.clone();
+        let state = server.state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // Who asked may have gone.
-                let _ = answer(stream, &book);
+                // The client may have disconnected.
+                let _ = answer(stream, &state);
             }
         });
         server
     }
 
     pub(crate) fn put(&self, path: &str, text: &str) {
-        self.book.lock().expect("nobody panics").items.insert(path.into(), text.into());
+        self.state.lock().expect("nobody panics").items.insert(path.into(), text.into());
     }
 
-    /// The requests so far that begin so: `POST /metadata/scheduledevents {...}`.
-    pub(crate) fn asked(&self, begins: &str) -> Vec<String> {
-        let book = self.book.lock().expect("nobody panics");
-        book.asked.iter().filter(|one| one.starts_with(begins)).cloned().collect()
+    /// The requests so far that start with `prefix`, such as `POST /metadata/scheduledevents
+    /// {...}`.
+    pub(crate) fn asked(&self, prefix: &str) -> Vec<String> {
+        let state = self.state.lock().expect("nobody panics");
+        state.requests.iter().filter(|request| request.starts_with(prefix)).cloned().collect()
     }
 }
 
-fn answer(mut stream: TcpStream, book: &Mutex<Book>) -> std::io::Result<()> {
+fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     let head: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let header = |name: &str| {
-        let mut all = head.iter().filter_map(|line| line.split_once(": "));
-        all.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        let mut headers = head.iter().filter_map(|line| line.split_once(": "));
+        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     };
-    let mut body = vec![0; header("Content-Length").and_then(|n| n.parse().ok()).unwrap_or(0)];
+    let mut body =
+        vec![0; header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0)];
     reader.read_exact(&mut body)?;
     let mut words = head.first().map_or("", String::as_str).split([' ', '?']);
-    let (method, path) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
-    let mut book = book.lock().expect("nobody panics");
-    book.asked.push(format!("{method} {path} {}", String::from_utf8_lossy(&body)));
+    let method = words.next().unwrap_or("");
+    let path = words.next().unwrap_or("");
+    let mut state = state.lock().expect("nobody panics");
+    state.requests.push(format!("{method} {path} {}", String::from_utf8_lossy(&body)));
     let (is_allowed, refusal) = match path.split('/').nth(1) {
         Some("metadata") => {
             (header("Metadata") == Some("true") && head[0].contains("?api-version="), 400)
@@ -80,39 +83,42 @@ fn answer(mut stream: TcpStream, book: &Mutex<Book>) -> std::io::Result<()> {
         _ if path == EC2_TOKEN => {
             (method == "PUT" && header("X-aws-ec2-metadata-token-ttl-seconds").is_some(), 400)
         }
-        _ => (header("X-aws-ec2-metadata-token") == book.items.get(EC2_TOKEN).map(|t| &**t), 401),
+        _ => (
+            header("X-aws-ec2-metadata-token") == state.items.get(EC2_TOKEN).map(|token| &**token),
+            401,
+        ),
     };
-    let (status, text) = match book.items.get(path).cloned() {
+    let (status, text) = match state.items.get(path).cloned() {
         _ if !is_allowed => (refusal, String::new()),
         Some(text) if text == HANGS => {
-            book.hanging.push(stream);
+            state.hanging.push(stream);
             return Ok(());
         }
         Some(text) => (200, text),
         None => (404, String::new()),
     };
-    drop(book);
+    drop(state);
     let len = text.len();
     let text =
         format!("HTTP/1.1 {status} -\r\nDate: {DATE}\r\nContent-Length: {len}\r\n\r\n{text}");
     stream.write_all(text.as_bytes())
 }
 
-/// An event of Azure for these machines, at a time of day on the day of [`DATE`]; without one it
-/// has started.
-pub(crate) fn azure_event(what: &str, machines: &[&str], time: &str, lasts_s: i64) -> String {
+/// An Azure scheduled event for these machines, at a time on the day of [`DATE`]. An empty `time`
+/// means that the event has started.
+pub(crate) fn azure_event(kind: &str, machines: &[&str], time: &str, lasts_s: i64) -> String {
     let (status, not_before) = match time {
         "" => ("Started", String::new()),
         time => ("Scheduled", DATE.replace("22:00:00", time)),
     };
     format!(
-        r#"{{"EventId": "id-{what}", "EventType": "{what}", "ResourceType": "VirtualMachine",
+        r#"{{"EventId": "id-{kind}", "EventType": "{kind}", "ResourceType": "VirtualMachine",
         "Resources": {machines:?}, "EventStatus": "{status}", "NotBefore": "{not_before}",
         "EventSource": "Platform", "DurationInSeconds": {lasts_s}}}"#
     )
 }
 
-/// Azure's answer with these events.
-pub(crate) fn azure_events(all: &[String]) -> String {
-    format!(r#"{{"DocumentIncarnation": 2, "Events": [{}]}}"#, all.join(","))
+/// Azure's response with these events.
+pub(crate) fn azure_events(events: &[String]) -> String {
+    format!(r#"{{"DocumentIncarnation": 2, "Events": [{}]}}"#, events.join(","))
 }
