@@ -1,8 +1,7 @@
-//! Opens connections to coordinators: the standing ones, one for each request for logs and files,
-//! and a short one for everything else.
+//! Opens connections to coordinators: the persistent ones, one for each request for logs and files,
+//! and short-lived ones for other calls.
 //!
-//! An agent that does not reach a member, and does reach another one, has its connections to the
-//! first carried by the second.
+//! If the agent cannot reach a coordinator directly, another coordinator relays the connection.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -28,26 +27,26 @@ use yard_runtime::tls::{
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::session::link";
 
-/// How long a member may take for an answer.
-const ANSWER: Duration = Duration::from_secs(10);
+/// How long a coordinator may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often an agent looks whether it reaches the leader by itself again.
-const LOOK: Duration = Duration::from_secs(10);
+/// How often an agent that uses a relay checks whether the direct route works again.
+const DIRECT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How an agent speaks to a member.
+/// The gRPC client with which an agent calls a coordinator.
 pub(crate) type Client = AgentServiceClient<Channel>;
 
-/// A route to a member.
+/// A direct or relayed route to a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// Where it is.
+    /// The address of the destination.
     pub(crate) address: String,
-    /// Where the member is that carries the connection; none: it is a direct one.
+    /// The address of the coordinator that relays the connection; `None` for a direct route.
     pub(crate) through: Option<String>,
 }
 
 impl Route {
-    /// The direct one.
+    /// The direct route to `address`.
     pub(crate) fn to(address: String) -> Route {
         Route { address, through: None }
     }
@@ -63,13 +62,13 @@ impl fmt::Display for Route {
 /// The relay to a leader that is not reached directly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderRelay {
-    /// The leader.
     pub(crate) leader: MemberId,
-    /// Where the member is that carries connections to it.
+    /// The address of the coordinator that relays connections to the leader.
     pub(crate) through: String,
 }
 
-/// A connection that opens when it is used. Whoever is not `expect` hears nothing.
+/// Creates a client that connects on first use. It sends no request to a peer that does not match
+/// `expect`.
 pub(crate) fn client(
     address: &str,
     tls: &Arc<ClientTls>,
@@ -78,17 +77,17 @@ pub(crate) fn client(
     Ok(bounded(channel(address, tls, expect)?))
 }
 
-/// A connection to a member, at this address, that another one carries; `to`: the leader, if it is
-/// none. Who is at its end is proved as on one of its own.
+/// Creates a client whose connection is relayed to coordinator `to`, or to the leader if that is
+/// `None`. TLS runs end to end, so the peer is authenticated as on a direct connection.
 pub(crate) fn client_through(
     address: &str,
-    carrier: Client,
+    relay_client: Client,
     to: Option<MemberId>,
     tls: &Arc<ClientTls>,
     expect: Expect,
 ) -> Result<Client, ConnectError> {
     let dial = move |_host, _port| {
-        let mut carrier = carrier.clone();
+        let mut relay_client = relay_client.clone();
         async move {
             let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
             let pieces = ReceiverStream::new(queue).map(|data| RelayPiece { data });
@@ -96,7 +95,7 @@ pub(crate) fn client_through(
             if let Some(MemberId(to)) = to {
                 request.metadata_mut().insert(RELAY_TO, to.into());
             }
-            let opened = carrier.relay(request).await;
+            let opened = relay_client.relay(request).await;
             let inbound =
                 opened.map_err(|status| io::Error::other(describe_status(&status)))?.into_inner();
             Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out))
@@ -105,25 +104,28 @@ pub(crate) fn client_through(
     Ok(bounded(channel_over(address, tls, expect, dial)?))
 }
 
-/// A connection to a member; `by`: the address of the one that carries it, if it is no direct one.
+/// Creates a client for one coordinator. It connects through `relay_address`, or directly if that
+/// is `None`.
 pub(crate) fn client_by(
-    by: Option<&str>,
+    relay_address: Option<&str>,
     member: MemberId,
     address: &str,
     tls: &Arc<ClientTls>,
 ) -> Result<Client, ConnectError> {
     let expect = Expect::Only(Principal::Member(member));
-    match by {
+    match relay_address {
         Some(through) => {
-            let carrier = client(through, tls, Expect::Any(PrincipalKind::Member))?;
-            client_through(address, carrier, Some(member), tls, expect)
+            let relay_client = client(through, tls, Expect::Any(PrincipalKind::Member))?;
+            client_through(address, relay_client, Some(member), tls, expect)
         }
         None => client(address, tls, expect),
     }
 }
 
-/// Asks whichever member answers. While none does, it asks on: the cluster ends what is not
-/// prepared in time, and blames nobody for it. The error is a refusal that every member would give.
+/// Calls the coordinators in turn until one responds. It retries indefinitely: the cluster stops an
+/// attempt that is not prepared in time, without blaming the job or the node.
+///
+/// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn ask_any<T, F>(cluster: &Cluster, ask: impl Fn(Client) -> F) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -131,7 +133,7 @@ where
     ask_any_with_status(cluster, ask).await.map_err(|status| status.message().into())
 }
 
-/// The same, for a caller that distinguishes the final refusals by their status.
+/// Like [`ask_any`], but returns the gRPC status of a rejection.
 pub(crate) async fn ask_any_with_status<T, F>(
     cluster: &Cluster,
     ask: impl Fn(Client) -> F,
@@ -139,11 +141,11 @@ pub(crate) async fn ask_any_with_status<T, F>(
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let mut pause = Backoff::new(100, 5_000);
+    let mut backoff = Backoff::new(100, 5_000);
     loop {
         for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
             let why = match client(address, &cluster.tls, Expect::Any(PrincipalKind::Member)) {
-                Ok(client) => match timeout(ANSWER, ask(client)).await {
+                Ok(client) => match timeout(RESPONSE_TIMEOUT, ask(client)).await {
                     Ok(Ok(answer)) => return Ok(answer.into_inner()),
                     Ok(Err(status))
                         if [Code::NotFound, Code::DataLoss].contains(&status.code()) =>
@@ -162,12 +164,12 @@ where
                 "cannot fetch job data from a coordinator"
             );
         }
-        sleep(pause.next(rand::random())).await;
+        sleep(backoff.next(rand::random())).await;
     }
 }
 
-/// The same for a few bytes that a start waits for: the connection of the control stream is tried
-/// first, which saves a handshake.
+/// Like [`ask_any`], for small requests that delay the start of a job. It tries the connection of
+/// the control stream first, which saves a handshake.
 pub(crate) async fn ask_quickly<T, F>(
     cluster: &Cluster,
     ask: impl Fn(Client) -> F,
@@ -175,22 +177,23 @@ pub(crate) async fn ask_quickly<T, F>(
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let open = cluster.control.borrow().clone();
-    if let Some(client) = open
-        && let Ok(Ok(answer)) = timeout(ANSWER, ask(client)).await
+    let control_client = cluster.control.borrow().clone();
+    if let Some(client) = control_client
+        && let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, ask(client)).await
     {
         return Ok(answer.into_inner());
     }
     ask_any(cluster, ask).await
 }
 
-/// Waits until the member behind a relay is reached directly; for ever if there is none.
+/// Waits until the destination of a relayed route is directly reachable. Never returns for a direct
+/// route.
 pub(crate) async fn reached(route: &Route, tls: &Arc<ClientTls>) {
     if route.through.is_none() {
         return std::future::pending().await;
     }
     loop {
-        sleep(LOOK).await;
+        sleep(DIRECT_PROBE_INTERVAL).await;
         let Ok(endpoint) = endpoint(&route.address) else { continue };
         let connector = Connector::new(tls.clone(), Expect::Any(PrincipalKind::Member), dial);
         if endpoint.connect_with_connector(connector).await.is_ok() {
@@ -199,22 +202,22 @@ pub(crate) async fn reached(route: &Route, tls: &Arc<ClientTls>) {
     }
 }
 
-/// The client of a channel, with the bounds of messages.
+/// Wraps a channel in a client that enforces the message size limits.
 pub(crate) fn bounded(channel: Channel) -> Client {
     AgentServiceClient::new(channel)
         .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
 }
 
-/// The status of a call with what is behind it, for people.
+/// Formats a gRPC status with its chain of causes.
 pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut text = format!("{}: {}", status.code(), status.message());
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        let more = error.to_string();
-        if !text.contains(&more) {
+        let cause = error.to_string();
+        if !text.contains(&cause) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&cause);
         }
         source = error.source();
     }

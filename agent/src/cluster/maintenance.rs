@@ -1,8 +1,9 @@
-//! Leaving on purpose: the coordinator is asked not to give the node up for a while.
+//! Maintenance requests: before a planned stop, the agent asks the cluster not to mark the node
+//! `Lost` for a while.
 //!
-//! What is granted is handed to the shims if ranks run, which then count on it until it ends, for
-//! its end never moves back. So it can be given back early only if no rank ran. Otherwise the
-//! agent says that it is back: then work comes again, and the time is kept.
+//! If ranks are running, their shims receive the granted window and rely on its deadline. So the
+//! window can be cancelled early only if no rank was running. Otherwise the agent reports that it
+//! is back: the node receives work again, and the window stays in effect.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -23,94 +24,95 @@ use yard_runtime::tls::{ConnectError, Expect, channel};
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::session::maintenance";
 
-/// How long one member may take.
-const ANSWER: Duration = Duration::from_secs(1);
-/// The wait before all of them are asked again.
-const AGAIN: Duration = Duration::from_millis(100);
+/// How long one coordinator may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before all coordinators are tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Why nothing was granted.
+/// Why a maintenance request failed.
 #[derive(Debug, Error)]
 pub(crate) enum MaintenanceError {
-    /// Nobody to ask.
+    /// The node knows no coordinator address.
     #[error("no coordinator is known")]
-    Nobody,
-    /// The address cannot be any.
+    NoCoordinator,
+    /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
     Address(#[from] ConnectError),
-    /// It is late.
+    /// The call timed out.
     #[error("the coordinator does not respond")]
-    Late,
-    /// It is refused.
+    TimedOut,
+    /// The call failed with a gRPC status.
     #[error("{}", super::link::describe_status(.0))]
     Status(Box<tonic::Status>),
 }
 
 impl MaintenanceError {
-    /// Whether the cluster is too old for what was asked: its program, or its feature level.
+    /// Whether the cluster does not support the request, because of its version or feature level.
     pub(crate) fn is_unknown_call(&self) -> bool {
         let codes = [Code::Unimplemented, Code::PermissionDenied, Code::FailedPrecondition];
         matches!(self, MaintenanceError::Status(status) if codes.contains(&status.code()))
     }
 }
 
-/// What is asked for.
+/// A maintenance request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask<'a> {
-    /// To be left alone.
+    /// Opens a window in which the node is not marked `Lost`.
     Leave {
-        /// For how long, in milliseconds.
+        /// The length of the window, in milliseconds.
         for_ms: u64,
     },
-    /// The same, as the machine goes down: what runs here is to end, and to run elsewhere.
+    /// Like `Leave`, for a machine that shuts down: its jobs are stopped and rescheduled.
     GoDown {
-        /// How long that may take, in milliseconds.
+        /// The length of the window, in milliseconds.
         for_ms: u64,
     },
-    /// Work, while the time that was granted is kept.
+    /// Accepts work again, and keeps the granted window.
     Back,
-    /// The end of it.
+    /// Cancels the window.
     End,
-    /// That the cluster knows what the machine's provider announces; none: nothing.
+    /// Reports a notice of the cloud provider; `None` clears it.
     Notice(Option<&'a NoticePlan>),
 }
 
-/// Asks until a member commits it or the patience is over.
+/// Retries a request until a coordinator commits it or `time_limit` expires.
 pub(crate) async fn ask(
     cluster: &Cluster,
-    what: Ask<'_>,
-    patience: Duration,
+    kind: Ask<'_>,
+    time_limit: Duration,
 ) -> Result<(), MaintenanceError> {
-    // One request, however often it is asked.
+    // All retries share one request id, so that the request is applied once.
     let request = RequestId::from_u128(rand::random());
-    let mut last = MaintenanceError::Nobody;
-    let asked = async {
+    let mut last_error = MaintenanceError::NoCoordinator;
+    let retry_loop = async {
         loop {
             for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-                match ask_one(cluster, address, request, what).await {
+                match ask_one(cluster, address, request, kind).await {
                     Ok(()) => return,
-                    // That the cluster is too old says more than that a member is down.
-                    Err(_) if last.is_unknown_call() => {}
-                    Err(error) => last = error,
+                    // An "unsupported" error is more informative than an unreachable coordinator.
+                    Err(_) if last_error.is_unknown_call() => {}
+                    Err(error) => last_error = error,
                 }
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     };
-    let granted = timeout(patience, asked).await.is_ok();
-    if granted { Ok(()) } else { Err(last) }
+    let granted = timeout(time_limit, retry_loop).await.is_ok();
+    if granted { Ok(()) } else { Err(last_error) }
 }
 
 async fn ask_one(
     cluster: &Cluster,
     address: &str,
     request: RequestId,
-    what: Ask<'_>,
+    kind: Ask<'_>,
 ) -> Result<(), MaintenanceError> {
     let channel = channel(address, &cluster.tls, Expect::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
-    let (request_id, node) = (request_id_bytes(request), cluster.node.clone());
-    let asked = async {
-        let (for_ms, back, goes_down) = match what {
+    let request_id = request_id_bytes(request);
+    let node = cluster.node.clone();
+    let call = async {
+        let (for_ms, back, goes_down) = match kind {
             Ask::Leave { for_ms } => (for_ms, false, false),
             Ask::GoDown { for_ms } => (for_ms, false, true),
             Ask::Back => (0, true, false),
@@ -123,11 +125,11 @@ async fn ask_one(
         };
         client.maintenance(MaintenanceRequest { request_id, node, for_ms, back, goes_down }).await
     };
-    let answered = timeout(ANSWER, asked).await.map_err(|_| MaintenanceError::Late)?;
-    answered.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
+    let response = timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| MaintenanceError::TimedOut)?;
+    response.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
     tracing::info!(
         target: LOG_TARGET,
-        ?what,
+        what = ?kind,
         at_wall_ms = wall_ms(),
         "maintenance request committed"
     );

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use yard_runtime::tls::ClientTls;
 
-/// The coordinators as this node sees them.
+/// The addresses of the coordinators, and this node's connections to them.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The name of this node.
@@ -45,22 +45,23 @@ impl Cluster {
         })
     }
 
-    /// Coordinators before 0.9.0 send 0 with a pong.
+    /// Records the pool's lease duration. Ignores 0, which coordinators before 0.9.0 send in a
+    /// pong.
     pub(crate) fn learn_lease(&self, lease_ms: u64) {
         if lease_ms > 0 {
             self.lease_ms.send_replace(lease_ms);
         }
     }
 
-    /// Where the member is that carries connections to the one at this address; none: that one is
-    /// reached directly, or nobody is.
+    /// The address of a coordinator that can relay connections to `address`. Returns `None` if
+    /// `address` is directly reachable, or if no other coordinator is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let (unreached, roster) =
-            (self.connections.pacing.unreached.borrow(), self.rosters.watch());
-        // Not the addresses of the settings: they may be that very member by another name.
+        let unreached = self.connections.pacing.unreached.borrow();
+        let roster = self.rosters.watch();
+        // Seed addresses are not used: one may be another name for the same coordinator.
         let roster = roster.borrow();
-        let mut others = roster.members.iter().map(|(_, at)| at);
-        let is_reached = |at: &&String| *at != address && !unreached.contains(*at);
+        let mut others = roster.members.iter().map(|(_, other)| other);
+        let is_reached = |other: &&String| *other != address && !unreached.contains(*other);
         unreached.contains(address).then(|| others.find(is_reached).cloned()).flatten()
     }
 }

@@ -1,5 +1,5 @@
-//! The addresses of the members: learnt from any of them, kept on disk, and never replaced by an
-//! older list.
+//! The list of coordinator addresses. The agent receives it from any coordinator, stores it on
+//! disk, and never replaces it with an older list.
 
 use std::net::SocketAddr;
 use tokio::sync::watch;
@@ -11,26 +11,30 @@ use yard_proto::internal::Members;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::session::roster";
 
-/// A list of members.
+/// A list of coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
-    /// Its log position.
+    /// The Raft log index of this version of the list.
     pub(crate) index: u64,
-    /// Members and where they are, by number.
+    /// The id and address of each coordinator, sorted by id.
     pub(crate) members: Vec<(MemberId, String)>,
 }
 
 impl Roster {
-    /// The list of a message; none if it has too many members, none at all, or addresses that
-    /// cannot be any.
+    /// Parses a list. Returns `None` if it is empty or too long, or has an invalid address.
     pub(crate) fn read(message: &Members) -> Option<Roster> {
-        let legal = |address: &str| !address.is_empty() && address.len() <= LABEL_BYTES_MAX + 6;
-        let all = &message.members;
-        if all.is_empty() || all.len() > MEMBERS_MAX || !all.iter().all(|one| legal(&one.address)) {
+        let is_valid = |address: &str| !address.is_empty() && address.len() <= LABEL_BYTES_MAX + 6;
+        let entries = &message.members;
+        if entries.is_empty()
+            || entries.len() > MEMBERS_MAX
+            || !entries.iter().all(|entry| is_valid(&entry.address))
+        {
             return None;
         }
-        let mut members: Vec<_> =
-            all.iter().map(|one| (MemberId(one.member_id), one.address.clone())).collect();
+        let mut members: Vec<_> = entries
+            .iter()
+            .map(|entry| (MemberId(entry.member_id), entry.address.clone()))
+            .collect();
         members.sort();
         members.dedup_by_key(|(id, _)| *id);
         Some(Roster { index: message.index, members })
@@ -42,7 +46,8 @@ impl Roster {
     }
 
     fn from_file(file: MembersFile) -> Roster {
-        let members = file.members.into_iter().map(|(id, at)| (MemberId(id), at)).collect();
+        let members =
+            file.members.into_iter().map(|(id, address)| (MemberId(id), address)).collect();
         Roster { index: file.index, members }
     }
 
@@ -63,35 +68,35 @@ fn reachable(advertised: &str, seeds: &[String]) -> String {
     };
     let port = advertised.rsplit(':').next();
     let mut same_port = seeds.iter().filter(|seed| seed.rsplit(':').next() == port);
-    let is_elsewhere = is_loopback(advertised) && !same_port.clone().any(|seed| is_loopback(seed));
-    same_port.next().filter(|_| is_elsewhere).map_or(advertised, String::as_str).to_string()
+    let use_seed = is_loopback(advertised) && !same_port.clone().any(|seed| is_loopback(seed));
+    same_port.next().filter(|_| use_seed).map_or(advertised, String::as_str).to_string()
 }
 
-/// The newest list, shared by all that speak to members.
+/// The newest coordinator list, shared by all tasks that call coordinators.
 #[derive(Debug)]
 pub(crate) struct Rosters {
     newest: watch::Sender<Roster>,
     node_files: NodeFiles,
-    /// Tried when no member of the list answers.
+    /// The configured addresses, which are tried when no listed coordinator responds.
     seeds: Vec<String>,
 }
 
 impl Rosters {
-    /// Begins with what is on disk.
+    /// Loads the list from disk.
     pub(crate) fn load(
         node_files: NodeFiles,
         seeds: Vec<String>,
     ) -> Result<Rosters, NodeFilesError> {
-        let found = node_files.members()?.map(Roster::from_file).unwrap_or_default();
-        Ok(Rosters { newest: watch::Sender::new(found.reachable(&seeds)), node_files, seeds })
+        let stored = node_files.members()?.map(Roster::from_file).unwrap_or_default();
+        Ok(Rosters { newest: watch::Sender::new(stored.reachable(&seeds)), node_files, seeds })
     }
 
-    /// The newest list, and news of later ones.
+    /// Subscribes to the list.
     pub(crate) fn watch(&self) -> watch::Receiver<Roster> {
         self.newest.subscribe()
     }
 
-    /// Where members may be that the list does not name.
+    /// The configured coordinator addresses, which the list may not contain.
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
     }
@@ -101,7 +106,7 @@ impl Rosters {
         reachable(advertised, &self.seeds)
     }
 
-    /// Takes a list that a member sent.
+    /// Adopts and saves a list from a coordinator, if it is valid and newer than the current one.
     pub(crate) async fn learn(&self, message: &Members) -> Result<(), NodeFilesError> {
         let Some(new) = Roster::read(message) else {
             tracing::warn!(
@@ -111,8 +116,8 @@ impl Rosters {
             );
             return Ok(());
         };
-        let is_news = |old: &Roster| new.index > old.index || old.members.is_empty();
-        if !is_news(&self.newest.borrow()) {
+        let is_newer = |old: &Roster| new.index > old.index || old.members.is_empty();
+        if !is_newer(&self.newest.borrow()) {
             return Ok(());
         }
         tracing::info!(
@@ -121,22 +126,23 @@ impl Rosters {
             members = new.members.len(),
             "coordinator list updated"
         );
-        let (node_files, file) = (self.node_files.clone(), new.to_file());
+        let node_files = self.node_files.clone();
+        let file = new.to_file();
         self.newest.send_replace(new.reachable(&self.seeds));
         let saved = tokio::task::spawn_blocking(move || node_files.save_members(&file));
         saved.await.expect("writing a file does not panic")
     }
 
-    /// Every address at which a member may be, members first.
+    /// All known coordinator addresses: the listed ones, then the seeds.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<String> =
+        let mut addresses: Vec<String> =
             self.newest.borrow().members.iter().map(|(_, address)| address.clone()).collect();
         for seed in &self.seeds {
-            if !all.contains(seed) {
-                all.push(seed.clone());
+            if !addresses.contains(seed) {
+                addresses.push(seed.clone());
             }
         }
-        all
+        addresses
     }
 }
 
@@ -146,11 +152,11 @@ mod tests {
     use yard_proto::internal::MemberAddress;
 
     fn message(index: u64, members: &[(u64, &str)]) -> Members {
-        let one = |(member_id, at): &(u64, &str)| MemberAddress {
+        let entry = |(member_id, address): &(u64, &str)| MemberAddress {
             member_id: *member_id,
-            address: (*at).to_string(),
+            address: (*address).to_string(),
         };
-        Members { index, members: members.iter().map(one).collect() }
+        Members { index, members: members.iter().map(entry).collect() }
     }
 
     #[tokio::test]
@@ -164,9 +170,9 @@ mod tests {
         rosters.learn(&message(4, &[(9, "old:1")])).await.unwrap();
         rosters.learn(&message(6, &[])).await.unwrap();
         assert_eq!(rosters.addresses(), ["a:1", "b:1", "s:9"]);
-        let again = Rosters::load(node_files, Vec::new()).unwrap();
-        assert_eq!(again.addresses(), ["a:1", "b:1"]);
-        assert_eq!(again.watch().borrow().index, 5);
+        let reloaded = Rosters::load(node_files, Vec::new()).unwrap();
+        assert_eq!(reloaded.addresses(), ["a:1", "b:1"]);
+        assert_eq!(reloaded.watch().borrow().index, 5);
     }
 
     #[test]
@@ -180,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_cannot_be_any_are_refused() {
+    fn invalid_lists_are_rejected() {
         let long = "x".repeat(LABEL_BYTES_MAX + 7);
         let many: Vec<(u64, &str)> = (0..=MEMBERS_MAX as u64).map(|id| (id, "a:1")).collect();
         for bad in [&[][..], &[(1, "")], &[(1, &long)], &many] {

@@ -1,4 +1,4 @@
-//! The node's certificate: asked for anew after two thirds of its life, and replaced in place.
+//! Renews the node's certificate after two thirds of its lifetime, without a restart.
 
 use super::Shared;
 use crate::cluster::link;
@@ -19,80 +19,79 @@ use yard_runtime::identity::{
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect, TlsError};
 
-/// How long a member may take.
-const ANSWER: Duration = Duration::from_secs(10);
-/// The first and the longest wait before the next try.
-const WAIT_MS: (u64, u64) = (1_000, 300_000);
-/// The wall clock is looked at this often: it may be set while the task sleeps.
-const LOOK_MS: u64 = 600_000;
+/// How long a coordinator may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The initial and the maximum retry delay.
+const BACKOFF_MS: (u64, u64) = (1_000, 300_000);
+/// How often the wall clock is checked, since it may be set while the task sleeps.
+const CLOCK_CHECK_MS: u64 = 600_000;
 
-/// Why there is no new certificate.
+/// Why a certificate could not be obtained or installed.
 #[derive(Debug, Error)]
 pub(crate) enum CertificateError {
-    /// Nobody to ask.
+    /// The node knows no coordinator address.
     #[error("no coordinator is known")]
-    Nobody,
-    /// The address cannot be any.
+    NoCoordinator,
+    /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
     Address(#[from] ConnectError),
-    /// It is late.
+    /// The call timed out.
     #[error("the coordinator does not respond")]
-    Late,
-    /// It is refused.
+    TimedOut,
+    /// The call failed with a gRPC status.
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
-    /// What came is no certificate of this node.
+    /// The response holds no valid certificate for this node's key.
     #[error("the new certificate is invalid: {0}")]
     Identity(#[from] IdentityError),
-    /// The message is not whole.
+    /// The response lacks a required field.
     #[error("the response has no {0}")]
     Missing(&'static str),
-    /// It is of somebody else.
+    /// The certificate names another principal.
     #[error("the new certificate is for {found}, not for {expected}")]
-    Other {
-        /// Whom it names.
+    WrongPrincipal {
+        /// The principal in the new certificate.
         found: Principal,
-        /// Who asked.
+        /// This node.
         expected: Principal,
     },
-    /// It is of another time than that of the clock here.
+    /// The certificate is not valid at the time of this node's clock.
     #[error(
         "the new certificate is not valid at this time, but the current one is: check the \
          clocks of this node and the coordinator"
     )]
-    OtherTime,
-    /// It cannot be used.
+    ClockMismatch,
+    /// The TLS configuration rejected the certificate.
     #[error("cannot use the new certificate: {0}")]
     Tls(#[from] TlsError),
 }
 
-/// The identity that a certificate makes of a key. `trust` is what is believed already; a bundle
-/// that comes along must be of the same cluster.
+/// Combines a key and its issued certificate into an identity. A trust bundle in the message must
+/// belong to the same cluster as the current `trust`.
 pub(crate) fn complete(
     key: KeyRequest,
     message: &AgentCertificate,
     trust: &Trust,
 ) -> Result<Identity, CertificateError> {
-    let first = message.chain_der.first().ok_or(CertificateError::Missing("certificate"))?;
-    let new_trust = match message.trust_der.is_empty() {
-        true => trust.clone(),
-        false => {
-            let list: Vec<_> = message.trust_der.iter().map(|der| der.to_vec().into()).collect();
-            Trust::from_certificates(&list)?
-        }
+    let leaf_der = message.chain_der.first().ok_or(CertificateError::Missing("certificate"))?;
+    let new_trust = if message.trust_der.is_empty() {
+        trust.clone()
+    } else {
+        let list: Vec<_> = message.trust_der.iter().map(|der| der.to_vec().into()).collect();
+        Trust::from_certificates(&list)?
     };
     if new_trust.cluster() != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    Ok(key.complete(first, new_trust)?)
+    Ok(key.complete(leaf_der, new_trust)?)
 }
 
-/// What renews the certificate.
+/// The task that renews the certificate.
 #[derive(Debug)]
 pub(crate) struct Renewer {
     pub(crate) shared: Arc<Shared>,
     pub(crate) identity: Identity,
-    /// Raised with each new one.
+    /// Incremented with each new certificate.
     pub(crate) generation: watch::Sender<u64>,
 }
 
@@ -100,34 +99,34 @@ impl Renewer {
     /// Renews until it is stopped.
     ///
     /// # Errors
-    /// If a new certificate cannot be written down.
+    /// If a new certificate cannot be saved.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
-            failed = self.keep() => Err(failed),
+            fatal = self.renew_forever() => Err(fatal),
         }
     }
 
-    async fn keep(&mut self) -> Fatal {
-        let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
+    async fn renew_forever(&mut self) -> Fatal {
+        let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
         let mut jitter = rand::random();
         loop {
             let now_ms = wall_ms();
             if !self.identity.peer().asks(now_ms, jitter) {
                 let left_ms = self.identity.peer().renew_at_wall_ms(jitter).saturating_sub(now_ms);
-                sleep(Duration::from_millis(left_ms.min(LOOK_MS))).await;
+                sleep(Duration::from_millis(left_ms.min(CLOCK_CHECK_MS))).await;
                 continue;
             }
             match self.renew().await {
                 Ok(identity) => {
-                    if let Err(fatal) = self.put_in_place(identity).await {
+                    if let Err(fatal) = self.install(identity).await {
                         return fatal;
                     }
                     jitter = rand::random();
                     if !self.identity.peer().asks(wall_ms(), jitter) {
                         backoff.reset();
                     } else {
-                        // A clock is wrong: the next one will be no better.
+                        // A clock is wrong, so the next certificate would be due immediately too.
                         sleep(backoff.next(rand::random())).await;
                     }
                 }
@@ -140,39 +139,41 @@ impl Renewer {
         }
     }
 
-    /// Asks members in turn.
+    /// Requests a certificate from each coordinator in turn.
     async fn renew(&self) -> Result<Identity, CertificateError> {
-        let mut last = CertificateError::Nobody;
+        let mut last_error = CertificateError::NoCoordinator;
         for address in self.shared.cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-            match self.ask(address).await {
+            match self.request_certificate(address).await {
                 Ok(identity) => return Ok(identity),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    async fn ask(&self, address: &str) -> Result<Identity, CertificateError> {
+    async fn request_certificate(&self, address: &str) -> Result<Identity, CertificateError> {
         let key = KeyRequest::new()?;
         let mut client =
             link::client(address, &self.shared.cluster.tls, Expect::Any(PrincipalKind::Member))?;
         let request = RenewAgentCertificateRequest { csr_der: key.der().to_vec().into() };
-        let answered = timeout(ANSWER, client.renew_certificate(request)).await;
-        let answered = answered.map_err(|_| CertificateError::Late)?;
-        let message = answered.map_err(|status| CertificateError::Status(Box::new(status)))?;
+        let response = timeout(RESPONSE_TIMEOUT, client.renew_certificate(request)).await;
+        let response = response.map_err(|_| CertificateError::TimedOut)?;
+        let message = response.map_err(|status| CertificateError::Status(Box::new(status)))?;
         let identity = complete(key, message.get_ref(), self.identity.trust())?;
-        let (found, expected) = (identity.peer().principal, self.identity.peer().principal);
+        let found = identity.peer().principal;
+        let expected = self.identity.peer().principal;
         if found != expected {
-            return Err(CertificateError::Other { found, expected });
+            return Err(CertificateError::WrongPrincipal { found, expected });
         }
         if !identity.peer().may_follow(self.identity.peer(), wall_ms()) {
-            return Err(CertificateError::OtherTime);
+            return Err(CertificateError::ClockMismatch);
         }
         Ok(identity)
     }
 
-    /// Written down first: a crash in between must not leave an older one than members know.
-    async fn put_in_place(&mut self, identity: Identity) -> Result<(), Fatal> {
+    /// Saves the identity before using it, so that a crash cannot leave an older certificate on
+    /// disk than the coordinators have seen.
+    async fn install(&mut self, identity: Identity) -> Result<(), Fatal> {
         save(&self.shared.node_files, &identity).await?;
         if let Err(error) = use_it(&self.shared.cluster.tls, &self.generation, &identity) {
             tracing::warn!(%error, "cannot use the new certificate yet");
@@ -182,7 +183,7 @@ impl Renewer {
     }
 }
 
-/// Uses an identity for every connection from now on.
+/// Uses an identity for all new connections.
 pub(crate) fn use_it(
     tls: &ClientTls,
     generation: &watch::Sender<u64>,
@@ -196,7 +197,8 @@ pub(crate) fn use_it(
 }
 
 async fn save(node_files: &NodeFiles, identity: &Identity) -> Result<(), Fatal> {
-    let (folder, identity) = (node_files.folder().to_path_buf(), identity.clone());
-    let saved = tokio::task::spawn_blocking(move || identity.save(&folder)).await;
+    let directory = node_files.folder().to_path_buf();
+    let identity = identity.clone();
+    let saved = tokio::task::spawn_blocking(move || identity.save(&directory)).await;
     Ok(saved.expect("writing a file does not panic").map_err(NodeFilesError::from)?)
 }

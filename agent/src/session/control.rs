@@ -1,5 +1,5 @@
-//! The control stream: finds the leader, keeps one stream to it, and finds the next one. If the
-//! leader does not answer, whoever named it carries the stream.
+//! Finds the leader, keeps one control stream open to it, and reconnects when the stream ends. If
+//! the leader is unreachable, the coordinator that named it relays the stream.
 
 use super::Shared;
 use super::data::DataCalls;
@@ -14,41 +14,43 @@ use tokio::time::{Instant, sleep};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The first and the longest wait before the next try.
-const WAIT_MS: (u64, u64) = (50, 1_000);
-/// A stream that lived so long has worked. A leader that takes streams and drops them at once must
-/// not be asked twenty times a second.
-const SETTLED: Duration = Duration::from_secs(5);
-/// Hints that are followed in a row without a welcome: two members may each believe in the other.
+/// The initial and the maximum retry delay.
+const BACKOFF_MS: (u64, u64) = (50, 1_000);
+/// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
+/// immediately must not be called twenty times a second.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
+/// The limit on consecutive leader hints without a welcome: two coordinators may name each other.
 const HINTS_MAX: u32 = 3;
 
-/// Whom to try next.
+/// Chooses the coordinator to try next.
 #[derive(Debug, Default)]
 struct Candidates {
-    at: usize,
+    next_index: usize,
     hint: Option<Route>,
-    /// Who can carry a stream to the one that is tried now, as far as it is known.
-    carrier: Option<String>,
-    hints: u32,
-    /// Tries in a row that skipped the unreached addresses, and that no coordinator answered.
+    /// The coordinator that can relay a stream to the current candidate, if one is known.
+    relay: Option<String>,
+    hints_followed: u32,
+    /// Consecutive tries that skipped the unreached addresses, and that no coordinator answered.
     misses: usize,
     /// Counts the tries of unreached addresses, so that each gets its turn.
     probes: usize,
 }
 
-/// Members that do not answer renewals: they would cost a second and a half each.
+/// Addresses that do not answer lease renewals. Trying each would cost a second and a half.
 type Unreached = BTreeSet<String>;
 
 impl Candidates {
-    /// The next address of a list; none if there is none.
+    /// The next route to try; `None` if there is no hint and no address.
     fn next(&mut self, addresses: &[String], unreached: &Unreached) -> Option<Route> {
         if let Some(hint) = self.hint.take() {
             return Some(hint);
         }
-        self.carrier = None;
-        let from = self.at;
-        let in_turn =
-            || (from..from + addresses.len()).map(|at| (at, &addresses[at % addresses.len()]));
+        self.relay = None;
+        let start = self.next_index;
+        let in_turn = || {
+            (start..start + addresses.len())
+                .map(|index| (index, &addresses[index % addresses.len()]))
+        };
         let reached = in_turn().find(|(_, address)| !unreached.contains(*address));
         if reached.is_some() {
             // A restored coordinator has a new id, so it answers no renewals at its old address.
@@ -56,59 +58,62 @@ impl Candidates {
             let skipped: Vec<&String> =
                 addresses.iter().filter(|address| unreached.contains(*address)).collect();
             if self.misses >= addresses.len() && !skipped.is_empty() {
-                (self.misses, self.probes) = (0, self.probes.wrapping_add(1));
+                self.misses = 0;
+                self.probes = self.probes.wrapping_add(1);
                 return Some(Route::to(skipped[self.probes % skipped.len()].clone()));
             }
             self.misses = self.misses.saturating_add(1);
         }
-        let (at, address) = reached.or_else(|| in_turn().next())?;
-        self.at = at.wrapping_add(1) % addresses.len();
+        let (index, address) = reached.or_else(|| in_turn().next())?;
+        self.next_index = index.wrapping_add(1) % addresses.len();
         Some(Route::to(address.clone()))
     }
 
-    /// A member that was reached on this way says who leads. Whether that is tried at once.
-    fn hint(&mut self, address: String, by: Route, unreached: &Unreached) -> bool {
-        self.hints += 1;
-        if self.hints > HINTS_MAX || address.is_empty() {
-            // After a pause the next one counts again: it may be the only way to the leader.
-            self.hints = 0;
+    /// Records that the coordinator at `hint_source` named `address` as the leader. Returns whether
+    /// to try that address immediately.
+    fn follow_hint(&mut self, address: String, hint_source: Route, unreached: &Unreached) -> bool {
+        self.hints_followed += 1;
+        if self.hints_followed > HINTS_MAX || address.is_empty() {
+            // Accept hints again after the backoff: one may be the only route to the leader.
+            self.hints_followed = 0;
             return false;
         }
-        let (is_reached, by) = (!unreached.contains(&address), by.through.unwrap_or(by.address));
-        self.hint = Some(Route { address, through: (!is_reached).then(|| by.clone()) });
-        self.carrier = is_reached.then_some(by);
+        let is_reached = !unreached.contains(&address);
+        let relay = hint_source.through.unwrap_or(hint_source.address);
+        self.hint = Some(Route { address, through: (!is_reached).then(|| relay.clone()) });
+        self.relay = is_reached.then_some(relay);
         true
     }
 
-    /// Nobody answers on this way. Whether there is another one to the same member.
-    fn unreached(&mut self, route: Route) -> bool {
-        let through = self.carrier.take();
+    /// Handles a route that did not respond. Returns whether a relay to its address is known.
+    fn fall_back_to_relay(&mut self, route: Route) -> bool {
+        let through = self.relay.take();
         self.hint = through.map(|through| Route { through: Some(through), ..route });
         self.hint.is_some()
     }
 
-    /// A leader took the stream: it is tried first when the stream breaks, and last when it fell
-    /// silent.
-    fn welcomed(&mut self, route: &Route, addresses: &[String], silent: bool) {
-        (self.hints, self.misses) = (0, 0);
-        if let Some(at) = addresses.iter().position(|one| *one == route.address) {
-            self.at = at + usize::from(silent);
+    /// Records that a leader accepted the stream. It is tried first on reconnection, unless
+    /// `try_last` is set.
+    fn on_welcome(&mut self, route: &Route, addresses: &[String], try_last: bool) {
+        self.hints_followed = 0;
+        self.misses = 0;
+        if let Some(index) = addresses.iter().position(|address| *address == route.address) {
+            self.next_index = index + usize::from(try_last);
         }
-        if route.through.is_some() && !silent {
+        if route.through.is_some() && !try_last {
             self.hint = Some(route.clone());
         }
     }
 
-    /// The leader is reached without the member that carried the stream.
-    fn reached(&mut self, route: Route) {
+    /// Switches from a relayed route to the direct one, and keeps the relay as a fallback.
+    fn on_directly_reachable(&mut self, route: Route) {
         self.hint = Some(Route::to(route.address));
-        self.carrier = route.through;
+        self.relay = route.through;
     }
 }
 
-/// A stream ended that the leader had taken, after living for so long.
-fn lived(backoff: &mut Backoff, life: Duration) {
-    if life >= SETTLED {
+fn reset_backoff_if_stable(backoff: &mut Backoff, lifetime: Duration) {
+    if lifetime >= STABLE_AFTER {
         backoff.reset();
     }
 }
@@ -116,7 +121,7 @@ fn lived(backoff: &mut Backoff, life: Duration) {
 /// Keeps a stream to the leader until it is stopped.
 ///
 /// # Errors
-/// What the agent cannot go on after.
+/// If the agent must exit.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
     let mut node = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
@@ -124,7 +129,7 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
         fatal = keep(&shared.cluster, &mut node) => Err(fatal),
     };
     node.calls.stop().await;
-    // The driver may be the one that has ended.
+    // The driver may already have exited.
     let _ = shared.driver.disconnected().await;
     result
 }
@@ -151,7 +156,7 @@ impl StreamHandler for Node<'_> {
 pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
     let pacing = &cluster.connections.pacing;
     let mut candidates = Candidates::default();
-    let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
+    let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
     loop {
         let addresses = cluster.rosters.addresses();
         let next = candidates.next(&addresses, &pacing.unreached.borrow());
@@ -162,10 +167,11 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
         let mut welcomed = None;
         let error = handler.serve(&route, &mut welcomed).await;
         if let Some(since) = welcomed {
-            lived(&mut backoff, since.elapsed());
+            reset_backoff_if_stable(&mut backoff, since.elapsed());
             // A large fleet asks the others first, since the leader may be restarting.
-            let skip = matches!(error, StreamError::Silent) || cluster.connections.is_large_fleet();
-            candidates.welcomed(&route, &addresses, skip);
+            let try_last =
+                matches!(error, StreamError::Silent) || cluster.connections.is_large_fleet();
+            candidates.on_welcome(&route, &addresses, try_last);
         }
         let address = route.to_string();
         match error {
@@ -183,7 +189,7 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
                     pacing.resume(leader, 2 * cluster.connections.interval()).await;
                 }
                 let unreached = pacing.unreached.borrow().clone();
-                if leader.is_some_and(|leader| candidates.hint(leader, route, &unreached)) {
+                if leader.is_some_and(|leader| candidates.follow_hint(leader, route, &unreached)) {
                     if welcomed.is_some() {
                         sleep(cluster.connections.stagger()).await;
                     }
@@ -193,10 +199,10 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
             StreamError::Certificate => continue,
             StreamError::Reached => {
                 tracing::info!(address = route.address, "the leader is directly reachable again");
-                candidates.reached(route);
+                candidates.on_directly_reachable(route);
                 continue;
             }
-            error @ StreamError::FormerLife { .. } => {
+            error @ StreamError::OldIncarnation { .. } => {
                 tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
             }
             error if welcomed.is_some() => {
@@ -204,8 +210,8 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
             }
             error => {
                 tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
-                let is_silent = matches!(error, StreamError::Silent | StreamError::Status(_));
-                if is_silent && candidates.unreached(route) {
+                let is_unreachable = matches!(error, StreamError::Silent | StreamError::Status(_));
+                if is_unreachable && candidates.fall_back_to_relay(route) {
                     continue;
                 }
             }
@@ -219,15 +225,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_that_break_at_once_are_opened_ever_less_often() {
-        let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
-        let mut wait_after = |life: Duration| {
-            lived(&mut backoff, life);
+    fn streams_that_fail_immediately_are_reopened_with_backoff() {
+        let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
+        let mut wait_after = |lifetime: Duration| {
+            reset_backoff_if_stable(&mut backoff, lifetime);
             backoff.next(u64::MAX).as_millis()
         };
         let waits: Vec<_> = (0..6).map(|_| wait_after(Duration::from_millis(100))).collect();
         assert_eq!(waits, [50, 100, 200, 400, 800, 1_000]);
-        assert_eq!(wait_after(SETTLED), 50);
+        assert_eq!(wait_after(STABLE_AFTER), 50);
     }
 
     fn list() -> Vec<String> {
@@ -238,41 +244,43 @@ mod tests {
         addresses.iter().copied().map(String::from).collect()
     }
 
-    fn carried(address: &str, through: &str) -> Route {
+    fn relayed(address: &str, through: &str) -> Route {
         Route { address: address.into(), through: Some(through.into()) }
     }
 
     #[test]
-    fn members_are_tried_in_turn_and_hints_first() {
-        let (list, all_fine) = (list(), Unreached::new());
+    fn coordinators_are_tried_in_turn_and_hints_first() {
+        let list = list();
+        let none_unreached = Unreached::new();
         let mut candidates = Candidates::default();
         let next = |candidates: &mut Candidates| {
             candidates.next(&list, &Unreached::new()).unwrap().to_string()
         };
-        let by = || Route::to("b".into());
+        let route_to_b = || Route::to("b".into());
         assert_eq!(next(&mut candidates), "a");
-        assert!(candidates.hint("x".into(), by(), &all_fine));
+        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreached));
         assert_eq!(next(&mut candidates), "x");
         assert_eq!(next(&mut candidates), "b");
-        assert!(!candidates.hint(String::new(), by(), &all_fine));
-        // Two members that point at each other, until there is a pause.
-        let mut follows = |address: &str| candidates.hint(address.into(), by(), &all_fine);
+        assert!(!candidates.follow_hint(String::new(), route_to_b(), &none_unreached));
+        // Two coordinators that name each other are followed only up to the limit.
+        let mut follows =
+            |address: &str| candidates.follow_hint(address.into(), route_to_b(), &none_unreached);
         assert!(follows("a") && follows("b") && follows("a") && !follows("b") && follows("a"));
         assert_eq!(next(&mut candidates), "a");
-        candidates.welcomed(&by(), &list, false);
+        candidates.on_welcome(&route_to_b(), &list, false);
         assert_eq!(next(&mut candidates), "b");
-        candidates.welcomed(&by(), &list, true);
+        candidates.on_welcome(&route_to_b(), &list, true);
         assert_eq!(next(&mut candidates), "c");
-        assert!(candidates.hint("x".into(), by(), &all_fine));
-        assert_eq!(Candidates::default().next(&[], &all_fine), None);
+        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreached));
+        assert_eq!(Candidates::default().next(&[], &none_unreached), None);
     }
 
     #[test]
-    fn members_that_do_not_answer_are_tried_if_all_are_so() {
+    fn unreachable_coordinators_are_tried_if_all_are_unreachable() {
         let list = list();
         let mut candidates = Candidates::default();
         let mut next =
-            |silent: &[&str]| candidates.next(&list, &unreached(silent)).unwrap().to_string();
+            |down: &[&str]| candidates.next(&list, &unreached(down)).unwrap().to_string();
         assert_eq!([next(&["a"]), next(&["a"]), next(&["a"])], ["b", "c", "b"]);
         let all = ["a", "b", "c"];
         assert_eq!([next(&all), next(&all), next(&all)], ["c", "a", "b"]);
@@ -280,39 +288,41 @@ mod tests {
 
     #[test]
     fn a_dead_configured_address_does_not_hide_a_restored_coordinator() {
-        let (list, silent) = (list(), unreached(&["a", "b"]));
+        let list = list();
+        let down = unreached(&["a", "b"]);
         let mut candidates = Candidates::default();
         let tried: Vec<String> =
-            (0..8).map(|_| candidates.next(&list, &silent).unwrap().to_string()).collect();
+            (0..8).map(|_| candidates.next(&list, &down).unwrap().to_string()).collect();
         assert_eq!(tried, ["c", "c", "c", "b", "c", "c", "c", "a"]);
     }
 
     #[test]
-    fn a_leader_that_is_not_reached_is_reached_through_whoever_named_it() {
-        let (list, all_fine) = (list(), Unreached::new());
+    fn an_unreachable_leader_is_relayed_by_the_coordinator_that_named_it() {
+        let list = list();
+        let none_unreached = Unreached::new();
         let mut candidates = Candidates::default();
-        let next = |candidates: &mut Candidates| candidates.next(&list, &all_fine).unwrap();
+        let next = |candidates: &mut Candidates| candidates.next(&list, &none_unreached).unwrap();
         let first = next(&mut candidates);
-        assert!(!candidates.unreached(first), "nobody has said that it leads");
+        assert!(!candidates.fall_back_to_relay(first), "no coordinator has named it as the leader");
         let second = next(&mut candidates);
-        assert!(candidates.hint("a".into(), second, &all_fine));
+        assert!(candidates.follow_hint("a".into(), second, &none_unreached));
         let direct = next(&mut candidates);
         assert_eq!(direct, Route::to("a".into()));
-        assert!(candidates.unreached(direct));
+        assert!(candidates.fall_back_to_relay(direct));
         let route = next(&mut candidates);
-        assert_eq!(route, carried("a", "b"));
-        // When that breaks it is opened again, until the leader is reached.
-        candidates.welcomed(&route, &list, false);
+        assert_eq!(route, relayed("a", "b"));
+        // A relayed stream that breaks is reopened until the leader is directly reachable.
+        candidates.on_welcome(&route, &list, false);
         assert_eq!(next(&mut candidates), route);
-        candidates.welcomed(&route, &list, false);
-        candidates.reached(route.clone());
+        candidates.on_welcome(&route, &list, false);
+        candidates.on_directly_reachable(route.clone());
         let direct = next(&mut candidates);
         assert_eq!(direct, Route::to("a".into()));
-        assert!(candidates.unreached(direct), "it was for a moment");
+        assert!(candidates.fall_back_to_relay(direct), "the relay remains as a fallback");
         assert_eq!(next(&mut candidates), route);
-        assert!(!candidates.unreached(route), "there is no third one");
-        // Of a leader that answers no renewals it is known.
-        assert!(candidates.hint("a".into(), Route::to("c".into()), &unreached(&["a"])));
-        assert_eq!(next(&mut candidates), carried("a", "c"));
+        assert!(!candidates.fall_back_to_relay(route), "there is no third route");
+        // A leader that answers no lease renewals is relayed from the start.
+        assert!(candidates.follow_hint("a".into(), Route::to("c".into()), &unreached(&["a"])));
+        assert_eq!(next(&mut candidates), relayed("a", "c"));
     }
 }

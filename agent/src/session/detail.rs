@@ -1,5 +1,5 @@
-//! Reads the details of an assignment, as the coordinator sends them, for the launcher. The one
-//! place where it is checked: whatever comes, the answer is an assignment or an error.
+//! Converts the assignment details from a coordinator into an [`Assignment`] for the shim. This is
+//! the only place that validates them: any input yields an assignment or an error.
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
@@ -20,53 +20,53 @@ use yard_proto::convert::ConvertError;
 use yard_proto::internal as wire;
 use yard_proto::internal::{Detail, DetailTask};
 
-/// Why details are refused.
+/// Why assignment details are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum DetailError {
-    /// A value past its bound.
+    /// A value exceeds its limit.
     #[error("{field}: {found} exceeds the limit of {limit}")]
     Bound { field: &'static str, found: u64, limit: u64 },
-    /// A value that must be there.
+    /// A required value is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
-    /// This node's place is not one of the gang.
+    /// This node's rank is not a position of its group in the gang.
     #[error("node_rank: {node_rank} of {nodes} nodes is not a position in group {group}")]
-    Place { node_rank: u32, nodes: usize, group: u8 },
-    /// Ranks are numbered in another way.
+    NodeRank { node_rank: u32, nodes: usize, group: u8 },
+    /// The ranks of the gang are not consecutive.
     #[error("gang[{at}].first_rank: expected {expected}, found {found}")]
     FirstRank { at: usize, found: u32, expected: u32 },
-    /// A device that the machine does not have.
+    /// The node does not have a granted GPU.
     #[error("gpu_uuids: this node has no GPU {0:?}")]
     Gpu(String),
-    /// A part is not readable.
+    /// A field cannot be converted.
     #[error("{0}")]
-    Part(#[from] ConvertError),
-    /// The launch spec is not readable.
+    Convert(#[from] ConvertError),
+    /// The launch spec cannot be decoded.
     #[error("{0}")]
     Launch(#[from] PayloadError),
-    /// The list of nodes is not readable.
+    /// The list of nodes cannot be decoded.
     #[error("packed_gang: {0}")]
     Gang(#[from] prost::DecodeError),
 }
 
 type Result<T> = std::result::Result<T, DetailError>;
 
-/// Which assignment details are of.
+/// The id of the assignment that the details describe.
 pub(crate) fn id(detail: &Detail) -> Result<AssignmentId> {
     Ok(AssignmentId { allocation: AllocationId(detail.allocation_id), group: group(detail.group)? })
 }
 
-/// The assignment of details; devices have the position that the machine's inventory gives them.
+/// Validates and converts the details. GPUs get their index from the node's inventory.
 pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assignment> {
     let group = group(detail.group)?;
-    within("spec", detail.spec.len(), SPEC_BYTES_MAX)?;
-    within("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
-    within("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
+    check_limit("spec", detail.spec.len(), SPEC_BYTES_MAX)?;
+    check_limit("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
+    check_limit("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
     let nodes = gang(&detail)?;
-    let here = nodes.get(detail.node_rank as usize);
-    if here.is_none_or(|node| node.group != group) {
+    let own_node = nodes.get(detail.node_rank as usize);
+    if own_node.is_none_or(|node| node.group != group) {
         let node_rank = detail.node_rank;
-        return Err(DetailError::Place { node_rank, nodes: nodes.len(), group });
+        return Err(DetailError::NodeRank { node_rank, nodes: nodes.len(), group });
     }
     let launch = Some(&detail.launch).filter(|launch| !launch.is_empty());
     let launch = launch.map(|launch| LaunchSpec::from_payload(launch)).transpose()?;
@@ -83,7 +83,9 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
         nodes,
         task_count: detail.task_count,
         time_limit_ms: detail.time_limit_ms,
-        egress: detail.egress.map(|it| (Policy { allow: it.allow, deny: it.deny }, it.gang)),
+        egress: detail
+            .egress
+            .map(|egress| (Policy { allow: egress.allow, deny: egress.deny }, egress.gang)),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
         job_name: name("job_name", detail.job_name)?,
         workspace: name("workspace", detail.workspace)?,
@@ -94,29 +96,28 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
         spec: detail.spec,
         launch,
         inherited: Vec::new(),
-        // They come with the upload of code, which no release has yet.
+        // The details do not set these directories.
         code_dir: None,
         submit_dir: None,
-        // The welcome of the stream has told it.
+        // The caller sets the level that the leader sent on the control stream.
         level: FeatureLevel(0),
     })
 }
 
-fn within(field: &'static str, found: usize, limit: usize) -> Result<()> {
+fn check_limit(field: &'static str, found: usize, limit: usize) -> Result<()> {
     if found > limit {
-        let (found, limit) = (found as u64, limit as u64);
-        return Err(DetailError::Bound { field, found, limit });
+        return Err(DetailError::Bound { field, found: found as u64, limit: limit as u64 });
     }
     Ok(())
 }
 
 fn name(field: &'static str, text: String) -> Result<String> {
-    within(field, text.len(), NAME_BYTES_MAX)?;
+    check_limit(field, text.len(), NAME_BYTES_MAX)?;
     Ok(text)
 }
 
 fn label(field: &'static str, text: String) -> Result<String> {
-    within(field, text.len(), LABEL_BYTES_MAX)?;
+    check_limit(field, text.len(), LABEL_BYTES_MAX)?;
     Ok(text)
 }
 
@@ -132,17 +133,17 @@ fn group(found: u32) -> Result<u8> {
 fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
     let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
     let gang = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
-    within("gang", gang.len(), GANG_NODES_MAX as usize)?;
+    check_limit("gang", gang.len(), GANG_NODES_MAX as usize)?;
     let mut nodes = Vec::with_capacity(gang.len());
-    let mut before = 0u32;
+    let mut next_rank = 0u32;
     for (at, node) in gang.iter().enumerate() {
         let wire::GangNode { ranks, first_rank, .. } = *node;
-        within("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
-        if first_rank != before {
-            return Err(DetailError::FirstRank { at, found: first_rank, expected: before });
+        check_limit("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
+        if first_rank != next_rank {
+            return Err(DetailError::FirstRank { at, found: first_rank, expected: next_rank });
         }
-        // At most 10,000 nodes of 1,024 ranks.
-        before += ranks;
+        // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
+        next_rank += ranks;
         nodes.push(GangNode {
             group: group(node.group)?,
             name: label("gang.name", node.name.clone())?,
@@ -157,11 +158,11 @@ fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
 }
 
 fn gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
-    within("gpu_uuids", uuids.len(), NODE_DEVICES_MAX)?;
+    check_limit("gpu_uuids", uuids.len(), NODE_DEVICES_MAX)?;
     let mut granted = Vec::with_capacity(uuids.len());
     for uuid in uuids {
-        let at = inventory.devices.iter().position(|device| device.uuid == uuid);
-        let Some(index) = at.and_then(|at| u32::try_from(at).ok()) else {
+        let position = inventory.devices.iter().position(|device| device.uuid == uuid);
+        let Some(index) = position.and_then(|position| u32::try_from(position).ok()) else {
             return Err(DetailError::Gpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
         };
         granted.push(GrantedGpu { uuid, index });
@@ -170,7 +171,8 @@ fn gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
     Ok(granted)
 }
 
-/// Why the attempts before ended, if they all ended in the same way: ranks are told one cause.
+/// The exit cause of the tasks' previous attempts, if it is the same for all: ranks receive only
+/// one cause.
 fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     let cause = |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
     let mut causes = Vec::new();
@@ -181,16 +183,17 @@ fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     Ok(if causes.len() == 1 { causes[0] } else { None })
 }
 
-/// The tasks whose index is not their position. Those of a range differ by the same number.
+/// The task ranges whose user-visible index differs from their position. The offset is constant
+/// within a range.
 fn shown(tasks: &[DetailTask]) -> Result<Vec<ShownTasks>> {
-    let mut all = Vec::new();
+    let mut renumbered = Vec::new();
     for task in tasks {
         let range = range(task)?;
         if task.shown_first != range.first {
-            all.push(ShownTasks { tasks: range, first: task.shown_first });
+            renumbered.push(ShownTasks { tasks: range, first: task.shown_first });
         }
     }
-    Ok(all)
+    Ok(renumbered)
 }
 
 fn range(task: &DetailTask) -> Result<TaskRange> {
@@ -199,17 +202,17 @@ fn range(task: &DetailTask) -> Result<TaskRange> {
 }
 
 fn params(tasks: Vec<DetailTask>) -> Result<Vec<TaskParams>> {
-    let mut all = Vec::new();
+    let mut task_params = Vec::new();
     for task in tasks {
         if task.parameters.is_empty() {
             continue;
         }
-        within("parameters", task.parameters.len(), SPEC_ENTRIES_MAX)?;
+        check_limit("parameters", task.parameters.len(), SPEC_ENTRIES_MAX)?;
         let range = range(&task)?;
-        let pairs = task.parameters.into_iter().map(|one| (one.key, one.value)).collect();
-        all.push(TaskParams { task: range.first, params: pairs });
+        let pairs = task.parameters.into_iter().map(|param| (param.key, param.value)).collect();
+        task_params.push(TaskParams { task: range.first, params: pairs });
     }
-    Ok(all)
+    Ok(task_params)
 }
 
 #[cfg(test)]
@@ -274,16 +277,17 @@ mod tests {
 
     #[test]
     fn details_become_an_assignment() {
-        let (detail, inventory) = (detail(), inventory());
+        let detail = detail();
+        let inventory = inventory();
         assert_eq!(id(&detail).unwrap().to_string(), "57/1");
-        let found = assignment(detail, &inventory).unwrap();
-        assert_eq!((found.first_rank(), found.world_size()), (2, 5));
-        let gpus: Vec<_> = found.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
+        let parsed = assignment(detail, &inventory).unwrap();
+        assert_eq!((parsed.first_rank(), parsed.world_size()), (2, 5));
+        let gpus: Vec<_> = parsed.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
         assert_eq!(gpus, [(1, "g1"), (2, "g2")]);
-        assert_eq!((found.login, found.experiment), (None, None));
-        assert_eq!(found.time_limit_ms, Some(7_000));
-        assert_eq!(found.last_cause, Some(ExitCause::NodeLost));
-        let params: Vec<_> = found.params.iter().map(|one| one.task).collect();
+        assert_eq!((parsed.login, parsed.experiment), (None, None));
+        assert_eq!(parsed.time_limit_ms, Some(7_000));
+        assert_eq!(parsed.last_cause, Some(ExitCause::NodeLost));
+        let params: Vec<_> = parsed.params.iter().map(|param| param.task).collect();
         assert_eq!(params, [3, 5]);
     }
 
@@ -306,23 +310,23 @@ mod tests {
             ..Default::default()
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
-        let found = assignment(detail, &inventory()).unwrap();
-        let shown: Vec<u32> = (3..7).map(|task| found.shown(task)).collect();
+        let parsed = assignment(detail, &inventory()).unwrap();
+        let shown: Vec<u32> = (3..7).map(|task| parsed.shown(task)).collect();
         assert_eq!(shown, [3, 8, 9, 12]);
-        assert_eq!(found.shown.len(), 2, "what follows from the position is not stored");
+        assert_eq!(parsed.shown.len(), 2, "indexes that equal their position are not stored");
     }
 
     #[test]
-    fn causes_that_differ_are_not_one_cause() {
+    fn differing_causes_yield_no_last_cause() {
         let mut detail = detail();
         detail.tasks[1].last_cause = None;
         assert_eq!(assignment(detail, &inventory()).unwrap().last_cause, None);
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_its_field() {
-        type Spoil = fn(&mut Detail);
-        let cases: [(Spoil, &str); 12] = [
+    fn invalid_details_are_rejected_with_the_field_name() {
+        type Corrupt = fn(&mut Detail);
+        let cases: [(Corrupt, &str); 12] = [
             (|d| d.group = 256, "group: 256 exceeds the limit of 255"),
             (|d| d.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
             (|d| d.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
@@ -336,9 +340,9 @@ mod tests {
             (|d| d.tasks[0].last_cause = Some(Default::default()), "kind: "),
             (|d| d.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
         ];
-        for (spoil, text) in cases {
+        for (corrupt, text) in cases {
             let mut detail = detail();
-            spoil(&mut detail);
+            corrupt(&mut detail);
             let error = assignment(detail, &inventory()).unwrap_err().to_string();
             assert!(error.starts_with(text), "{error} is not {text}");
         }

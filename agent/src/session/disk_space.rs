@@ -1,5 +1,5 @@
-//! Disk space for jobs. Before the node reports a shortage, it removes the logs of jobs that have
-//! ended, the oldest first. It does not remove outputs: it stops taking work instead.
+//! Monitors free disk space. Before the node reports a shortage, it removes the logs of finished
+//! jobs, oldest first. It does not remove outputs: it stops taking work instead.
 
 use super::{Shared, health};
 use std::sync::Arc;
@@ -14,33 +14,35 @@ use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::reserved_space;
 use yard_runtime::shutdown::CancellationToken;
 
-/// Between two looks. Whatever comes to a full disk meanwhile fails there, and is tried elsewhere.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two tries to make room, which look at all output that is there.
-const CLEAR: Duration = Duration::from_secs(10);
+/// How often free space is checked. A job that meets a full disk in between fails, and is retried
+/// on another node.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between cleanups, each of which scans all logs.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Looks until it is stopped.
+/// Checks free space until it is stopped.
 pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut cleared = None;
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_cleanup = None;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = looks.tick() => {}
+            _ = ticks.tick() => {}
         }
-        let (paths, own) = (shared.paths.clone(), shared.node_files.folder().to_path_buf());
-        let mut last = cleared.take();
-        let look = move || {
-            let why = is_short(&paths, &mut last);
-            // Also of a disk that is nearly full: that is when it will be needed. What is missing
-            // now is made with one of the next looks.
-            let _ = reserved_space::keep(&own);
-            (why, last)
+        let paths = shared.paths.clone();
+        let agent_dir = shared.node_files.folder().to_path_buf();
+        let mut cleanup = last_cleanup.take();
+        let check = move || {
+            let why = check_space(&paths, &mut cleanup);
+            // Reserve space even on a nearly full disk, where it is needed most. A failure is
+            // retried at the next check.
+            let _ = reserved_space::keep(&agent_dir);
+            (why, cleanup)
         };
-        match tokio::task::spawn_blocking(look).await {
-            Ok((why, at)) => {
-                cleared = at;
+        match tokio::task::spawn_blocking(check).await {
+            Ok((why, cleanup)) => {
+                last_cleanup = cleanup;
                 health::set_finding(&shared.findings, ConditionKind::DiskPressure, why);
             }
             Err(error) => tracing::error!(%error, "cannot check free disk space"),
@@ -48,31 +50,33 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
     }
 }
 
-/// The last try to free space: when it was, and the advice for users that it left.
-type Cleared = Option<(Instant, String)>;
+/// The time of the last cleanup, and the advice for users that it produced.
+type LastCleanup = Option<(Instant, String)>;
 
-/// Describes the shortage that remains after old logs are removed; none: there is enough space.
-fn is_short(paths: &Paths, cleared: &mut Cleared) -> Option<String> {
+/// Describes the shortage that remains after old logs are removed; `None` if there is enough space.
+fn check_space(paths: &Paths, last_cleanup: &mut LastCleanup) -> Option<String> {
     let root = paths.root();
     shortage(root)?;
-    if cleared.as_ref().is_none_or(|(at, _)| at.elapsed() >= CLEAR) {
+    if last_cleanup.as_ref().is_none_or(|(time, _)| time.elapsed() >= CLEANUP_INTERVAL) {
         let retention = Retention::new(paths);
         match retention.by_share() {
             Ok(freed) if freed.attempts > 0 => {
-                let (attempts, bytes) = (freed.attempts, freed.bytes);
+                let attempts = freed.attempts;
+                let bytes = freed.bytes;
                 tracing::warn!(attempts, bytes, "the disk is nearly full; old logs were removed");
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "the disk is nearly full; cannot remove old logs"),
         }
-        *cleared = Some((Instant::now(), advice(&retention.jobs_with_outputs())));
+        *last_cleanup = Some((Instant::now(), advice(&retention.jobs_with_outputs())));
     }
-    let (shortage, at) = (shortage(root)?, root.display());
-    let advice = cleared.as_ref().map_or("", |(_, advice)| advice);
+    let shortage = shortage(root)?;
+    let at = root.display();
+    let advice = last_cleanup.as_ref().map_or("", |(_, advice)| advice);
     Some(format!("less than {DISK_RESERVE_PERCENT} % of the {shortage} of {at} are free{advice}"))
 }
 
-/// Says how users can free the space that outputs take. The largest jobs come first.
+/// Advises users how to free the space that outputs take. `jobs` is sorted largest first.
 fn advice(jobs: &[(JobId, u64)]) -> String {
     if jobs.is_empty() {
         return String::new();
@@ -104,10 +108,10 @@ mod tests {
     struct Disk<'a>(&'a Path);
 
     impl<'a> Disk<'a> {
-        fn mount(at: &'a Path) -> Disk<'a> {
+        fn mount(mount_point: &'a Path) -> Disk<'a> {
             let size = Some("size=32m,nr_inodes=1000");
-            mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), size).unwrap();
-            Disk(at)
+            mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), size).unwrap();
+            Disk(mount_point)
         }
     }
 
@@ -118,76 +122,76 @@ mod tests {
     }
 
     #[test]
-    fn output_of_ended_jobs_goes_before_anything_is_said_as_root() {
+    fn old_logs_are_removed_before_a_shortage_is_reported_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-        let folder = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(folder.path());
-        let paths = Paths::new(folder.path());
+        let temp = tempfile::tempdir().unwrap();
+        let _disk = Disk::mount(temp.path());
+        let paths = Paths::new(temp.path());
         let fill = |name: &str, mib: usize| {
-            std::fs::write(folder.path().join(name), vec![1; mib << 20]).unwrap();
+            std::fs::write(temp.path().join(name), vec![1; mib << 20]).unwrap();
         };
-        assert_eq!(is_short(&paths, &mut None), None);
-        let output = paths.attempt_logs(JobId(8), 0, AttemptNumber(1));
-        std::fs::create_dir_all(&output).unwrap();
-        std::fs::write(output.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
+        assert_eq!(check_space(&paths, &mut None), None);
+        let log_dir = paths.attempt_logs(JobId(8), 0, AttemptNumber(1));
+        std::fs::create_dir_all(&log_dir).unwrap();
+        std::fs::write(log_dir.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
         fill("others", 23);
-        assert_eq!(shortage(folder.path()), Some(Shortage::Bytes));
-        assert_eq!(is_short(&paths, &mut None), None, "there is room after that");
-        assert!(!output.exists());
+        assert_eq!(shortage(temp.path()), Some(Shortage::Bytes));
+        assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough space");
+        assert!(!log_dir.exists());
         fill("more", 8);
-        let why = is_short(&paths, &mut None).unwrap();
+        let why = check_space(&paths, &mut None).unwrap();
         assert!(why.starts_with("less than 5 % of the bytes of "), "{why}");
     }
 
     #[test]
     fn a_full_disk_keeps_outputs_and_says_how_to_free_space_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-        let folder = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(folder.path());
-        let paths = Paths::new(folder.path());
+        let temp = tempfile::tempdir().unwrap();
+        let _disk = Disk::mount(temp.path());
+        let paths = Paths::new(temp.path());
         let model = paths.outputs(JobId(8), 0, AttemptNumber(1)).join("model/w");
         std::fs::create_dir_all(model.parent().unwrap()).unwrap();
         std::fs::write(&model, vec![b'x'; 8 << 20]).unwrap();
-        std::fs::write(folder.path().join("dataset"), vec![1; 23 << 20]).unwrap();
-        let why = is_short(&paths, &mut None).unwrap();
+        std::fs::write(temp.path().join("dataset"), vec![1; 23 << 20]).unwrap();
+        let why = check_space(&paths, &mut None).unwrap();
         assert!(why.ends_with("take 8 MiB: download the largest, then yard rm 8"), "{why}");
         assert!(model.exists());
     }
 
     #[test]
-    fn many_tiny_outputs_make_room_for_others_as_root() {
+    fn an_inode_shortage_removes_the_oldest_logs_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-        let folder = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(folder.path());
-        let paths = Paths::new(folder.path());
+        let temp = tempfile::tempdir().unwrap();
+        let _disk = Disk::mount(temp.path());
+        let paths = Paths::new(temp.path());
         let mut oldest = None;
         for job in 0.. {
-            let output = paths.attempt_logs(JobId(job), 0, AttemptNumber(1));
-            let made = std::fs::create_dir_all(&output)
-                .and_then(|()| std::fs::write(output.join("0.out"), "1"));
-            oldest.get_or_insert(output);
-            if made.is_err() {
+            let log_dir = paths.attempt_logs(JobId(job), 0, AttemptNumber(1));
+            let created = std::fs::create_dir_all(&log_dir)
+                .and_then(|()| std::fs::write(log_dir.join("0.out"), "1"));
+            oldest.get_or_insert(log_dir);
+            if created.is_err() {
                 break;
             }
         }
-        assert_eq!(shortage(folder.path()), Some(Shortage::Inodes));
-        assert_eq!(is_short(&paths, &mut None), None, "there is room after that");
+        assert_eq!(shortage(temp.path()), Some(Shortage::Inodes));
+        assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough inodes");
         let oldest = oldest.unwrap();
-        assert!(!oldest.parent().unwrap().exists(), "nothing is left of a job without output");
-        let left = std::fs::read_dir(paths.logs()).unwrap().count();
-        assert!(left > 200, "no more went than had to: {left} are left");
+        assert!(!oldest.parent().unwrap().exists(), "an empty job directory is removed");
+        let remaining = std::fs::read_dir(paths.logs()).unwrap().count();
+        assert!(remaining > 200, "too many logs were removed: {remaining} remain");
     }
 
     #[test]
-    fn a_full_disk_keeps_the_largest_setup_after_all_that_is_small_as_root() {
+    fn a_full_disk_saves_the_largest_setup_after_many_small_writes_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-        let folder = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(folder.path());
-        let node_files = NodeFiles::create(&folder.path().join("agent")).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let _disk = Disk::mount(temp.path());
+        let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
         node_files.save_asked(0).unwrap();
         SetupFile::default().save(&node_files).unwrap();
         reserved_space::keep(node_files.folder()).unwrap();
-        let mut filler = File::create(folder.path().join("filler")).unwrap();
+        let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
         for check in 1..20 {
             node_files.save_asked(check).unwrap();

@@ -1,8 +1,8 @@
-//! Watches over the machine: tells what it has and what is wrong with it, ends what runs on GPUs
-//! that fail, and checks before jobs.
+//! Monitors the node's health: publishes its inventory and conditions, stops jobs on failing GPUs,
+//! and runs preflight checks.
 //!
-//! **Invariants:** what is told changes only when something came or went. No look and no check
-//! holds up the next error of a driver.
+//! **Invariants:** the published inventory changes only when its content does. No GPU probe or
+//! health check delays the handling of the next Xid error.
 
 use super::Delays;
 use super::inventory_report::{scan, settled};
@@ -38,15 +38,15 @@ use yard_health::{ConditionTracker, Reading, Seen, waits_for_reset};
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How often the rest of the machine is looked at, and a check that failed is tried again.
-const LOOK: Duration = Duration::from_secs(60);
-/// How long a look for a check may take, all of it.
-const ASKED: Duration = Duration::from_millis(2 * CHECK_MS);
+/// How often the inventory other than GPUs is rescanned, and a failed custom check is retried.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout of a requested run of the custom health check, including the wait for another run.
+const REQUESTED_CHECK_TIMEOUT: Duration = Duration::from_millis(2 * CHECK_MS);
 
-/// What parts of the agent find wrong with the machine, each kind once.
+/// The health problems that parts of the agent have found, at most one of each kind.
 pub(crate) type Findings = BTreeMap<ConditionKind, String>;
 
-/// What watches over the machine.
+/// The task that monitors the node's health.
 #[derive(Debug)]
 pub(crate) struct Observer {
     pub(crate) options: inventory::Options,
@@ -56,80 +56,81 @@ pub(crate) struct Observer {
     pub(crate) probe: Probe,
     pub(crate) xids: Xids,
     pub(crate) judge: ConditionTracker,
-    /// What is to be checked, before jobs and after them.
+    /// The driver's requests for checks before a job and after a failure.
     pub(crate) wanted: mpsc::Receiver<Check>,
-    /// Whether GPUs are looked at before jobs.
+    /// Whether GPUs are probed before each job.
     pub(crate) before_jobs: bool,
     pub(crate) command: Arc<Command>,
-    /// What the owner's check found, and what others found.
+    /// The problems found by the custom health check and by other parts of the agent.
     pub(crate) findings: watch::Sender<Findings>,
-    /// What assignments wait for.
+    /// The stuck processes and slow prepare steps of assignments.
     pub(crate) delays: watch::Receiver<Delays>,
-    /// What does not arrive.
+    /// Log exports that are stalled or failing.
     pub(crate) late: watch::Receiver<Vec<v1::LateOutput>>,
-    /// How far the setup of the pool is.
+    /// The current status of the pool's setup.
     pub(crate) setup: watch::Receiver<SetupStatus>,
-    /// What is reported of the setup. A success waits for a new scan of the node: the script may
-    /// have installed drivers and tools, and a ready node's inventory describes its shape.
+    /// The published status of the setup. A success waits for a new scan of the node: the script
+    /// may have installed drivers and tools, and a ready node's inventory describes its shape.
     pub(crate) setup_reported: SetupStatus,
-    /// What it found of what it was to look for.
+    /// The results of the path checks.
     pub(crate) looked: watch::Receiver<Vec<PathResult>>,
-    /// Volumes of jobs, and whether they answer.
+    /// The volumes of jobs, and whether they respond.
     pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
-    /// What it serves to other nodes.
+    /// The directories that this node exports to other nodes.
     pub(crate) served: watch::Receiver<Vec<v1::ServedDirectory>>,
-    /// The results for the images of its pool.
+    /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
-    /// The last check of itself that the coordinator asked for.
+    /// The number of the last self-check that the leader requested.
     pub(crate) asked: watch::Receiver<u32>,
-    /// Everything but the GPUs, as last looked at.
+    /// The inventory without GPUs, as of the last scan.
     pub(crate) base: Inventory,
     pub(crate) inventory: watch::Sender<Inventory>,
-    /// What is shown of the machine, and nothing depends on.
+    /// Information about the node that is only displayed.
     pub(crate) machine: MachineInfo,
     pub(crate) facts: watch::Sender<v1::NodeFacts>,
-    pub(crate) checks: JoinSet<Done>,
+    pub(crate) checks: JoinSet<CheckResult>,
 }
 
-/// What a check came to.
+/// The result of a background check.
 #[derive(Debug)]
-pub(crate) enum Done {
-    /// Before a job.
+pub(crate) enum CheckResult {
+    /// The preflight check of an assignment.
     Before(AssignmentId, Result<(), PreflightFailure>),
-    /// After a failure.
+    /// The check after a task failure.
     After(AssignmentId, Result<(), String>),
-    /// The owner's check, once more.
-    Again(Result<(), String>),
-    /// As the coordinator asked.
-    Asked(u32, Arc<ProbeResult>, Result<(), String>),
+    /// A retry of the custom health check.
+    Retry(Result<(), String>),
+    /// A self-check that the leader requested, with its number.
+    Requested(u32, Arc<ProbeResult>, Result<(), String>),
     /// The GPUs were probed after this success of the setup.
     Setup(SetupStatus),
 }
 
 impl Observer {
-    /// Watches until it is stopped.
+    /// Monitors the node until it is stopped.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has exited.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        looks.tick().await;
-        let (mut findings, mut litter) = (self.findings.subscribe(), self.driver.litter());
-        self.ask_again_for_asked();
+        let mut rescans = interval(RESCAN_INTERVAL);
+        rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        rescans.tick().await;
+        let mut findings = self.findings.subscribe();
+        let mut litter = self.driver.litter();
+        self.start_requested_check();
         loop {
-            let done = tokio::select! {
+            let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xids.next() => self.on_xid(&xid).await,
                 Some(check) = self.wanted.recv() => {
                     match check {
-                        Check::Before(wanted) => self.check_before(wanted),
+                        Check::Before(request) => self.check_before(request),
                         Check::After(id) => self.check_after(id),
                     }
                     continue;
                 }
-                Some(done) = self.checks.join_next(), if !self.checks.is_empty() => match done {
-                    Ok(done) => self.on_done(done).await,
+                Some(result) = self.checks.join_next(), if !self.checks.is_empty() => match result {
+                    Ok(result) => self.on_check_result(result).await,
                     Err(error) => match error.try_into_panic() {
                         Ok(panic) => std::panic::resume_unwind(panic),
                         Err(_) => continue,
@@ -139,7 +140,7 @@ impl Observer {
                     if changed.is_err() {
                         return Ok(());
                     }
-                    self.ask_again_for_asked();
+                    self.start_requested_check();
                     continue;
                 }
                 _ = findings.changed() => Ok(()),
@@ -171,25 +172,26 @@ impl Observer {
                     Err(_) => return Ok(()),
                 },
                 () = self.probe.changed() => Ok(()),
-                _ = looks.tick() => {
+                _ = rescans.tick() => {
                     self.rescan().await;
                     Ok(())
                 }
             };
-            done.map_err(|_| Fatal::Driver)?;
+            result.map_err(|_| Fatal::Driver)?;
             self.publish();
         }
     }
 
-    /// Looks at the rest of the machine, and again at what failed.
+    /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
         let gpu_nodes = self.probe.now().found.numa_nodes();
         match scan(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
             Ok(facts) => {
-                let (checked, disk) = (self.base.checked, self.base.amounts.disk_bytes);
+                let checked = self.base.checked;
+                let disk = self.base.amounts.disk_bytes;
                 self.base = Inventory { checked, ..facts.inventory };
-                let found = &mut self.base.amounts.disk_bytes;
-                *found = inventory::steady_size(disk, *found);
+                let scanned_disk = &mut self.base.amounts.disk_bytes;
+                *scanned_disk = inventory::steady_size(disk, *scanned_disk);
                 self.machine.hardware = facts.hardware;
                 self.machine.memory_reserved = facts.memory_reserved;
             }
@@ -197,7 +199,7 @@ impl Observer {
         }
         if self.findings.borrow().contains_key(&ConditionKind::CheckFailed) {
             let command = self.command.clone();
-            self.checks.spawn(async move { Done::Again(command.run().await) });
+            self.checks.spawn(async move { CheckResult::Retry(command.run().await) });
         }
     }
 
@@ -211,64 +213,74 @@ impl Observer {
         let mut rounds = self.probe.watch();
         self.checks.spawn(async move {
             rounds.fresh().await;
-            Done::Setup(status)
+            CheckResult::Setup(status)
         });
     }
 
-    /// Does the check that was asked for last, unless it was done.
-    fn ask_again_for_asked(&mut self) {
+    /// Starts the last self-check that the leader requested, unless it has completed.
+    fn start_requested_check(&mut self) {
         let asked = *self.asked.borrow_and_update();
         if asked <= self.inventory.borrow().checked {
             return;
         }
-        let (mut rounds, command) = (self.probe.watch(), self.command.clone());
+        let mut rounds = self.probe.watch();
+        let command = self.command.clone();
         self.checks.spawn(async move {
             let round = rounds.fresh().await;
-            let late =
+            let timed_out =
                 || Err("the custom health check timed out waiting for another run".to_string());
-            let told = tokio::time::timeout(ASKED, command.run()).await;
-            Done::Asked(asked, round, told.unwrap_or_else(|_| late()))
+            let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, command.run()).await;
+            CheckResult::Requested(asked, round, outcome.unwrap_or_else(|_| timed_out()))
         });
     }
 
-    fn check_before(&mut self, wanted: PreflightRequest) {
-        let (gpus, mut rounds) = (self.before_jobs, self.probe.watch());
-        let (command, fault) = (self.command.clone(), self.fault_of(&wanted));
+    fn check_before(&mut self, request: PreflightRequest) {
+        let gpus = self.before_jobs;
+        let mut rounds = self.probe.watch();
+        let command = self.command.clone();
+        let fault = self.known_gpu_fault(&request);
         self.checks.spawn(async move {
             let outcome = match fault {
-                None => preflight::check(gpus, &command, &mut rounds, &wanted).await,
+                None => preflight::check(gpus, &command, &mut rounds, &request).await,
                 Some(why) => Err(PreflightFailure { step: PrepareStep::GpuCheck, why }),
             };
-            Done::Before(wanted.id, outcome)
+            CheckResult::Before(request.id, outcome)
         });
     }
 
-    /// A task has failed. What the look shows is told as of any look.
+    /// Checks the node after a task has failed. The probe's result is published as usual.
     fn check_after(&mut self, id: AssignmentId) {
-        let (gpus, mut rounds) = (self.before_jobs, self.probe.watch());
+        let gpus = self.before_jobs;
+        let mut rounds = self.probe.watch();
         let command = self.command.clone();
         self.checks.spawn(async move {
             if gpus {
                 rounds.fresh().await;
             }
-            Done::After(id, command.run_anew().await)
+            CheckResult::After(id, command.run_anew().await)
         });
     }
 
-    /// The fault of a GPU that a job was given before the coordinator heard of it.
-    fn fault_of(&self, wanted: &PreflightRequest) -> Option<String> {
+    /// The fault of a GPU that was granted to a job before the leader learned of the fault.
+    fn known_gpu_fault(&self, request: &PreflightRequest) -> Option<String> {
         let inventory = self.inventory.borrow();
-        let faults = inventory.conditions.iter().filter(|one| one.kind == ConditionKind::GpuFault);
-        let mut hit = faults.filter_map(|one| {
-            let device = inventory.devices.get(usize::from(one.device?))?;
-            wanted.gpus.contains(&device.uuid).then(|| format!("GPU {}: {}", device.uuid, one.why))
+        let faults = inventory
+            .conditions
+            .iter()
+            .filter(|condition| condition.kind == ConditionKind::GpuFault);
+        let mut affected = faults.filter_map(|condition| {
+            let device = inventory.devices.get(usize::from(condition.device?))?;
+            request
+                .gpus
+                .contains(&device.uuid)
+                .then(|| format!("GPU {}: {}", device.uuid, condition.why))
         });
-        hit.next()
+        affected.next()
     }
 
-    async fn on_done(&mut self, done: Done) -> Result<(), DriverError> {
-        match done {
-            Done::Before(id, outcome) => {
+    async fn on_check_result(&mut self, result: CheckResult) -> Result<(), DriverError> {
+        match result {
+            CheckResult::Before(id, outcome) => {
                 if let Err(refused) = &outcome {
                     tracing::warn!(
                         assignment = %id,
@@ -278,14 +290,14 @@ impl Observer {
                 }
                 match &outcome {
                     Err(PreflightFailure { step: PrepareStep::NodeCheck, why }) => {
-                        self.found(Err(why))
+                        self.record_custom_check(Err(why))
                     }
-                    Ok(()) => self.found(Ok(&())),
+                    Ok(()) => self.record_custom_check(Ok(&())),
                     Err(_) => {}
                 }
                 self.driver.checked(id, outcome).await?;
             }
-            Done::After(id, outcome) => {
+            CheckResult::After(id, outcome) => {
                 if let Err(why) = &outcome {
                     tracing::warn!(
                         assignment = %id,
@@ -293,23 +305,24 @@ impl Observer {
                         "health check failed after a task failure"
                     );
                 }
-                self.found(outcome.as_ref());
+                self.record_custom_check(outcome.as_ref());
             }
-            Done::Setup(status) => {
+            CheckResult::Setup(status) => {
                 self.rescan().await;
                 if status == *self.setup.borrow() {
                     self.setup_reported = status;
                 }
             }
-            Done::Again(outcome) => self.found(outcome.as_ref()),
-            Done::Asked(nth, round, outcome) => {
-                self.found(outcome.as_ref());
+            CheckResult::Retry(outcome) => self.record_custom_check(outcome.as_ref()),
+            CheckResult::Requested(check_number, round, outcome) => {
+                self.record_custom_check(outcome.as_ref());
                 let devices = self.inventory.borrow().devices.clone();
                 if self.judge.check(&devices, &round.found.readings) {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
-                self.base.checked = self.base.checked.max(nth);
-                // What was set aside may stop the machine once more: then the check counts as done.
+                self.base.checked = self.base.checked.max(check_number);
+                // Retrying quarantined leftovers may block the node again, so publish the check
+                // first.
                 self.publish();
                 self.driver.clean_all().await?;
             }
@@ -317,43 +330,45 @@ impl Observer {
         Ok(())
     }
 
-    /// What the owner's check says.
-    fn found(&self, outcome: Result<&(), &String>) {
+    /// Raises or clears the finding of the custom health check, if one is configured.
+    fn record_custom_check(&self, outcome: Result<&(), &String>) {
         if !self.command.is_there() {
             return;
         }
         set_finding(&self.findings, ConditionKind::CheckFailed, outcome.err().cloned());
     }
 
-    /// The driver of a GPU reports an error.
+    /// Handles an Xid error from the GPU driver.
     async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
         let round = self.probe.now();
-        let parts = round.found.details.iter().filter(|detail| detail.parent == xid.gpu);
-        let parts: Vec<&str> = parts.map(|detail| detail.uuid.as_str()).collect();
+        let instances = round.found.details.iter().filter(|detail| detail.parent == xid.gpu);
+        let instances: Vec<&str> = instances.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.inventory.borrow().devices.clone();
-        let is_it = |one: &&(u16, &GpuDevice)| {
-            one.1.uuid == xid.gpu || parts.contains(&one.1.uuid.as_str())
+        let is_affected = |device: &GpuDevice| {
+            device.uuid == xid.gpu || instances.contains(&device.uuid.as_str())
         };
-        let hit: Vec<(u16, &GpuDevice)> = (0..).zip(&devices).filter(|one| is_it(&one)).collect();
-        let (mut ends, mut blamed) = (false, Vec::new());
-        for (position, device) in hit {
+        let affected: Vec<(u16, &GpuDevice)> =
+            (0..).zip(&devices).filter(|(_, device)| is_affected(device)).collect();
+        let mut stops_jobs = false;
+        let mut blamed = Vec::new();
+        for (position, device) in affected {
             let verdict = self.judge.xid(position, xid.number, boot_ms());
-            ends |= verdict.ends;
+            stops_jobs |= verdict.ends;
             if verdict.blames_gpu {
                 blamed.push(device.uuid.clone());
             }
         }
-        // First: what is ended makes room, and nothing new may be placed there.
+        // Publish first: stopping jobs frees the GPU, and no new job may be placed on it.
         self.publish();
-        // The driver may ask for something else now.
+        // The GPU driver may now recommend another recovery action.
         self.probe.look();
         if blamed.is_empty() {
             return Ok(());
         }
-        self.driver.gpu_fault(blamed, xid.number, ends).await
+        self.driver.gpu_fault(blamed, xid.number, stops_jobs).await
     }
 
-    /// Tells what changed, if anything did.
+    /// Publishes the node's facts and inventory, if they have changed.
     fn publish(&mut self) {
         let round = self.probe.now();
         let Delays { stuck, preparing } = self.delays.borrow().clone();
@@ -370,13 +385,13 @@ impl Observer {
             preparing,
             late,
             conditions,
-            mounts: volumes.iter().map(|one| one.facts.clone()).collect(),
+            mounts: volumes.iter().map(|volume| volume.facts.clone()).collect(),
             served,
             pool_images,
             ..node_facts::facts(&self.machine, &round)
         };
         self.facts.send_if_modified(|old| {
-            // The time alone is no news.
+            // A new timestamp alone is not a change.
             let same = v1::NodeFacts { told_wall_ms: facts.told_wall_ms, ..old.clone() } == facts;
             *old = facts;
             !same
@@ -392,23 +407,27 @@ impl Observer {
         if new == before {
             return;
         }
-        for gone in before.conditions.iter().filter(|one| !new.conditions.contains(one)) {
+        for cleared in
+            before.conditions.iter().filter(|condition| !new.conditions.contains(condition))
+        {
             tracing::info!(
-                kind = %gone.kind,
-                device = gone.device,
-                why = gone.why,
+                kind = %cleared.kind,
+                device = cleared.device,
+                why = cleared.why,
                 "health condition cleared"
             );
         }
-        for come in new.conditions.iter().filter(|one| !before.conditions.contains(one)) {
+        for raised in
+            new.conditions.iter().filter(|condition| !before.conditions.contains(condition))
+        {
             tracing::warn!(
-                kind = %come.kind,
-                device = come.device,
-                why = come.why,
+                kind = %raised.kind,
+                device = raised.device,
+                why = raised.why,
                 "health condition raised"
             );
         }
-        // Positions of devices count on it, and so do faults that a restart must not forget.
+        // Saved so that device positions and GPU faults survive a restart of the agent.
         if let Err(error) = self.node_files.save_inventory(&new) {
             tracing::warn!(%error, "cannot save the inventory");
         }
@@ -416,38 +435,40 @@ impl Observer {
     }
 }
 
-/// Whether a GPU waits for a reset, and nothing runs there that would have to end first.
-fn may_be_reset(told: &Inventory, readings: &[Reading]) -> bool {
+/// Whether a GPU awaits a reset and has no processes.
+fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
     let is_idle = |uuid: &String| {
         readings.iter().all(|reading| reading.uuid != *uuid || reading.processes.is_empty())
     };
     let now_ms = wall_ms();
-    let mut due = told.conditions.iter().filter(|condition| waits_for_reset(condition, now_ms));
-    due.any(|condition| {
-        let device = condition.device.and_then(|at| told.devices.get(usize::from(at)));
+    let mut awaiting_reset =
+        inventory.conditions.iter().filter(|condition| waits_for_reset(condition, now_ms));
+    awaiting_reset.any(|condition| {
+        let device =
+            condition.device.and_then(|position| inventory.devices.get(usize::from(position)));
         device.is_some_and(|device| is_idle(&device.uuid))
     })
 }
 
-/// What is told of the setup, beside all else.
-pub(crate) fn with_setup(base: &mut Inventory, findings: &mut Findings, told: &SetupStatus) {
-    base.setup = told.report;
-    findings.extend(told.why.clone().map(|why| (ConditionKind::Setup, why)));
+/// Adds the status of the pool's setup to the inventory and the findings.
+pub(crate) fn with_setup(base: &mut Inventory, findings: &mut Findings, status: &SetupStatus) {
+    base.setup = status.report;
+    findings.extend(status.why.clone().map(|why| (ConditionKind::Setup, why)));
 }
 
-/// Tells that something is wrong with the machine, and why, or is not any more.
+/// Raises a finding with its reason, or clears it if `why` is `None`.
 pub(crate) fn set_finding(
     findings: &watch::Sender<Findings>,
     kind: ConditionKind,
     why: Option<String>,
 ) {
-    findings.send_if_modified(|all| match why {
-        Some(why) => all.insert(kind, why).is_none(),
-        None => all.remove(&kind).is_some(),
+    findings.send_if_modified(|current| match why {
+        Some(why) => current.insert(kind, why).is_none(),
+        None => current.remove(&kind).is_some(),
     });
 }
 
-/// What is told of the machine after a round.
+/// Builds the inventory to publish after a GPU probe, with its conditions and device health.
 pub(crate) fn judged(
     judge: &mut ConditionTracker,
     before: &Inventory,
@@ -455,23 +476,23 @@ pub(crate) fn judged(
     round: &ProbeResult,
     findings: &Findings,
 ) -> Inventory {
-    let mut found = Inventory { devices: round.found.devices.clone(), ..base };
+    let mut probed = Inventory { devices: round.found.devices.clone(), ..base };
     // A label from the configuration takes precedence.
     if let Some(domain) = &round.found.nvlink_domain
-        && let Err(at) = found.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
-        && found.labels.len() < yard_common::limits::LABELS_MAX
+        && let Err(index) = probed.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
+        && probed.labels.len() < yard_common::limits::LABELS_MAX
     {
-        found.labels.insert(at, ("nvlink".into(), domain.clone()));
+        probed.labels.insert(index, ("nvlink".into(), domain.clone()));
     }
-    let mut new = settled(Some(before), found, &round.finding);
+    let mut new = settled(Some(before), probed, &round.finding);
     let driver = match &round.finding {
         GpuFinding::Nvml | GpuFinding::Fake => None,
-        // A machine without a driver that never had GPUs is well.
+        // A node without a GPU driver is healthy if it never had GPUs.
         finding if finding.is_none() && new.devices.is_empty() => None,
         finding => Some(finding.to_string()),
     };
     let mut others: Vec<_> = findings.iter().map(|(kind, why)| (*kind, why.clone())).collect();
-    // Nobody would miss a GPU that never was in the list.
+    // A GPU that was never listed cannot be reported as missing, so report a driver problem.
     if let Some(why) = round.found.unusable.as_ref().or(round.found.unread.first()) {
         others.push((ConditionKind::Driver, why.clone()));
     }
@@ -486,16 +507,17 @@ pub(crate) fn judged(
     };
     let judged = judge.look(&seen);
     for (position, device) in (0..).zip(&mut new.devices) {
-        // MIG instances of an unknown profile are not usable whatever is found.
-        let usable = round.found.devices.iter().find(|one| one.uuid == device.uuid);
-        let usable = usable.map_or(device.healthy, |one| one.healthy);
+        // MIG instances of an unknown profile are unusable, whatever the conditions are.
+        let usable =
+            round.found.devices.iter().find(|probed_device| probed_device.uuid == device.uuid);
+        let usable = usable.map_or(device.healthy, |probed_device| probed_device.healthy);
         device.healthy = usable && !judged.barred.contains(&position);
     }
     new.conditions = judged.conditions;
     new
 }
 
-/// What was told before in this boot.
+/// The conditions of an earlier inventory, if it is from the same boot.
 pub(crate) fn conditions_of(before: &Inventory, boot: BootId) -> &[Condition] {
     if before.boot == boot { &before.conditions } else { &[] }
 }

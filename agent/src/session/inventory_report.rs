@@ -1,7 +1,7 @@
-//! The inventory as it is reported.
+//! Builds the inventory that the node reports.
 //!
-//! **Invariant:** devices keep their positions for the life of a boot, across agents too. One that
-//! is not found any more stays in the list; that it is gone is told as a condition.
+//! **Invariant:** devices keep their positions until the next boot, even if the agent restarts. A
+//! device that disappears stays in the list, and is reported as a health condition.
 
 use crate::health::probe::Probe;
 use crate::health::{self, OwnProcesses};
@@ -11,58 +11,59 @@ use yard_common::gpu::GpuDevice;
 use yard_common::limits::NODE_DEVICES_MAX;
 use yard_core::command::Inventory;
 
-/// What asks for the GPUs of this machine.
+/// Starts the GPU probe, or a fake one if so configured.
 ///
 /// # Errors
-/// If there can be no thread.
+/// If the probe's thread cannot be started.
 pub(crate) fn probe(
     options: &inventory::Options,
     health: &health::Options,
-    ours: OwnProcesses,
+    own_processes: OwnProcesses,
 ) -> std::io::Result<Probe> {
     match options.gpus_fake {
         Some(count) => Ok(Probe::fake(gpu::fake(count, &options.node))),
-        None => Probe::start(health, ours),
+        None => Probe::start(health, own_processes),
     }
 }
 
-/// The list of devices, after that which was told before in this boot. Whether each is well is
-/// another question.
+/// Merges scanned devices into the earlier list of this boot, keeping their positions. Health
+/// conditions are evaluated separately.
 pub(crate) fn settled(
     before: Option<&Inventory>,
-    mut found: Inventory,
+    mut scanned: Inventory,
     gpus: &GpuFinding,
 ) -> Inventory {
-    let Some(before) = before.filter(|before| before.boot == found.boot) else { return found };
+    let Some(before) = before.filter(|before| before.boot == scanned.boot) else { return scanned };
     let answered = matches!(gpus, GpuFinding::Nvml | GpuFinding::Fake);
     let mut devices = before.devices.clone();
     for device in &mut devices {
-        match found.devices.iter().position(|one| one.uuid == device.uuid) {
-            Some(at) => *device = found.devices.remove(at),
-            // A library that does not answer says nothing about the devices.
+        match scanned.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
+            Some(index) => *device = scanned.devices.remove(index),
+            // If NVML did not respond, a device's absence proves nothing.
             None => device.healthy &= !answered,
         }
     }
-    devices.append(&mut found.devices);
+    devices.append(&mut scanned.devices);
     devices.truncate(NODE_DEVICES_MAX);
-    Inventory { devices, ..found }
+    Inventory { devices, ..scanned }
 }
 
-/// Looks once at everything but the GPUs, where nobody waits. `gpu_nodes`: NUMA nodes that are the
-/// memory of GPUs.
+/// Scans everything but the GPUs, on a blocking thread. `gpu_nodes` lists the NUMA nodes that are
+/// GPU memory.
 ///
 /// # Errors
-/// If the machine cannot be described.
+/// If the node's hardware cannot be read.
 pub(crate) async fn scan(
     options: &inventory::Options,
     cgroups: &Support,
     devices: Vec<GpuDevice>,
     gpu_nodes: Vec<u32>,
 ) -> Result<inventory::Facts, inventory::InventoryError> {
-    let (options, cgroups) = (options.clone(), cgroups.clone());
+    let options = options.clone();
+    let cgroups = cgroups.clone();
     let take = move || inventory::take(&options, &cgroups, devices, &gpu_nodes);
-    let looked = tokio::task::spawn_blocking(take);
-    looked.await.expect("looking at the machine does not panic")
+    let task = tokio::task::spawn_blocking(take);
+    task.await.expect("looking at the machine does not panic")
 }
 
 #[cfg(test)]
@@ -95,12 +96,12 @@ mod tests {
         }
     }
 
-    fn told(inventory: &Inventory) -> String {
-        let one = |device: &GpuDevice| {
+    fn describe(inventory: &Inventory) -> String {
+        let label = |device: &GpuDevice| {
             let mark = if device.healthy { "" } else { "!" };
             format!("{}{mark}", device.uuid)
         };
-        inventory.devices.iter().map(one).collect::<Vec<_>>().join(" ")
+        inventory.devices.iter().map(label).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -116,17 +117,17 @@ mod tests {
             (2, &["c", "a"], GpuFinding::Nvml, "c a"),
         ] {
             let new = settled(Some(&before), inventory(boot, found), &gpus);
-            assert_eq!(told(&new), expected);
+            assert_eq!(describe(&new), expected);
         }
-        assert_eq!(told(&settled(None, inventory(1, &["z"]), &GpuFinding::Nvml)), "z");
+        assert_eq!(describe(&settled(None, inventory(1, &["z"]), &GpuFinding::Nvml)), "z");
     }
 
     #[test]
     fn a_device_that_comes_back_is_healthy_again() {
         let before =
             settled(Some(&inventory(1, &["a", "b"])), inventory(1, &["b"]), &GpuFinding::Nvml);
-        assert_eq!(told(&before), "a! b");
-        let again = settled(Some(&before), inventory(1, &["a", "b"]), &GpuFinding::Nvml);
-        assert_eq!(told(&again), "a b");
+        assert_eq!(describe(&before), "a! b");
+        let restored = settled(Some(&before), inventory(1, &["a", "b"]), &GpuFinding::Nvml);
+        assert_eq!(describe(&restored), "a b");
     }
 }

@@ -1,12 +1,12 @@
-//! Renewals: the node's lease, with every member, before anything else.
+//! Renews the node's lease with every coordinator.
 //!
-//! One task owns the holder and makes the renewals; each member has a task and a connection of its
-//! own, which takes the newest renewal whenever it is free. So a member that does not answer
-//! delays nobody, and misses renewals instead of piling them up. While no majority answers, the
-//! node's arbiters are polled.
+//! One task owns the lease holder and creates the renewals. Each coordinator has its own task and
+//! connection, which sends the newest renewal whenever it is free. So an unresponsive coordinator
+//! delays no other, and misses renewals instead of queuing them. While no majority responds, the
+//! node polls its arbiters.
 //!
-//! **Invariants:** an answer counts for the member that the connection belongs to, and for no
-//! other, whatever it says. Deadlines go to the driver when they change, the newest one at once.
+//! **Invariants:** a response counts only for the coordinator that the connection belongs to,
+//! whichever one it names. Deadlines are published to the driver as soon as they change.
 
 use super::lease_connection::{LeaseConnection, MemberAddress};
 use crate::cluster::{Cluster, link};
@@ -28,26 +28,26 @@ use yard_runtime::shutdown::{CancellationToken, Tasks};
 
 /// How long a kill may take to reach the last process, as in the default times.
 const KILL_MS: u64 = 200;
-/// When a lease that a coordinator refused as too long is tried again.
+/// The delay before a lease duration that a coordinator refused as too long is tried again.
 const TOO_LONG_RETRY: Duration = Duration::from_secs(60);
-/// How long the tasks of members may take to end.
-const GRACE: Duration = Duration::from_secs(1);
+/// How long the per-coordinator tasks may take to stop.
+const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// The times of a lease of this length; those of the design if no lease can be so long.
+/// The lease times for a duration, or the defaults if the duration is invalid.
 pub(crate) fn times_of(lease_ms: u64) -> LeaseTimes {
-    // Six renewals to a lease, as in the default: two may be lost.
+    // Six renewals per lease, as in the default times: two may be lost.
     LeaseTimes::new(lease_ms, lease_ms / 6, KILL_MS).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
     })
 }
 
-/// What a member said to a renewal.
+/// A coordinator's response to a renewal.
 #[derive(Debug)]
 pub(super) struct RenewalAnswer {
     pub(super) member: MemberId,
     pub(super) answer: Result<Ack, Refusal>,
-    /// The heartbeat interval that it proposes.
+    /// The heartbeat interval that the coordinator proposes.
     pub(super) interval_ms: u64,
 }
 
@@ -56,30 +56,30 @@ pub(super) struct RenewalAnswer {
 pub(crate) struct LeaseRenewer {
     pub(crate) holder: LeaseHolder,
     pub(crate) cluster: Arc<Cluster>,
-    /// Whom it asks while it has no lease, and its fence.
+    /// The node's arbiters and fence time.
     pub(crate) terms: watch::Receiver<Option<Terms>>,
-    /// The way to the leader, while that is not reached directly.
+    /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Receiver<Option<link::LeaderRelay>>,
     pub(crate) new_leases: mpsc::Receiver<LeaseId>,
-    /// What the holder has reached.
+    /// Publishes the current lease and its deadlines.
     pub(crate) held: watch::Sender<Lease>,
 }
 
-/// The task of one member.
+/// The renewal task of one coordinator.
 #[derive(Debug)]
 struct MemberTask {
     address: String,
     stop: CancellationToken,
-    /// The heartbeat interval that it proposed last.
+    /// The heartbeat interval that the coordinator last proposed.
     interval_ms: Option<u64>,
-    /// The longest lease that it grants, and until when that is assumed.
+    /// The longest lease that the coordinator grants, and when that limit is forgotten.
     longest: Option<(u64, Instant)>,
 }
 
 impl MemberTask {
-    fn on_answer(&mut self, said: &RenewalAnswer) {
-        self.interval_ms = Some(said.interval_ms);
-        if let Err(Refusal::TooLong { longest_ms }) = said.answer {
+    fn on_answer(&mut self, response: &RenewalAnswer) {
+        self.interval_ms = Some(response.interval_ms);
+        if let Err(Refusal::TooLong { longest_ms }) = response.answer {
             self.longest = Some((longest_ms, Instant::now() + TOO_LONG_RETRY));
         }
     }
@@ -88,11 +88,11 @@ impl MemberTask {
 /// Polls of the node's arbiters.
 #[derive(Debug, Default)]
 struct Polls {
-    /// Those that wait for answers: a slow one does not delay the next.
+    /// The polls in progress. A slow one does not delay the next.
     open: JoinSet<Option<Poll>>,
-    /// Before this none is begun, by the boot clock.
+    /// The earliest start of the next poll, on the boot clock.
     next_ms: u64,
-    /// Whether the last one was won; none since the lease was held.
+    /// Whether the last poll was won; `None` if none has finished since the lease was last held.
     is_won: Option<bool>,
 }
 
@@ -100,11 +100,12 @@ impl LeaseRenewer {
     /// Renews until it is stopped.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let renewals = watch::Sender::new(self.holder.renewal(boot_ms()));
-        let (answers, mut said) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+        let (answers, mut responses) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tasks = Tasks::new(stop.child_token());
         let mut members: BTreeMap<MemberId, MemberTask> = BTreeMap::new();
-        let (mut due, mut roster) = (Instant::now(), self.cluster.rosters.watch());
-        // Members mostly answer the first renewal.
+        let mut due = Instant::now();
+        let mut roster = self.cluster.rosters.watch();
+        // Delay the first poll: the coordinators usually answer the first renewal.
         let mut polls = Polls { next_ms: boot_ms() + INTERVAL_MS_MIN, ..Polls::default() };
         self.terms.mark_changed();
         self.sync_members(&mut members, &mut tasks, &renewals, &answers);
@@ -125,10 +126,10 @@ impl LeaseRenewer {
                         due = Instant::now();
                     }
                 }
-                Some(said) = said.recv() => {
-                    let task = members.entry(said.member);
-                    task.and_modify(|task| task.on_answer(&said));
-                    self.on_answer(said);
+                Some(response) = responses.recv() => {
+                    let task = members.entry(response.member);
+                    task.and_modify(|task| task.on_answer(&response));
+                    self.on_answer(response);
                 }
                 Some(Ok(won)) = polls.open.join_next() => self.on_poll(won, &mut polls),
                 Ok(()) = self.terms.changed() => {
@@ -150,18 +151,18 @@ impl LeaseRenewer {
                 }
             }
         }
-        for late in tasks.stop(GRACE).await {
+        for unfinished in tasks.stop(STOP_GRACE).await {
             tracing::warn!(
-                task = late.name,
-                outcome = ?late.outcome,
+                task = unfinished.name,
+                outcome = ?unfinished.outcome,
                 "a lease renewal task did not stop in time"
             );
         }
     }
 
-    /// The pool's lease, as far as all coordinators grant it.
+    /// The times of the pool's lease, shortened to the longest that all coordinators grant.
     fn times(&self, members: &BTreeMap<MemberId, MemberTask>) -> LeaseTimes {
-        let wanted_ms = Some(*self.cluster.lease_ms.borrow()).filter(|ms| *ms > 0);
+        let pool_lease_ms = Some(*self.cluster.lease_ms.borrow()).filter(|ms| *ms > 0);
         let limits = members
             .values()
             .filter_map(|task| task.longest)
@@ -169,7 +170,7 @@ impl LeaseRenewer {
         times_of(
             limits
                 .map(|(ms, _)| ms)
-                .fold(wanted_ms.unwrap_or(self.holder.times().lease_ms()), u64::min),
+                .fold(pool_lease_ms.unwrap_or(self.holder.times().lease_ms()), u64::min),
         )
     }
 
@@ -187,7 +188,7 @@ impl LeaseRenewer {
         })
     }
 
-    /// Sees to it that each member of the list has its task, and nobody else.
+    /// Starts and stops tasks so that exactly the listed coordinators have one.
     fn sync_members(
         &mut self,
         members: &mut BTreeMap<MemberId, MemberTask>,
@@ -197,23 +198,28 @@ impl LeaseRenewer {
     ) {
         let roster = self.cluster.connections.roster.borrow().clone();
         members.retain(|id, task| {
-            let stays = roster.members.iter().any(|(m, at)| m == id && *at == task.address);
-            if !stays {
+            let is_listed = roster
+                .members
+                .iter()
+                .any(|(member, listed_address)| member == id && *listed_address == task.address);
+            if !is_listed {
                 task.stop.cancel();
                 self.cluster.connections.discard(*id);
             }
-            stays
+            is_listed
         });
-        let is_news = |seed: &&String| !roster.members.iter().any(|(_, at)| at == *seed);
+        let is_unlisted = |seed: &&String| {
+            !roster.members.iter().any(|(_, listed_address)| listed_address == *seed)
+        };
         let seeds: Vec<String> =
-            self.cluster.rosters.seeds().iter().filter(is_news).cloned().collect();
+            self.cluster.rosters.seeds().iter().filter(is_unlisted).cloned().collect();
         for (member, address) in roster.members {
             if members.contains_key(&member) {
                 continue;
             }
             let stop = tasks.token().child_token();
             let mut renewals = renewals.subscribe();
-            // The present one is for it as well.
+            // Make the new task send the current renewal.
             renewals.mark_changed();
             let connection = {
                 let member_address = MemberAddress::new(address.clone(), seeds.clone());
@@ -224,11 +230,11 @@ impl LeaseRenewer {
         }
     }
 
-    fn on_answer(&mut self, said: RenewalAnswer) {
-        match said.answer {
-            Ok(ack) if ack.member != said.member => {
+    fn on_answer(&mut self, response: RenewalAnswer) {
+        match response.answer {
+            Ok(ack) if ack.member != response.member => {
                 tracing::warn!(
-                    member = %said.member,
+                    member = %response.member,
                     "ignoring a lease renewal response that names another coordinator"
                 );
             }
@@ -237,10 +243,10 @@ impl LeaseRenewer {
                     self.publish();
                 }
             }
-            // The member's task asks again by itself.
+            // The coordinator's task retries automatically.
             Err(Refusal::Unsettled) => {}
             Err(refusal) => {
-                tracing::debug!(member = %said.member, ?refusal, "lease renewal refused");
+                tracing::debug!(member = %response.member, ?refusal, "lease renewal refused");
             }
         }
     }
@@ -260,7 +266,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// A poll has ended; `won`: with enough arbiters that vouch.
+    /// Handles a finished poll. `won` is set if enough arbiters confirmed that there is no leader.
     fn on_poll(&mut self, won: Option<Poll>, polls: &mut Polls) {
         if let Some(poll) = &won {
             self.holder.on_poll_won(poll);

@@ -1,5 +1,5 @@
-//! Renewals with one member, on its standing connection, or on one that another member
-//! carries, where this one is not reached directly.
+//! Lease renewals with one coordinator: on its persistent connection, or through another
+//! coordinator if it is not directly reachable.
 
 use super::lease::{LeaseRenewer, RenewalAnswer};
 use super::renewal_call::RenewalCall;
@@ -22,29 +22,29 @@ use yard_runtime::tls::Expect;
 
 /// The response timeout, in heartbeat intervals.
 const ANSWER_INTERVALS: u32 = 2;
-/// A large fleet spreads its handshakes with a coordinator over up to so many intervals.
+/// A large fleet spreads its handshakes with a coordinator over up to this many intervals.
 const RECONNECT_INTERVALS: u32 = 8;
-/// How soon a member is asked again that is busy with a change of the membership.
-const UNSETTLED: Duration = Duration::from_millis(50);
-/// What hits several members at once is noticed by all connections within this time.
-const TOGETHER: Duration = Duration::from_millis(50);
-/// The first and the longest wait before a member that was not reached through another one either
-/// is tried that way again. It may be dead, and all nodes would ask the others for it.
+/// The retry delay for a coordinator that is in the middle of a membership change.
+const UNSETTLED_RETRY: Duration = Duration::from_millis(50);
+/// All connections notice a failure that affects several coordinators within this time.
+const FAILURE_SETTLE_TIME: Duration = Duration::from_millis(50);
+/// The initial and the maximum delay before a relay is retried after it has failed too. The
+/// coordinator may be dead, and all nodes would load the others with relay requests.
 const RELAY_RETRY_MS: (u64, u64) = (1_000, 30_000);
-/// How long a member is silent before others are asked to carry renewals that the lease does not
-/// need, as most members answer: one that restarts is left alone.
-const CALM_MS: u64 = 20_000;
-/// Of so many renewals in a row without an answer, the last one goes to an address of the agent's
-/// own settings. More would trouble the other members, if those are theirs by another name.
+/// How long a coordinator must be unreachable before its renewals are relayed, while a majority
+/// responds without it. This leaves it time to restart.
+const RELAY_DELAY_MS: u64 = 20_000;
+/// After every this many consecutive failures, one renewal goes to a seed address. More would
+/// disturb the other coordinators, since a seed may be another name for one of them.
 const SEED_EVERY: usize = 4;
 
-/// The addresses of a member.
+/// The addresses at which a coordinator is tried.
 #[derive(Debug)]
 pub(super) struct MemberAddress {
-    /// Where it is, as the cluster says.
+    /// The address in the coordinator list.
     address: String,
     seeds: Vec<String>,
-    /// Calls in a row without an answer.
+    /// Consecutive calls without a response.
     failures: usize,
 }
 
@@ -53,8 +53,8 @@ impl MemberAddress {
         MemberAddress { address, seeds, failures: 0 }
     }
 
-    /// Where the next connection goes.
-    fn now(&self) -> &String {
+    /// The address for the next connection.
+    fn current(&self) -> &String {
         let round = self.failures / SEED_EVERY;
         match round.checked_sub(1).filter(|_| self.failures.is_multiple_of(SEED_EVERY)) {
             Some(nth) if !self.seeds.is_empty() => &self.seeds[nth % self.seeds.len()],
@@ -63,7 +63,7 @@ impl MemberAddress {
     }
 }
 
-/// Renewals with one member.
+/// The task that renews the lease with one coordinator.
 pub(super) struct LeaseConnection {
     member: MemberId,
     member_address: MemberAddress,
@@ -73,10 +73,10 @@ pub(super) struct LeaseConnection {
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
     answers: mpsc::Sender<RenewalAnswer>,
     fallback: RelayFallback,
-    /// Where the member is that carries the connection of the client; none: it is a direct one.
-    by: Option<String>,
+    /// The coordinator that relays the connection of `client`; `None` if it is direct.
+    relay_address: Option<String>,
     client: Option<RenewalCall>,
-    /// Whether the last renewal was answered; none before the first.
+    /// Whether the last renewal was answered; `None` before the first.
     answered: Option<bool>,
 }
 
@@ -86,7 +86,7 @@ enum RenewError {
     #[error("invalid coordinator address")]
     Address(#[from] yard_runtime::tls::ConnectError),
     #[error("no response within {} ms", .0.as_millis())]
-    Late(Duration),
+    TimedOut(Duration),
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     #[error("cannot read the response: {0}")]
@@ -95,40 +95,41 @@ enum RenewError {
     Empty,
 }
 
-/// The way through another member, and when it may be tried.
+/// Decides when renewals are relayed through another coordinator.
 struct RelayFallback {
-    /// Where the member is that carries renewals now.
+    /// The address of the coordinator that currently relays renewals.
     through: Option<String>,
-    tries: Backoff,
-    /// Not before this time: of a member that is needed, and of one that is not.
-    after: Option<(Instant, Instant)>,
+    backoff: Backoff,
+    /// The earliest times to try a relay: if the lease needs this coordinator, and if it does not.
+    not_before: Option<(Instant, Instant)>,
 }
 
 impl RelayFallback {
     fn new() -> RelayFallback {
-        let tries = Backoff::new(RELAY_RETRY_MS.0, RELAY_RETRY_MS.1);
-        RelayFallback { through: None, tries, after: None }
+        let backoff = Backoff::new(RELAY_RETRY_MS.0, RELAY_RETRY_MS.1);
+        RelayFallback { through: None, backoff, not_before: None }
     }
 
-    /// The last renewal was not answered. `reached`: where the other members are that answer
-    /// directly, of so many members in all.
-    fn fails(&mut self, reached: &[&String], members: usize, now: Instant, random: u64) {
+    /// Handles an unanswered renewal. `reached` has the addresses of the other coordinators that
+    /// respond directly, and `members` is the number of all coordinators.
+    fn on_failure(&mut self, reached: &[&String], members: usize, now: Instant, random: u64) {
         if self.through.take().is_some() {
-            let at = now + self.tries.next(random);
-            self.after = Some((at, at));
+            let retry_at = now + self.backoff.next(random);
+            self.not_before = Some((retry_at, retry_at));
             return;
         }
-        let calm = || now + Backoff::new(CALM_MS, CALM_MS).next(random);
-        let (needed, calm) = *self.after.get_or_insert_with(|| (now, calm()));
+        let delayed = || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next(random);
+        let (if_needed, if_optional) = *self.not_before.get_or_insert_with(|| (now, delayed()));
         let is_needed = 2 * reached.len() <= members;
-        if now >= if is_needed { needed } else { calm } && !reached.is_empty() {
-            let at = (u128::from(random) * reached.len() as u128) >> 64;
-            self.through = Some(reached[at as usize].clone());
+        let not_before = if is_needed { if_needed } else { if_optional };
+        if now >= not_before && !reached.is_empty() {
+            let index = (u128::from(random) * reached.len() as u128) >> 64;
+            self.through = Some(reached[index as usize].clone());
         }
     }
 
-    /// It is reached directly.
-    fn is_back(&mut self) {
+    /// Returns to the direct route.
+    fn reset(&mut self) {
         *self = RelayFallback::new();
     }
 }
@@ -150,21 +151,23 @@ impl LeaseConnection {
             leader_relay: renewer.leader_relay.clone(),
             answers,
             fallback: RelayFallback::new(),
-            by: None,
+            relay_address: None,
             client: None,
             answered: None,
         }
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut back: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
+        let mut direct_again: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
         let mut was_too_long = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = async { back.as_mut().expect("asked for above").await }, if back.is_some() => {
-                    back = None;
-                    self.fallback.is_back();
+                () = async { direct_again.as_mut().expect("asked for above").await },
+                    if direct_again.is_some() =>
+                {
+                    direct_again = None;
+                    self.fallback.reset();
                     continue;
                 }
                 changed = self.renewals.changed() => {
@@ -177,21 +180,21 @@ impl LeaseConnection {
                 () = stop.cancelled() => return,
                 renewed = self.renew() => renewed,
             };
-            self.note(renewed.as_ref().err());
-            let Ok(said) = renewed else {
-                // Whatever is wrong with the connection, the next one is another.
+            self.record_outcome(renewed.as_ref().err());
+            let Ok(response) = renewed else {
+                // Whatever the error was, use a new connection next time.
                 self.client = None;
                 self.connections.discard(self.member);
                 self.member_address.failures = self.member_address.failures.wrapping_add(1);
-                // Members that were cut off together are known to be by then.
-                sleep(TOGETHER).await;
-                back = self.choose_route();
+                // Wait until other coordinators that were partitioned with it are marked unreached.
+                sleep(FAILURE_SETTLE_TIME).await;
+                direct_again = self.choose_route();
                 if self.connections.is_large_fleet() {
                     self.pause(&stop).await;
                 }
                 continue;
             };
-            let is_too_long = matches!(said.answer, Err(Refusal::TooLong { .. }));
+            let is_too_long = matches!(response.answer, Err(Refusal::TooLong { .. }));
             if !std::mem::replace(&mut was_too_long, is_too_long) && is_too_long {
                 tracing::error!(
                     member = %self.member,
@@ -199,20 +202,27 @@ impl LeaseConnection {
                      set the same longest_lease_ms on all coordinators"
                 );
             }
-            if said.answer == Err(Refusal::Unsettled) {
+            if response.answer == Err(Refusal::Unsettled) {
                 self.renewals.mark_changed();
-                sleep(UNSETTLED + self.connections.stagger()).await;
+                sleep(UNSETTLED_RETRY + self.connections.stagger()).await;
             }
-            if self.answers.send(said).await.is_err() {
+            if self.answers.send(response).await.is_err() {
                 return;
             }
         }
     }
 
     async fn pause(&mut self, stop: &CancellationToken) {
-        let (pacing, address) = (&self.connections.pacing, &self.member_address.address);
-        let members: Vec<String> =
-            self.connections.roster.borrow().members.iter().map(|(_, at)| at.clone()).collect();
+        let pacing = &self.connections.pacing;
+        let address = &self.member_address.address;
+        let members: Vec<String> = self
+            .connections
+            .roster
+            .borrow()
+            .members
+            .iter()
+            .map(|(_, address)| address.clone())
+            .collect();
         let delay = RECONNECT_INTERVALS * self.connections.stagger();
         stop.run_until_cancelled(pacing.pause(address, &members, delay)).await;
         pacing.end_pause(address);
@@ -221,25 +231,28 @@ impl LeaseConnection {
     async fn renew(&mut self) -> Result<RenewalAnswer, RenewError> {
         let to_leader =
             self.leader_relay.borrow().clone().filter(|route| route.leader == self.member);
-        let by = to_leader.map(|route| route.through).or_else(|| self.fallback.through.clone());
-        if self.certificate.has_changed().unwrap_or(false) || by != self.by {
+        let relay_address =
+            to_leader.map(|route| route.through).or_else(|| self.fallback.through.clone());
+        if self.certificate.has_changed().unwrap_or(false) || relay_address != self.relay_address {
             self.certificate.mark_unchanged();
-            (self.by, self.client) = (by, None);
+            self.relay_address = relay_address;
+            self.client = None;
         }
         let client = match self.client.take() {
             Some(client) => client,
             None => RenewalCall::new(self.connect()?),
         };
-        let (renewal, interval) = (*self.renewals.borrow_and_update(), self.connections.interval());
+        let renewal = *self.renewals.borrow_and_update();
+        let interval = self.connections.interval();
         let request = RenewRequest {
             renewal: renewal.to_payload()?,
             interval_ms: interval.as_millis() as u64,
         };
         let limit = ANSWER_INTERVALS * interval;
         let reconnects = !self.connections.is_large_fleet();
-        let answered = timeout(limit, self.client.insert(client).renew(request, reconnects)).await;
-        let answered = answered.map_err(|_| RenewError::Late(limit))?;
-        let response = answered.map_err(|status| RenewError::Status(Box::new(status)))?;
+        let result = timeout(limit, self.client.insert(client).renew(request, reconnects)).await;
+        let result = result.map_err(|_| RenewError::TimedOut(limit))?;
+        let response = result.map_err(|status| RenewError::Status(Box::new(status)))?;
         let answer = match response.answer.ok_or(RenewError::Empty)? {
             Answer::Ack(bytes) => Ok(Ack::from_payload(&bytes)?),
             Answer::Refusal(bytes) => Err(Refusal::from_payload(&bytes)?),
@@ -248,61 +261,68 @@ impl LeaseConnection {
     }
 
     fn connect(&self) -> Result<link::Client, RenewError> {
-        let (connections, member, address) =
-            (&self.connections, self.member, self.member_address.now());
-        let Some(by) = &self.by else { return Ok(connections.standing(member, address)?) };
+        let connections = &self.connections;
+        let member = self.member;
+        let address = self.member_address.current();
+        let Some(relay_address) = &self.relay_address else {
+            return Ok(connections.persistent(member, address)?);
+        };
         connections.discard(member);
         let expect = Expect::Only(Principal::Member(member));
         Ok(link::client_through(
             address,
-            connections.to(by)?,
+            connections.to(relay_address)?,
             Some(member),
             &connections.tls,
             expect,
         )?)
     }
 
-    /// Chooses the way of the next renewal. What comes back ends when the member is reached
-    /// directly again.
+    /// Chooses the route of the next renewal. For a relayed route, returns a future that completes
+    /// when the coordinator is directly reachable again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
         let roster = self.connections.roster.borrow().clone();
         let unreached = self.connections.pacing.unreached.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
-        let others =
-            addresses.filter(|at| **at != self.member_address.address && !unreached.contains(*at));
+        let others = addresses.filter(|address| {
+            **address != self.member_address.address && !unreached.contains(*address)
+        });
         let others: Vec<&String> = others.collect();
-        self.fallback.fails(&others, roster.members.len(), Instant::now(), rand::random());
+        self.fallback.on_failure(&others, roster.members.len(), Instant::now(), rand::random());
         let through = Some(self.fallback.through.clone()?);
-        let (route, tls) = (
-            Route { address: self.member_address.address.clone(), through },
-            self.connections.tls.clone(),
-        );
+        let route = Route { address: self.member_address.address.clone(), through };
+        let tls = self.connections.tls.clone();
         Some(Box::pin(async move { link::reached(&route, &tls).await }))
     }
 
-    /// Tells of the first answer, the first silence, and nothing in between.
-    fn note(&mut self, error: Option<&RenewError>) {
-        let answers = error.is_none();
-        if self.by.is_none() {
-            let is_reached = answers && *self.member_address.now() == self.member_address.address;
-            self.connections.pacing.unreached.send_if_modified(|unreached| match is_reached {
-                true => unreached.remove(&self.member_address.address),
-                false => unreached.insert(self.member_address.address.clone()),
+    /// Updates the coordinator's reachability, and logs when it starts or stops responding.
+    fn record_outcome(&mut self, error: Option<&RenewError>) {
+        let has_answered = error.is_none();
+        if self.relay_address.is_none() {
+            let is_reached =
+                has_answered && *self.member_address.current() == self.member_address.address;
+            self.connections.pacing.unreached.send_if_modified(|unreached| {
+                if is_reached {
+                    unreached.remove(&self.member_address.address)
+                } else {
+                    unreached.insert(self.member_address.address.clone())
+                }
             });
         }
-        if answers && self.by.is_none() {
-            self.fallback.is_back();
+        if has_answered && self.relay_address.is_none() {
+            self.fallback.reset();
         }
-        if self.answered.replace(answers) == Some(answers) {
+        if self.answered.replace(has_answered) == Some(has_answered) {
             return;
         }
-        let (member, address) = (self.member, self.member_address.now());
+        let member = self.member;
+        let address = self.member_address.current();
         match error {
             None => {
                 tracing::info!(
                     %member,
                     address,
-                    through = self.by,
+                    through = self.relay_address,
                     "the coordinator responds to lease renewals"
                 )
             }
@@ -323,48 +343,57 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_carry_renewals_at_once_while_the_lease_needs_it() {
-        let (a, b) = ("a".to_string(), "b".to_string());
-        let (mut fallback, now) = (RelayFallback::new(), Instant::now());
-        fallback.fails(&[&a], 3, now, 0);
+    fn renewals_are_relayed_immediately_if_the_lease_needs_it() {
+        let a = "a".to_string();
+        let b = "b".to_string();
+        let mut fallback = RelayFallback::new();
+        let now = Instant::now();
+        fallback.on_failure(&[&a], 3, now, 0);
         assert_eq!(fallback.through, Some(a.clone()));
-        // Not reached that way either: both ways are tried in turn, ever less often.
-        let mut tries = Vec::new();
+        // If the relay fails too, both routes are tried in turn, with backoff.
+        let mut relay_times_ms = Vec::new();
         for ms in (500..60_000).step_by(500) {
-            fallback.fails(&[&a], 3, now + Duration::from_millis(ms), u64::MAX);
+            fallback.on_failure(&[&a], 3, now + Duration::from_millis(ms), u64::MAX);
             if fallback.through.is_some() {
-                tries.push(ms);
+                relay_times_ms.push(ms);
             }
         }
-        assert_eq!(tries, [1_500, 4_000, 8_500, 17_000, 33_500]);
-        // Most members answer: one that is silent for a moment is left alone.
-        fallback.is_back();
-        let mut first = |ms| {
-            fallback.fails(&[&a, &b], 3, now + Duration::from_millis(ms), u64::MAX);
+        assert_eq!(relay_times_ms, [1_500, 4_000, 8_500, 17_000, 33_500]);
+        // While a majority responds, a brief outage of one coordinator starts no relay.
+        fallback.reset();
+        let mut relay_after = |ms| {
+            fallback.on_failure(&[&a, &b], 3, now + Duration::from_millis(ms), u64::MAX);
             fallback.through.clone()
         };
-        assert_eq!((first(0), first(19_500), first(20_000)), (None, None, Some(b.clone())));
+        assert_eq!(
+            (relay_after(0), relay_after(19_500), relay_after(20_000)),
+            (None, None, Some(b.clone()))
+        );
         let mut alone = RelayFallback::new();
-        alone.fails(&[], 3, now, 0);
+        alone.on_failure(&[], 3, now, 0);
         assert_eq!(alone.through, None);
     }
 
     #[test]
-    fn a_member_that_does_not_answer_is_looked_for_where_the_settings_say() {
+    fn an_unresponsive_coordinator_is_tried_at_the_seed_addresses() {
         let mut member_address =
             MemberAddress::new("old:1".into(), vec!["new:1".into(), "new:2".into()]);
         let mut called = Vec::new();
         for _ in 0..=12 {
-            called.push(member_address.now().clone());
+            called.push(member_address.current().clone());
             member_address.failures += 1;
         }
-        let at = |failures: usize| called[failures].as_str();
-        assert_eq!((at(0), at(3), at(4), at(5)), ("old:1", "old:1", "new:1", "old:1"));
-        assert_eq!((at(8), at(12)), ("new:2", "new:1"));
-        // Where it answered it is called again.
+        let address_after = |failures: usize| called[failures].as_str();
+        assert_eq!(
+            (address_after(0), address_after(3), address_after(4), address_after(5)),
+            ("old:1", "old:1", "new:1", "old:1")
+        );
+        assert_eq!((address_after(8), address_after(12)), ("new:2", "new:1"));
+        // The address stays the same while the failure count does.
         member_address.failures = 4;
-        assert_eq!(member_address.now(), "new:1");
-        let none = MemberAddress { failures: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
-        assert_eq!(none.now(), "old:1");
+        assert_eq!(member_address.current(), "new:1");
+        let without_seeds =
+            MemberAddress { failures: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
+        assert_eq!(without_seeds.current(), "old:1");
     }
 }

@@ -1,21 +1,21 @@
 //! The agent's side of the protocol between a node and the coordinators.
 //!
 //! ```text
-//!   lease    renewals    --> every member       the standing connections
-//!   control  reports     --> the leader         one stream; desired sets come back. Through
-//!                                               another member if the leader is not reached
-//!   data     logs, files --> whoever asked      a connection for each question, dialled back
-//!   output   copies      --> two members        its own connection each
-//!   certificate, maintenance --> any member
-//!   health   what is wrong with the machine: told with what it has
+//!   lease    renewals    --> every coordinator  on the persistent connections
+//!   control  reports     --> the leader         one stream, which also delivers desired sets;
+//!                                               relayed if the leader is unreachable
+//!   data     logs, files --> the requester      the agent connects back for each request
+//!   output   replicas    --> two coordinators   on dedicated connections
+//!   certificate, maintenance --> any coordinator
+//!   health   conditions, which are reported with the inventory
 //! ```
 //!
-//! What to do next is decided by `yard_core::agent`, behind [`crate::driver`]; until when ranks may
-//! run by `yard_core::lease`. Here is only what carries their words.
+//! `yard_core::agent`, behind [`crate::driver`], decides what to do next, and `yard_core::lease`
+//! decides how long ranks may run. This module only transports their messages.
 //!
-//! **Invariants:** no task waits for another one's connection. What comes from outside is checked
-//! where it comes in, and never panics. A stream loses nothing: what is not acknowledged comes
-//! again, in order.
+//! **Invariants:** no task waits for another task's connection. External input is validated on
+//! arrival, and never causes a panic. A broken stream loses nothing: unacknowledged reports are
+//! sent again, in order.
 
 pub(crate) mod certificate;
 pub(crate) mod control;
@@ -56,16 +56,16 @@ use yard_core::agent::{AssignmentId, Fence, Lease};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
 
-/// What assignments wait for.
+/// The reasons for which assignments are delayed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Delays {
-    /// Processes that were killed and do not end.
+    /// Processes that were killed but have not exited.
     pub(crate) stuck: Vec<v1::StuckProcesses>,
-    /// Steps of preparing that take their time.
+    /// Prepare steps that are taking long.
     pub(crate) preparing: Vec<v1::PreparingStep>,
 }
 
-/// What the tasks of a session have in common.
+/// The state that the tasks of a session share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     /// The node's name.
@@ -73,56 +73,55 @@ pub(crate) struct Shared {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
     pub(crate) paths: Paths,
-    /// Our own program.
+    /// The path of the agent's own executable.
     pub(crate) program: PathBuf,
-    /// What assignments use.
+    /// The resource usage of assignments.
     pub(crate) samples: Samples,
     /// Images of jobs.
     pub(crate) images: Arc<Images>,
-    /// What stays for the next jobs of an account.
+    /// The node's cache of data for later jobs of an account.
     pub(crate) cache: Arc<cache::Keeper>,
-    /// Volumes that people look at.
+    /// Temporary volume mounts for users' file requests.
     pub(crate) visits: Visits,
-    /// Creates the accounts of jobs; none: this node creates none.
+    /// Creates the accounts of jobs; `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
     pub(crate) node_files: NodeFiles,
-    /// What the machine has.
+    /// The node's resources and health conditions.
     pub(crate) inventory: watch::Receiver<Inventory>,
-    /// What it is like now.
+    /// Current details of the node, for display.
     pub(crate) facts: watch::Receiver<v1::NodeFacts>,
-    /// What the holder of the lease has reached.
+    /// The current lease and its deadlines.
     pub(crate) held: watch::Receiver<Lease>,
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
-    /// What it has promised about the leases of others.
+    /// This node's promises as an arbiter of other nodes' leases.
     pub(crate) arbiter: Arbiter,
-    /// The way to the leader, while that is not reached directly.
+    /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
-    /// Raised with each new certificate.
+    /// Incremented with each new certificate.
     pub(crate) certificate: watch::Receiver<u64>,
-    /// The set that is obeyed.
+    /// The fence of the last desired set that was applied.
     pub(crate) fence: watch::Sender<Fence>,
-    /// What parts of the agent find wrong with the machine.
+    /// The health problems that parts of the agent have found.
     pub(crate) findings: watch::Sender<health::Findings>,
-    /// What assignments wait for.
     pub(crate) delays: watch::Sender<Delays>,
-    /// Output that does not arrive in the directory of its job.
+    /// Log exports that are stalled or failing.
     pub(crate) late_output: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the answer.
     pub(crate) evacuation: output::Evacuations,
     /// The logs that the coordinators have requested again.
     pub(crate) lost_logs: output::LostLogs,
-    /// What the pool wants of the machine before it takes work.
+    /// The setup that the pool requires before the node takes work.
     pub(crate) setup: watch::Sender<SetupRequest>,
-    /// The last check of itself that the node is asked for.
+    /// The number of the last self-check that the leader requested.
     pub(crate) self_check: watch::Sender<u32>,
-    /// What it is to look for; none: nobody has said so yet.
+    /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
     /// Volumes of jobs.
     pub(crate) volumes: Arc<Volumes>,
-    /// What this node serves to others.
+    /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,
-    /// Whose notices it follows.
+    /// The cloud whose notices the agent follows, if any.
     pub(crate) cloud: Option<cloud::Settings>,
-    /// New assignments whose shims speak to those of other nodes.
+    /// New assignments whose shims communicate with those of other nodes.
     pub(crate) linked: mpsc::Sender<AssignmentId>,
 }

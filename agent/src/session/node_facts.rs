@@ -1,5 +1,5 @@
-//! Facts of the machine now, as the coordinator shows them to people. Nothing depends on them, and
-//! none is kept.
+//! Current details of the node, which the coordinator shows to users. No decision depends on them,
+//! and they are not stored.
 
 use crate::driver::Litter;
 use crate::health::Detail;
@@ -10,31 +10,31 @@ use yard_common::condition::ConditionKind;
 use yard_health::Reading;
 use yard_proto::v1;
 
-/// What does not change from one look to the next.
+/// The information about the node that does not come from GPU probes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineInfo {
     pub(crate) hostname: String,
     pub(crate) kernel: String,
     pub(crate) cgroups: String,
     pub(crate) hardware: Hardware,
-    /// Memory in bytes that jobs do not get.
+    /// Memory that is not available to jobs, in bytes.
     pub(crate) memory_reserved: u64,
 }
 
-/// The machine as it is told.
+/// Builds the node's facts from its hardware and the latest GPU probe.
 pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts {
     let hardware = &machine.hardware;
-    let networks = hardware.networks.iter().map(|one| v1::NetworkFacts {
-        name: one.name.clone(),
-        speed_mbit: one.speed_mbit,
-        up: one.up,
-        rdma: one.rdma.clone(),
+    let networks = hardware.networks.iter().map(|network| v1::NetworkFacts {
+        name: network.name.clone(),
+        speed_mbit: network.speed_mbit,
+        up: network.up,
+        rdma: network.rdma.clone(),
     });
-    let disks = hardware.disks.iter().map(|one| v1::DiskFacts {
-        mounted_at: one.mounted_at.clone(),
-        kind: one.kind.clone(),
-        bytes: one.bytes,
-        free_bytes: one.free_bytes,
+    let disks = hardware.disks.iter().map(|disk| v1::DiskFacts {
+        mounted_at: disk.mounted_at.clone(),
+        kind: disk.kind.clone(),
+        bytes: disk.bytes,
+        free_bytes: disk.free_bytes,
     });
     let versions = &round.found.versions;
     v1::NodeFacts {
@@ -62,7 +62,7 @@ pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts
     }
 }
 
-/// What jobs left, as it is told.
+/// The health condition for job files that could not be deleted.
 pub(crate) fn litter(litter: &Litter) -> v1::HealthCondition {
     let kind = ConditionKind::Litter;
     v1::HealthCondition {
@@ -76,7 +76,7 @@ pub(crate) fn litter(litter: &Litter) -> v1::HealthCondition {
 
 fn gpu(detail: &Detail, round: &ProbeResult) -> v1::GpuFacts {
     let reading = round.found.readings.iter().find(|reading| reading.uuid == detail.uuid);
-    let told = v1::GpuFacts {
+    let gpu_facts = v1::GpuFacts {
         uuid: detail.uuid.clone(),
         name: detail.name.clone(),
         pci_address: detail.pci.clone(),
@@ -105,12 +105,12 @@ fn gpu(detail: &Detail, round: &ProbeResult) -> v1::GpuFacts {
         ..v1::GpuFacts::default()
     };
     match reading {
-        Some(reading) => with_reading(told, reading),
-        None => told,
+        Some(reading) => with_reading(gpu_facts, reading),
+        None => gpu_facts,
     }
 }
 
-fn with_reading(told: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
+fn with_reading(gpu_facts: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
     let link = reading.link.unwrap_or_default();
     v1::GpuFacts {
         memory_used_bytes: reading.used_bytes,
@@ -121,6 +121,6 @@ fn with_reading(told: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
         pcie_generation_max: link.generation_max,
         processes: u32::try_from(reading.processes.len()).unwrap_or(u32::MAX),
         foreign_pids: reading.foreign.clone(),
-        ..told
+        ..gpu_facts
     }
 }

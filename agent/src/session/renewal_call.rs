@@ -1,4 +1,5 @@
-//! Sends renewals on an open stream, or one call each to a coordinator that has no such stream.
+//! Sends lease renewals on a long-lived stream, or as unary calls to a coordinator that does not
+//! support the stream.
 
 use crate::cluster::link::Client;
 use tokio::sync::mpsc;
@@ -6,7 +7,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 use yard_proto::internal::{RenewRequest, RenewResponse};
 
-/// Must be dropped after an error or a cancelled call.
+/// The renewal client for one connection. It must be dropped after an error or a cancelled call.
 pub(super) struct RenewalCall {
     client: Client,
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
@@ -18,7 +19,8 @@ impl RenewalCall {
         RenewalCall { client, stream: None, is_unary: false }
     }
 
-    /// `reconnects`: a closed stream is reopened at once, in case the coordinator has restarted.
+    /// Sends one renewal. With `reconnects`, a closed stream is reopened immediately, in case the
+    /// coordinator has restarted.
     pub(super) async fn renew(
         &mut self,
         request: RenewRequest,

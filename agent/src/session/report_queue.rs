@@ -1,7 +1,7 @@
 //! Groups a node's reports into batches for the control stream.
 //!
 //! Each batch costs the cluster a log entry and a scheduling round. So reports of very short tasks
-//! wait for the next ones. Any other report is sent immediately, with all before it.
+//! wait for the next ones. Any other report is sent immediately, together with all earlier ones.
 
 use crate::limits::REPORTS_PER_BATCH_MAX;
 use std::time::Duration;
@@ -24,16 +24,17 @@ impl ReportQueue {
         ReportQueue { reports, batch: Vec::new(), deadline: Instant::now() }
     }
 
-    /// The next batch; none if the driver has closed the queue. Cancelling it loses nothing.
+    /// The next batch; `None` if the driver has closed the queue. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Vec<Report>> {
         if self.batch.is_empty() {
             self.batch.push(self.reports.recv().await?);
             self.deadline = Instant::now() + LINGER;
         }
         while self.batch.len() < REPORTS_PER_BATCH_MAX {
-            let next = match self.batch.iter().all(may_linger) {
-                true => timeout_at(self.deadline, self.reports.recv()).await.ok().flatten(),
-                false => self.reports.try_recv().ok(),
+            let next = if self.batch.iter().all(may_linger) {
+                timeout_at(self.deadline, self.reports.recv()).await.ok().flatten()
+            } else {
+                self.reports.try_recv().ok()
             };
             let Some(report) = next else { break };
             self.batch.push(report);
@@ -69,7 +70,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_successes_of_short_tasks_are_delayed() {
         let (sender, receiver) = mpsc::channel(8);
-        let (mut queue, success) = (ReportQueue::new(receiver), ExitCause::Exited(0));
+        let mut queue = ReportQueue::new(receiver);
+        let success = ExitCause::Exited(0);
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
         for (second, delay) in [
             (exited(9, success), LINGER),
@@ -78,7 +80,8 @@ mod tests {
             (ReportKind::Reaped, LINGER / 2),
         ] {
             let report = |what| Report { sequence: Sequence(1), assignment, what };
-            let (start, reports) = (Instant::now(), [exited(5, success), second].map(report));
+            let start = Instant::now();
+            let reports = [exited(5, success), second].map(report);
             sender.try_send(reports[0].clone()).unwrap();
             timeout(LINGER / 2, queue.next()).await.unwrap_err();
             sender.try_send(reports[1].clone()).unwrap();

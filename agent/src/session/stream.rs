@@ -1,8 +1,8 @@
-//! One control stream: from its first word to its end.
+//! One control stream, from the hello until it closes.
 //!
-//! **Invariants:** batches of reports are numbered from 1 and go out in order. Desired sets are
-//! obeyed one after another; while one is being written, pings go on. What cannot be read ends the
-//! stream and changes nothing.
+//! **Invariants:** report batches are numbered from 1 and sent in order. Desired sets are applied
+//! one at a time, and pings continue while one is written to disk. A message that cannot be decoded
+//! closes the stream and changes nothing.
 
 use super::data::{self, DataCalls};
 use super::report_queue::ReportQueue;
@@ -52,71 +52,71 @@ use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::Expect;
 
-/// How often the agent tells what its machine is like, at most.
+/// The minimum interval between two reports of the node's facts.
 pub(crate) const FACTS: Duration = Duration::from_secs(5);
-/// After so many heartbeat intervals without a message, the leader counts as unreachable.
+/// After this many heartbeat intervals without a message, the leader counts as unreachable.
 pub(crate) const SILENT_INTERVALS: u32 = 3;
 
 /// Why a stream ended.
 #[derive(Debug, Error)]
 pub(crate) enum StreamError {
-    /// The address cannot be any.
+    /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
     Address(#[from] yard_runtime::tls::ConnectError),
-    /// Nobody took it.
+    /// The call failed with a gRPC status.
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
-    /// The member says that it is over.
+    /// The coordinator closed the stream with a goodbye.
     #[error("{}", goodbye(.0))]
     Goodbye(Goodbye),
-    /// The leader is gone.
+    /// The leader sent no message within the timeout.
     #[error("the leader does not respond")]
     Silent,
-    /// It was closed.
+    /// The stream or one of the agent's channels was closed.
     #[error("the stream was closed")]
     Closed,
-    /// The member is of a life of the cluster that is over: a backup was restored since.
+    /// The coordinator belongs to an earlier incarnation: a backup has since been restored.
     #[error(
         "the coordinator belongs to cluster incarnation {found}, but this node follows \
          incarnation {obeyed}: a backup has since been restored"
     )]
-    FormerLife {
-        /// The life of the member.
+    OldIncarnation {
+        /// The coordinator's incarnation.
         found: Incarnation,
-        /// The life that the node obeys.
+        /// The incarnation that the node follows.
         obeyed: Incarnation,
     },
-    /// A message without anything in it, or before its time.
+    /// A message is empty, or arrived out of order.
     #[error("protocol violation by the leader: {0}")]
     Protocol(&'static str),
-    /// A message that cannot be read.
+    /// A message cannot be decoded.
     #[error("cannot decode a message from the leader: {0}")]
     Payload(#[from] PayloadError),
-    /// A setup that breaks a bound.
+    /// The pool's setup exceeds a limit.
     #[error("the leader sent an invalid setup: {0}")]
     Setup(String),
-    /// Something to serve that nobody may serve.
+    /// A file server export is not allowed.
     #[error("the leader sent an invalid file server export: {0}")]
     FileServer(String),
-    /// Too much ahead of a set.
+    /// Too many assignment details arrived ahead of their desired set.
     #[error(
         "the pending assignment details take {0} bytes; the limit is \
          {DETAILS_AHEAD_BYTES_MAX}"
     )]
     Details(usize),
-    /// A set that the driver refuses.
+    /// The driver rejected a desired set.
     #[error("cannot apply the assignments: {0}")]
     Refused(DriverError),
-    /// The driver has given the stream up.
+    /// The driver closed the report queue, because the stream did not keep up.
     #[error("the control stream is too slow to accept the node's reports")]
     Slow,
-    /// The stream is carried by another member, and need not be any more.
+    /// The stream is relayed, but the direct route works again.
     #[error("the leader is directly reachable again")]
     Reached,
-    /// The certificate is another, and the stream is opened anew with it.
+    /// The certificate was replaced, so the stream must be reopened.
     #[error("the certificate has changed")]
     Certificate,
-    /// The agent cannot go on.
+    /// The agent must exit.
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -130,14 +130,14 @@ impl From<DriverError> for StreamError {
     fn from(error: DriverError) -> StreamError {
         match error {
             DriverError::Ended | DriverError::Store(_) => StreamError::Fatal(Fatal::Driver),
-            // Nothing of the set was taken, and the leader tells it again.
+            // No part of the set was applied, and the leader sends it again.
             error => StreamError::Refused(error),
         }
     }
 }
 
-/// A set on its way through the driver.
-type Obeying = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
+/// A desired set that the driver is applying.
+type PendingApply = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
 
 /// An open stream.
 struct Stream<'a> {
@@ -147,22 +147,23 @@ struct Stream<'a> {
     out: mpsc::Sender<AgentMessage>,
     /// Opened by the first welcome.
     reports: Option<ReportQueue>,
-    /// A batch that waits for room.
+    /// A batch that waits for space in `out`.
     batch: Option<Vec<Report>>,
-    /// Batches that were sent.
+    /// The number of batches sent.
     sent: u64,
-    /// The life of the cluster that the member is of.
-    life: Incarnation,
-    /// What the cluster understands of reports.
+    /// The coordinator's cluster incarnation.
+    incarnation: Incarnation,
+    /// The cluster's feature level, which determines the format of reports.
     level: FeatureLevel,
-    /// When the machine was last told of.
-    facts_at: Option<Instant>,
-    /// Details that came ahead of their set, with their bytes.
-    ahead: BTreeMap<AssignmentId, Assignment>,
-    ahead_bytes: usize,
+    /// When the node's facts were last sent.
+    facts_sent_at: Option<Instant>,
+    /// Assignment details that arrived ahead of their desired set.
+    pending_details: BTreeMap<AssignmentId, Assignment>,
+    pending_details_bytes: usize,
 }
 
-/// Opens a stream to a member and serves it to its end. `welcomed` is when the leader took it.
+/// Opens a stream to a coordinator and serves it until it ends. Sets `welcomed` to the time at
+/// which the leader accepted it.
 pub(super) async fn serve(
     shared: &Arc<Shared>,
     calls: &mut DataCalls,
@@ -178,16 +179,16 @@ pub(super) async fn serve(
         reports: None,
         batch: None,
         sent: 0,
-        life: Incarnation(0),
+        incarnation: Incarnation(0),
         level: FeatureLevel(0),
-        facts_at: None,
-        ahead: BTreeMap::new(),
-        ahead_bytes: 0,
+        facts_sent_at: None,
+        pending_details: BTreeMap::new(),
+        pending_details_bytes: 0,
     };
-    // From before the first word on: whatever changes later is told, or ends the stream.
-    let mut news = Subscriptions::of(shared);
+    // Subscribe before the hello, so that every later change is reported or closes the stream.
+    let mut updates = Subscriptions::of(shared);
     let error = match stream.open(queue).await {
-        Ok(mut inbound) => match stream.work(&mut inbound, &mut news, welcomed).await {
+        Ok(mut inbound) => match stream.run(&mut inbound, &mut updates, welcomed).await {
             Ok(never) => match never {},
             Err(error) => error,
         },
@@ -197,7 +198,7 @@ pub(super) async fn serve(
     error
 }
 
-/// What may change while a stream is open.
+/// The values that may change while a stream is open.
 struct Subscriptions {
     inventory: watch::Receiver<Inventory>,
     certificate: watch::Receiver<u64>,
@@ -208,11 +209,11 @@ struct Subscriptions {
 
 impl Subscriptions {
     fn of(shared: &Shared) -> Subscriptions {
-        let (mut inventory, mut certificate) =
-            (shared.inventory.clone(), shared.certificate.clone());
+        let mut inventory = shared.inventory.clone();
+        let mut certificate = shared.certificate.clone();
         inventory.mark_unchanged();
         certificate.mark_unchanged();
-        // They are told once the stream is welcome.
+        // The facts and the cache contents are sent after the welcome.
         let mut facts = shared.facts.clone();
         facts.mark_changed();
         let mut kept = shared.cache.kept();
@@ -231,93 +232,98 @@ impl Stream<'_> {
         self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
         open(&self.shared.cluster, self.route, queue).await?.map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
-                self.serve_nobody();
+                self.stop_file_server();
             }
             StreamError::Status(Box::new(status))
         })
     }
 
-    /// Works until the stream ends.
-    async fn work(
+    /// The stream's event loop.
+    async fn run(
         &mut self,
         inbound: &mut Streaming<CoordinatorMessage>,
-        news: &mut Subscriptions,
+        updates: &mut Subscriptions,
         welcomed: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
-        let (mut beats, mut heard) =
-            (self.shared.cluster.connections.interval_ms.subscribe(), Instant::now());
-        let mut longest = Duration::ZERO;
-        let mut obeying: Option<Obeying> = None;
-        let (out, route) = (self.out.clone(), self.route);
-        let mut reached = pin!(link::reached(route, &self.shared.cluster.tls));
+        let mut heartbeats = self.shared.cluster.connections.interval_ms.subscribe();
+        let mut last_received = Instant::now();
+        let mut longest_interval = Duration::ZERO;
+        let mut applying: Option<PendingApply> = None;
+        let out = self.out.clone();
+        let route = self.route;
+        let mut direct_again = pin!(link::reached(route, &self.shared.cluster.tls));
         loop {
             // A shrinking interval must not make the last pong look late.
-            longest = longest.max(self.shared.cluster.connections.interval());
+            longest_interval = longest_interval.max(self.shared.cluster.connections.interval());
             tokio::select! {
-                done = async { obeying.as_mut().expect("the branch guard checks it").await },
-                    if obeying.is_some() =>
+                done = async { applying.as_mut().expect("the branch guard checks it").await },
+                    if applying.is_some() =>
                 {
-                    obeying = None;
+                    applying = None;
                     done?;
-                    // While the set was written, nobody listened.
-                    heard = Instant::now();
+                    // No messages were read while the set was applied.
+                    last_received = Instant::now();
                 }
-                message = inbound.message(), if obeying.is_none() => {
-                    let message = message.map_err(|s| StreamError::Status(Box::new(s)))?;
+                message = inbound.message(), if applying.is_none() => {
+                    let message = message.map_err(Box::new).map_err(StreamError::Status)?;
                     let what = message.ok_or(StreamError::Closed)?.what;
                     let what = what.ok_or(StreamError::Protocol("empty message"))?;
-                    obeying = self.on_message(what, welcomed).await?;
-                    // Not before: a slow disk here must not pass for a silent leader.
-                    heard = Instant::now();
+                    applying = self.on_message(what, welcomed).await?;
+                    // Set after handling: a slow local disk must not look like a dead leader.
+                    last_received = Instant::now();
                 }
-                () = sleep_until(heard + SILENT_INTERVALS * longest), if obeying.is_none() => {
+                () = sleep_until(last_received + SILENT_INTERVALS * longest_interval),
+                    if applying.is_none() =>
+                {
                     return Err(StreamError::Silent);
                 }
-                room = out.reserve(), if self.batch.is_some() => {
-                    let room = room.map_err(|_| StreamError::Closed)?;
+                permit = out.reserve(), if self.batch.is_some() => {
+                    let permit = permit.map_err(|_| StreamError::Closed)?;
                     if let Some(batch) = self.batch.take() {
                         self.sent += 1;
-                        let known = batch.into_iter().map(|report| report.at_level(self.level));
-                        let payload = known.collect::<Vec<Report>>().to_payload()?;
-                        room.send(agent_message(Out::Reports(Reports { nth: self.sent, payload })));
+                        let level = self.level;
+                        let reports = batch.into_iter().map(|report| report.at_level(level));
+                        let payload = reports.collect::<Vec<Report>>().to_payload()?;
+                        let reports = Reports { nth: self.sent, payload };
+                        permit.send(agent_message(Out::Reports(reports)));
                     }
                 }
                 batch = next_batch(&mut self.reports), if self.batch.is_none() => {
                     self.batch = Some(batch?);
                 }
-                Ok(()) = beats.changed() => self.ping()?,
-                () = &mut reached, if obeying.is_none() => return Err(StreamError::Reached),
-                changed = either_changed(&mut news.inventory, &mut news.evacuation) => {
+                Ok(()) = heartbeats.changed() => self.ping()?,
+                () = &mut direct_again, if applying.is_none() => return Err(StreamError::Reached),
+                changed = either_changed(&mut updates.inventory, &mut updates.evacuation) => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let hello = self.hello()?;
                     out.send(hello).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = news.facts.changed(), if welcomed.is_some() && self.is_facts_time() => {
-                    self.facts_at = Some(Instant::now());
+                changed = updates.facts.changed(), if welcomed.is_some() && self.facts_due() => {
+                    self.facts_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
-                    let facts = Some(news.facts.borrow_and_update().clone());
-                    // Where there is no room, the next ones do.
+                    let facts = Some(updates.facts.borrow_and_update().clone());
+                    // If the queue is full, drop these facts: later ones supersede them.
                     let _ = out.try_send(agent_message(Out::Facts(internal::Facts { facts })));
                 }
-                changed = news.kept.changed(), if welcomed.is_some() => {
+                changed = updates.kept.changed(), if welcomed.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    let payload = news.kept.borrow_and_update().to_payload()?;
+                    let payload = updates.kept.borrow_and_update().to_payload()?;
                     let kept = agent_message(Out::Kept(internal::KeptThings { payload }));
                     out.send(kept).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = news.certificate.changed() => {
+                changed = updates.certificate.changed() => {
                     return Err(changed.map_or(StreamError::Closed, |()| StreamError::Certificate));
                 }
             }
         }
     }
 
-    /// Takes one message. A set is obeyed by what is returned.
+    /// Handles one message. For a desired set, returns the future that applies it.
     async fn on_message(
         &mut self,
         what: In,
         welcomed: &mut Option<Instant>,
-    ) -> Result<Option<Obeying>, StreamError> {
+    ) -> Result<Option<PendingApply>, StreamError> {
         match what {
             In::Welcome(welcome) => {
                 self.welcome(welcome).await?;
@@ -325,7 +331,7 @@ impl Stream<'_> {
             }
             In::Goodbye(goodbye) => {
                 if goodbye.removed {
-                    self.serve_nobody();
+                    self.stop_file_server();
                 }
                 return Err(StreamError::Goodbye(goodbye));
             }
@@ -351,7 +357,7 @@ impl Stream<'_> {
             In::Evacuate(request) => self.shared.evacuation.request(request),
             In::Setup(setup) => {
                 self.level = self.level.max(FeatureLevel(setup.feature_level));
-                self.hear_setup(setup)?;
+                self.on_setup(setup)?;
             }
             In::Preload(mut images) => {
                 images.references.truncate(IMAGES_PRELOADED_MAX);
@@ -366,12 +372,13 @@ impl Stream<'_> {
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
-            In::FileServer(told) => {
-                let (exports, clients) = file_server_told(told).map_err(StreamError::FileServer)?;
+            In::FileServer(message) => {
+                let (exports, clients) =
+                    file_server_told(message).map_err(StreamError::FileServer)?;
                 let wanted = Some(Wanted { exports, clients });
-                self.shared.file_server.wanted.send_if_modified(|known| {
-                    let is_new = *known != wanted;
-                    *known = wanted;
+                self.shared.file_server.wanted.send_if_modified(|current| {
+                    let is_new = *current != wanted;
+                    *current = wanted;
                     is_new
                 });
             }
@@ -380,11 +387,11 @@ impl Stream<'_> {
     }
 
     async fn welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
-        // A member that does not say knows the first life alone.
+        // A coordinator that sends no incarnation belongs to the first.
         let found = Incarnation(welcome.incarnation.max(1));
         let obeyed = self.shared.fence.borrow().incarnation;
         if found < obeyed {
-            return Err(StreamError::FormerLife { found, obeyed });
+            return Err(StreamError::OldIncarnation { found, obeyed });
         }
         self.compare_clocks(welcome.wall_ms);
         let leader = MemberId(welcome.member_id);
@@ -397,50 +404,54 @@ impl Stream<'_> {
         }
         let leader_relay =
             self.route.through.clone().map(|through| LeaderRelay { leader, through });
-        self.shared.leader_relay.send_if_modified(|known| {
-            let is_other = *known != leader_relay;
-            *known = leader_relay;
-            is_other
+        self.shared.leader_relay.send_if_modified(|current| {
+            let is_new = *current != leader_relay;
+            *current = leader_relay;
+            is_new
         });
-        self.life = found;
+        self.incarnation = found;
         self.level = FeatureLevel(welcome.feature_level);
         self.shared.cluster.learn_lease(welcome.lease_ms);
         if let Some(members) = &welcome.members {
             self.learn(members).await?;
         }
-        // Once for each stream: it asks for everything that is not acknowledged.
+        // Connect once per stream: the driver then resends all unacknowledged reports.
         if self.reports.is_none() {
-            let heard = Sequence(welcome.reported_sequence);
-            self.reports = Some(ReportQueue::new(self.shared.driver.connected(heard).await?));
+            let acknowledged_sequence = Sequence(welcome.reported_sequence);
+            self.reports =
+                Some(ReportQueue::new(self.shared.driver.connected(acknowledged_sequence).await?));
         }
         Ok(())
     }
 
-    /// Tells if this machine's clock is far from the member's. Nothing depends on either.
-    fn compare_clocks(&self, member_wall_ms: u64) {
-        let off_ms = wall_ms().abs_diff(member_wall_ms);
-        let is_off = member_wall_ms > 0 && off_ms > CLOCK_OFF_MS;
+    /// Raises a finding if this node's clock is far from the coordinator's. No decision depends on
+    /// either clock.
+    fn compare_clocks(&self, coordinator_wall_ms: u64) {
+        let off_ms = wall_ms().abs_diff(coordinator_wall_ms);
+        let is_off = coordinator_wall_ms > 0 && off_ms > CLOCK_OFF_MS;
         let why = format!("the clock differs from the coordinator's by {} s", off_ms / 1_000);
         health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
     }
 
-    /// Hands on what the pool wants. The text is with it if the agent has not got it.
-    fn hear_setup(&self, told: internal::PoolSetup) -> Result<(), StreamError> {
-        let looks = match told.looks.is_empty() {
-            // A member of an earlier version asks for nothing.
-            true => Vec::new(),
-            false => Vec::<PathCheck>::from_payload(&told.looks)?,
+    /// Publishes the pool's setup, path checks and default image. The message includes the setup
+    /// script only if the agent does not have it.
+    fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
+        // A coordinator of an earlier version sends no path checks.
+        let path_checks = if message.looks.is_empty() {
+            Vec::new()
+        } else {
+            Vec::<PathCheck>::from_payload(&message.looks)?
         };
-        self.shared.path_checks.send_if_modified(|known| {
-            let is_new = known.as_ref() != Some(&looks);
-            *known = Some(looks);
+        self.shared.path_checks.send_if_modified(|current| {
+            let is_new = current.as_ref() != Some(&path_checks);
+            *current = Some(path_checks);
             is_new
         });
-        self.shared.images.set_default(told.default_image.clone());
-        let pool = told.pool.clone();
-        let (id, setup) = setup_told(told).map_err(StreamError::Setup)?;
+        self.shared.images.set_default(message.default_image.clone());
+        let pool = message.pool.clone();
+        let (id, setup) = setup_told(message).map_err(StreamError::Setup)?;
         let before = self.shared.setup.borrow().wanted.clone();
-        let after = before.after(self.life, id, setup, pool);
+        let after = before.after(self.incarnation, id, setup, pool);
         match after.map_err(StreamError::Protocol)? {
             Some(wanted) => {
                 self.shared.setup.send_replace(SetupRequest { wanted, is_confirmed: true });
@@ -450,8 +461,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// The node is none of the cluster any more, for whose nodes alone it serves files.
-    fn serve_nobody(&self) {
+    /// Withdraws all exports, once the node no longer belongs to the cluster whose nodes it serves.
+    fn stop_file_server(&self) {
         self.shared.file_server.wanted.send_replace(Some(Wanted::default()));
     }
 
@@ -459,38 +470,42 @@ impl Stream<'_> {
         Ok(self.shared.cluster.rosters.learn(members).await.map_err(Fatal::from)?)
     }
 
-    /// Reads a set with its details; both are whole before anything of them is used.
-    fn desired(&mut self, message: internal::Desired) -> Result<Option<Obeying>, StreamError> {
-        let set = match message.payload.is_empty() {
-            true => None,
-            false => Some(Desired::from_payload(&message.payload)?),
+    /// Decodes a desired set and its details. Neither is used until both are complete.
+    fn desired(&mut self, message: internal::Desired) -> Result<Option<PendingApply>, StreamError> {
+        let set = if message.payload.is_empty() {
+            None
+        } else {
+            Some(Desired::from_payload(&message.payload)?)
         };
-        for one in message.details {
-            self.keep_detail(one)?;
+        for entry in message.details {
+            self.buffer_detail(entry)?;
         }
         let Some(set) = set else { return Ok(None) };
-        self.ahead_bytes = 0;
-        let details = std::mem::take(&mut self.ahead).into_iter().collect();
-        Ok(Some(Box::pin(obey(self.shared.clone(), set, details))))
+        self.pending_details_bytes = 0;
+        let details = std::mem::take(&mut self.pending_details).into_iter().collect();
+        Ok(Some(Box::pin(apply_desired(self.shared.clone(), set, details))))
     }
 
-    /// Keeps the details of one assignment until its set is there. Those that cannot be used are
-    /// left out: then that assignment fails, and no other.
-    fn keep_detail(&mut self, one: internal::Detail) -> Result<(), StreamError> {
-        self.ahead_bytes += prost::Message::encoded_len(&one);
-        if self.ahead_bytes > DETAILS_AHEAD_BYTES_MAX || self.ahead.len() >= NODE_ASSIGNMENTS_MAX {
-            return Err(StreamError::Details(self.ahead_bytes));
+    /// Buffers the details of one assignment until its set arrives. Invalid details are dropped,
+    /// which fails only that assignment.
+    fn buffer_detail(&mut self, message: internal::Detail) -> Result<(), StreamError> {
+        self.pending_details_bytes += prost::Message::encoded_len(&message);
+        if self.pending_details_bytes > DETAILS_AHEAD_BYTES_MAX
+            || self.pending_details.len() >= NODE_ASSIGNMENTS_MAX
+        {
+            return Err(StreamError::Details(self.pending_details_bytes));
         }
         let inventory = self.shared.inventory.borrow();
-        let allocation = one.allocation_id;
-        let read = detail::id(&one).and_then(|id| Ok((id, detail::assignment(one, &inventory)?)));
+        let allocation = message.allocation_id;
+        let read =
+            detail::id(&message).and_then(|id| Ok((id, detail::assignment(message, &inventory)?)));
         drop(inventory);
         match read {
             Ok((id, mut assignment)) => {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
                 }
-                self.ahead.insert(id, Assignment { level: self.level, ..assignment });
+                self.pending_details.insert(id, Assignment { level: self.level, ..assignment });
             }
             Err(error) => {
                 tracing::error!(allocation, %error, "rejected invalid assignment details")
@@ -499,9 +514,9 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Whether the machine was not told of for a while.
-    fn is_facts_time(&self) -> bool {
-        self.facts_at.is_none_or(|at| at.elapsed() >= FACTS)
+    /// Whether the minimum interval since the last facts has passed.
+    fn facts_due(&self) -> bool {
+        self.facts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= FACTS)
     }
 
     fn hello(&self) -> Result<AgentMessage, StreamError> {
@@ -519,11 +534,11 @@ impl Stream<'_> {
                 .route
                 .through
                 .as_deref()
-                .and_then(|at| Some(self.shared.cluster.connections.member_at(at)?.0)),
+                .and_then(|address| Some(self.shared.cluster.connections.member_at(address)?.0)),
         })))
     }
 
-    /// Says that the agent is there. Where there is no room, others words say it.
+    /// Sends a heartbeat. If the queue is full, the queued messages serve as one.
     fn ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
             held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),
@@ -543,7 +558,8 @@ pub(crate) async fn open(
     route: &Route,
     queue: mpsc::Receiver<AgentMessage>,
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
-    let (connections, expect) = (&cluster.connections, Expect::Any(PrincipalKind::Member));
+    let connections = &cluster.connections;
+    let expect = Expect::Any(PrincipalKind::Member);
     let limit = SILENT_INTERVALS * connections.interval();
     let (mut client, limit) = match &route.through {
         None => (connections.to(&route.address)?, limit),
@@ -573,35 +589,39 @@ async fn either_changed<A, B>(
     }
 }
 
-/// The next reports, as many as there are; waits for ever before the stream is welcome. May be
-/// dropped while it waits.
+/// The next batch of reports. Stays pending until the welcome. Cancel-safe.
 async fn next_batch(reports: &mut Option<ReportQueue>) -> Result<Vec<Report>, StreamError> {
     let Some(reports) = reports else { return std::future::pending().await };
     reports.next().await.ok_or(StreamError::Slow)
 }
 
-/// Lets a set be obeyed, and goes over to the lease that it brings.
-async fn obey(
+/// Passes a desired set to the driver, and switches to its lease if that is new.
+async fn apply_desired(
     shared: Arc<Shared>,
     set: Desired,
     details: Vec<(AssignmentId, Assignment)>,
 ) -> Result<(), StreamError> {
-    let (fence, lease, check) = (set.fence, set.lease, set.check);
+    let fence = set.fence;
+    let lease = set.lease;
+    let check = set.check;
     let obeyed = *shared.fence.borrow();
-    let newer = fence > obeyed;
+    let is_newer = fence > obeyed;
     let before = shared.held.borrow().id;
-    let succeeds = newer && lease > before;
-    if succeeds {
-        // First of all: after a crash the lease is known from the set that was obeyed.
-        let (node_files, file) = (shared.node_files.clone(), LeaseFile { fence, lease, before });
+    let has_new_lease = is_newer && lease > before;
+    if has_new_lease {
+        // Save the lease first, so that after a crash it is known for the set that was applied.
+        let node_files = shared.node_files.clone();
+        let file = LeaseFile { fence, lease, before };
         let saved = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         saved.expect("writing a file does not panic").map_err(Fatal::from)?;
     }
-    let noted = details.iter().filter(|(_, assignment)| data::needs_note(assignment));
-    let notes: Vec<_> =
-        noted.map(|(id, assignment)| (*id, assignment.job, assignment.first_rank())).collect();
-    if newer && check > *shared.self_check.borrow() {
-        // First: the set is not told again to an agent that has obeyed it.
+    let sharing_node =
+        details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
+    let first_ranks: Vec<_> = sharing_node
+        .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
+        .collect();
+    if is_newer && check > *shared.self_check.borrow() {
+        // Save the request first: the leader does not resend a set that the agent has applied.
         let node_files = shared.node_files.clone();
         let saved = tokio::task::spawn_blocking(move || node_files.save_asked(check)).await;
         saved.expect("writing a file does not panic").map_err(Fatal::from)?;
@@ -612,8 +632,8 @@ async fn obey(
     for id in linked {
         shared.linked.send(id).await.map_err(|_| StreamError::Closed)?;
     }
-    for (id, job, first_rank) in notes {
-        if let Err(error) = data::note(&shared.paths, id, job, first_rank) {
+    for (id, job, first_rank) in first_ranks {
+        if let Err(error) = data::save_first_rank(&shared.paths, id, job, first_rank) {
             tracing::warn!(
                 assignment = %id,
                 %error,
@@ -621,16 +641,16 @@ async fn obey(
             );
         }
     }
-    if !newer {
+    if !is_newer {
         return Ok(());
     }
     shared.fence.send_replace(fence);
     shared.self_check.send_if_modified(|asked| {
-        let more = check > *asked;
+        let is_new_check = check > *asked;
         *asked = check.max(*asked);
-        more
+        is_new_check
     });
-    if succeeds {
+    if has_new_lease {
         tracing::info!(%lease, "switching to a new lease");
         let sent = shared.new_leases.send(lease).await;
         sent.map_err(|_| StreamError::Closed)?;

@@ -1,5 +1,5 @@
-//! The assignment that a request is about: where its files are, which ranks it has, and whether
-//! they have ended.
+//! The attempt that a data request refers to: its directories, its ranks, and whether they have
+//! exited.
 
 use super::DataError;
 use crate::session::Shared;
@@ -20,8 +20,8 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
 use yard_runtime::files;
 
-/// A note is one number.
-const NOTE_BYTES_MAX: usize = 32;
+/// The size limit of a first-rank file, which holds one number.
+const FIRST_RANK_BYTES_MAX: usize = 32;
 
 /// One task of one assignment.
 #[derive(Clone, Debug)]
@@ -31,80 +31,81 @@ pub(super) struct AttemptRef {
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
-    /// Its position in the chain, once that is known.
+    /// The task's position in the assignment's chain, once that is known.
     position: Option<u32>,
 }
 
-/// How far a task has come here.
+/// The state of a task on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    /// Nobody here has heard of it.
+pub(super) enum AttemptPhase {
+    /// The node has neither the assignment nor its logs.
     Unknown,
-    /// It has not ended.
-    Going,
-    /// Its ranks have ended.
-    Over,
+    /// The task has not finished.
+    Active,
+    /// The task's ranks have exited.
+    Finished,
 }
 
 impl AttemptRef {
     pub(super) fn new(
         shared: &Arc<Shared>,
-        wanted: Option<AssignmentRef>,
+        reference: Option<AssignmentRef>,
     ) -> Result<AttemptRef, DataError> {
-        let wanted = wanted
+        let reference = reference
             .ok_or_else(|| DataError::not_found("the request does not specify an assignment"))?;
-        let group = u8::try_from(wanted.group)
-            .map_err(|_| DataError::not_found(format!("group {} does not exist", wanted.group)))?;
-        let allocation = AllocationId(wanted.allocation_id);
+        let group = u8::try_from(reference.group).map_err(|_| {
+            DataError::not_found(format!("group {} does not exist", reference.group))
+        })?;
+        let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
             shared: shared.clone(),
             id: AssignmentId { allocation, group },
-            job: JobId(wanted.job_id),
-            task: wanted.task_index,
-            attempt: AttemptNumber(wanted.attempt),
+            job: JobId(reference.job_id),
+            task: reference.task_index,
+            attempt: AttemptNumber(reference.attempt),
             position: None,
         })
     }
 
-    /// Where its output is.
+    /// The directory of the attempt's logs.
     pub(super) fn logs(&self) -> PathBuf {
         self.shared.paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
-    /// What it leaves.
+    /// The directory of the attempt's outputs.
     pub(super) fn outputs(&self) -> PathBuf {
         self.shared.paths.outputs(self.job, self.task, self.attempt)
     }
 
-    /// The scratch directory of its assignment.
+    /// The scratch directory of the assignment.
     pub(super) fn scratch(&self) -> PathBuf {
         self.shared.paths.scratch(self.job, self.id)
     }
 
-    /// What its shim was told; none once it is released.
+    /// The orders of the assignment's shim; `None` once the assignment is released.
     pub(super) fn orders(&self) -> Option<Orders> {
         let path = self.shared.paths.shim(self.id).join(DETAIL);
         Orders::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()
     }
 
-    /// The user of its ranks, as far as that is known. What they mounted in the place of their
-    /// directory is not asked: it may never answer.
+    /// The uid of the ranks, if known. A file system that they mounted over the scratch directory
+    /// is not accessed, since it may hang.
     pub(super) fn owner(&self) -> Option<u32> {
         let open = Root::of(&self.scratch()).and_then(|root| root.entry().enter()).ok()?;
         Some(File::from(open).metadata().ok()?.uid())
     }
 
-    /// The first of its ranks on this node, by number in the gang; none while nothing tells.
+    /// The gang rank of the assignment's first rank; `None` if that is not known yet.
     ///
-    /// What its shim was told goes when the assignment is released, a note stays beside the
-    /// output. Without one, all output of the attempt on this node is of one share, and its ranks
-    /// follow each other.
+    /// The shim's orders are deleted when the assignment is released, but a first-rank file stays
+    /// with the logs. Without that file, all logs of the attempt on this node belong to one
+    /// assignment, whose ranks are consecutive.
     pub(super) fn first_rank(&self) -> Result<Option<u32>, DataError> {
         if let Some(orders) = self.orders() {
             return Ok(Some(orders.assignment.first_rank()));
         }
-        let note = note_path(&self.shared.paths, self.id, self.job);
-        if let Ok(text) = files::read_text(&note, NOTE_BYTES_MAX)
+        let path = first_rank_path(&self.shared.paths, self.id, self.job);
+        if let Ok(text) = files::read_text(&path, FIRST_RANK_BYTES_MAX)
             && let Ok(first) = text.trim().parse()
         {
             return Ok(Some(first));
@@ -122,33 +123,33 @@ impl AttemptRef {
         Ok(streams.iter().filter_map(rank).min())
     }
 
-    /// How far it has come.
-    pub(super) async fn progress(&mut self) -> Result<Progress, DataError> {
-        let shares = self.shared.driver.shares().await;
-        let (_, shares) = shares.map_err(|error| DataError::io(error.to_string()))?;
-        let Some(share) = shares.into_iter().find(|share| share.id == self.id) else {
-            let known = self.logs().exists();
-            return Ok(if known { Progress::Over } else { Progress::Unknown });
+    /// Asks the driver for the state of the task.
+    pub(super) async fn phase(&mut self) -> Result<AttemptPhase, DataError> {
+        let statuses = self.shared.driver.shares().await;
+        let (_, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
+        let Some(status) = statuses.into_iter().find(|status| status.id == self.id) else {
+            let has_logs = self.logs().exists();
+            return Ok(if has_logs { AttemptPhase::Finished } else { AttemptPhase::Unknown });
         };
-        let all_over = match share.state {
+        let has_exited = match status.state {
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => true,
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };
-        if all_over {
-            return Ok(Progress::Over);
+        if has_exited {
+            return Ok(AttemptPhase::Finished);
         }
         if self.position.is_none() {
-            let here = self.clone();
-            self.position = super::blocking(move || Ok(here.find_position())).await?;
+            let attempt_ref = self.clone();
+            self.position = super::blocking(move || Ok(attempt_ref.find_position())).await?;
         }
-        let ended = self.position.is_some_and(|position| share.ended > position);
-        Ok(if ended { Progress::Over } else { Progress::Going })
+        let has_finished = self.position.is_some_and(|position| status.ended > position);
+        Ok(if has_finished { AttemptPhase::Finished } else { AttemptPhase::Active })
     }
 
     fn find_position(&self) -> Option<u32> {
         let orders = self.orders()?;
-        let at = orders.chain.tasks().position(|one| one == (self.task, self.attempt))?;
-        u32::try_from(at).ok()
+        let position = orders.chain.tasks().position(|entry| entry == (self.task, self.attempt))?;
+        u32::try_from(position).ok()
     }
 
     /// A local rank's number in the gang.
@@ -160,27 +161,27 @@ impl AttemptRef {
     }
 }
 
-fn note_path(paths: &Paths, id: AssignmentId, job: JobId) -> PathBuf {
+fn first_rank_path(paths: &Paths, id: AssignmentId, job: JobId) -> PathBuf {
     paths.logs().join(job.to_string()).join(format!("{}.first", tag(id)))
 }
 
-/// Whether a node has several shares of a gang, whose output then lies in one directory.
-pub(in crate::session) fn needs_note(assignment: &Assignment) -> bool {
-    let own = assignment.node().map(|node| &node.name);
-    assignment.nodes.iter().filter(|node| Some(&node.name) == own).count() > 1
+/// Whether a node has several assignments of one gang, whose logs then share a directory.
+pub(in crate::session) fn needs_first_rank_file(assignment: &Assignment) -> bool {
+    let own_name = assignment.node().map(|node| &node.name);
+    assignment.nodes.iter().filter(|node| Some(&node.name) == own_name).count() > 1
 }
 
-/// Notes which ranks an assignment has, for those who read its output when it is gone.
-pub(in crate::session) fn note(
+/// Saves an assignment's first rank, for reading its logs after it is released.
+pub(in crate::session) fn save_first_rank(
     paths: &Paths,
     id: AssignmentId,
     job: JobId,
     first_rank: u32,
 ) -> io::Result<()> {
-    let path = note_path(paths, id, job);
-    if let Some(folder) = path.parent() {
-        // As the shim makes it: ranks pass through it to their output.
-        DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
+    let path = first_rank_path(paths, id, job);
+    if let Some(directory) = path.parent() {
+        // The same mode as the shim uses: ranks traverse the directory to reach their logs.
+        DirBuilder::new().recursive(true).mode(0o711).create(directory)?;
     }
     std::fs::write(path, first_rank.to_string())
 }

@@ -1,8 +1,8 @@
-//! `yard exec`: a program beside a rank, and what it reads and writes.
+//! `yard exec`: runs a program next to a rank, and relays its input and output.
 
 use super::attempt_ref::AttemptRef;
 use super::flow_control::{self, Received, Sink};
-use super::{Answers, Cut, DataError, Gone, blocking};
+use super::{DataError, Disconnected, ReplySender, ServeError, blocking};
 use crate::session::Shared;
 use bytes::Bytes;
 use nix::errno::Errno;
@@ -19,65 +19,66 @@ use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecProgram, ExecReply, ExecRequest};
 use yard_agent_sys as sys;
 use yard_common::limits::{EXEC_CHUNK_BYTES_MAX, TERMINAL_SIZE_MAX};
-use yard_proto::internal::agent_data::What as Said;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{ExecWant, MemberData};
 use yard_proto::v1::exec_input::What as Input;
 use yard_proto::v1::exec_output::What as Output;
 use yard_proto::v1::{ExecEnded, ExecInput, ExecOutput, ExecStarted, TerminalSize, VisitGrant};
 use yard_runtime::shutdown::CancellationToken;
 
-/// What is read at most once the program has ended: more than a pipe or a terminal holds. What it
-/// left running may go on writing for ever.
-const LAST_BYTES: usize = 1 << 20;
+/// The limit on bytes read after the program has exited: more than a pipe or a terminal holds. Its
+/// background processes may keep writing forever.
+const DRAIN_BYTES_MAX: usize = 1 << 20;
 
-/// Our ends of a program's files.
+/// The agent's ends of a program's standard streams.
 #[derive(Debug)]
-struct Ends {
+struct AsyncStdio {
     input: AsyncFd<File>,
     output: AsyncFd<File>,
-    /// None on a terminal, where it is one with the output.
+    /// `None` on a terminal, where stderr is merged with stdout.
     errors: Option<AsyncFd<File>>,
-    /// The terminal, to change its size.
+    /// The terminal's master side, for resizing.
     terminal: Option<File>,
 }
 
-/// The same as files, before there is anybody to wait for them.
+/// The descriptors of [`AsyncStdio`], before they are registered with the runtime.
 #[derive(Debug)]
-struct Files {
+struct StdioFds {
     input: OwnedFd,
     output: OwnedFd,
     errors: Option<OwnedFd>,
     terminal: Option<OwnedFd>,
 }
 
-/// Runs a program, until it has ended or nobody wants it any more.
+/// Runs a program until it exits or the client disconnects.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: ExecWant,
-    answers: &Answers,
+    request: ExecWant,
+    replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
-) -> Result<(), Cut> {
-    let attempt_ref = AttemptRef::new(shared, want.assignment)?;
-    let start = want.start.unwrap_or_default();
+) -> Result<(), ServeError> {
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let start = request.start.unwrap_or_default();
     let program = ExecProgram {
         task: attempt_ref.task,
         attempt: attempt_ref.attempt,
-        local_rank: want.local_rank,
+        local_rank: request.local_rank,
         words: start.words,
         on_terminal: start.terminal.is_some(),
         term: Some(start.term).filter(|term| !term.is_empty()),
     };
-    let (home, owner) = (shared.paths.shim(attempt_ref.id), attempt_ref.owner());
+    let shim_dir = shared.paths.shim(attempt_ref.id);
+    let owner = attempt_ref.owner();
     let opened = blocking(move || {
-        let (files, theirs) = match start.terminal {
+        let (files, child_fds) = match start.terminal {
             Some(size) => terminal(size, owner),
             None => pipes(owner),
         }
         .map_err(|error| {
             DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
         })?;
-        let stream = exec_client::ask(&home, &ExecRequest::Run(program), &theirs)?;
+        let stream = exec_client::ask(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
         Ok((files, stream))
     });
     let (files, stream) = opened.await?;
@@ -89,32 +90,32 @@ pub(super) async fn answer(
             return Err(DataError::from(ExecError::Strange).into());
         }
     }
-    let ends = Ends::new(files).map_err(|error| DataError::io(error.to_string()))?;
+    let stdio = AsyncStdio::new(files).map_err(|error| DataError::io(error.to_string()))?;
     let started = ExecStarted { attempt: attempt_ref.attempt.0, node: String::new() };
-    say(answers, Output::Started(started)).await?;
-    let code = relay(ends, &mut shim, answers, inputs).await?;
-    say(answers, Output::Ended(ExecEnded { code })).await?;
+    send_reply(replies, Output::Started(started)).await?;
+    let code = relay(stdio, &mut shim, replies, inputs).await?;
+    send_reply(replies, Output::Ended(ExecEnded { code })).await?;
     Ok(())
 }
 
-async fn say(answers: &Answers, what: Output) -> Result<(), Gone> {
-    answers.send(Said::Exec(ExecOutput { what: Some(what) })).await
+async fn send_reply(replies: &ReplySender, what: Output) -> Result<(), Disconnected> {
+    replies.send(Reply::Exec(ExecOutput { what: Some(what) })).await
 }
 
-/// Carries bytes to and fro. The code of the program, once all that it wrote is on its way.
+/// Relays input and output. Returns the exit code once all output has been queued.
 async fn relay(
-    ends: Ends,
+    stdio: AsyncStdio,
     shim: &mut ExecClient,
-    answers: &Answers,
+    replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
-) -> Result<i32, Cut> {
-    let over = CancellationToken::new();
-    let Ends { input, output, errors, terminal } = ends;
+) -> Result<i32, ServeError> {
+    let exited = CancellationToken::new();
+    let AsyncStdio { input, output, errors, terminal } = stdio;
     let outputs = async {
-        let output = carry_out(&output, &over, Output::Stdout, answers);
+        let output = send_output(&output, &exited, Output::Stdout, replies);
         let errors = async {
             match &errors {
-                Some(errors) => carry_out(errors, &over, Output::Stderr, answers).await,
+                Some(errors) => send_output(errors, &exited, Output::Stderr, replies).await,
                 None => Ok(()),
             }
         };
@@ -123,122 +124,125 @@ async fn relay(
     let ended = async {
         loop {
             if let ExecReply::Ended(code) = shim.receive().await? {
-                over.cancel();
+                exited.cancel();
                 return Ok::<i32, ExecError>(code);
             }
         }
     };
-    let all = async {
+    let finished = async {
         let (written, code) = tokio::join!(outputs, ended);
         written?;
         Ok(code.map_err(DataError::from)?)
     };
-    let sort = |data| typed(data, terminal.as_ref());
+    let classify = |data| classify_input(data, terminal.as_ref());
+    let sink = Sink::Program(input);
     tokio::select! {
-        code = all => code,
-        cut = flow_control::carry(Sink::Program(input), inputs, answers, grants, sort) => Err(cut),
+        code = finished => code,
+        error = flow_control::forward_input(sink, inputs, replies, grant_reply, classify) => {
+            Err(error)
+        }
     }
 }
 
-/// What the program writes, until it has ended and all of it was read. What it left running in the
-/// background may hold its files for ever, and is not waited for.
-async fn carry_out(
+/// Sends one stream of the program until the program has exited and the stream is drained. It does
+/// not wait for background processes, which may keep the stream open forever.
+async fn send_output(
     from: &AsyncFd<File>,
-    over: &CancellationToken,
+    exited: &CancellationToken,
     wrap: fn(Bytes) -> Output,
-    answers: &Answers,
-) -> Result<(), Gone> {
+    replies: &ReplySender,
+) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-    let mut rest = LAST_BYTES;
+    let mut drain_budget = DRAIN_BYTES_MAX;
     loop {
-        let read = match over.is_cancelled() {
-            true => from.get_ref().read(&mut buffer),
-            false => {
-                let mut ready = tokio::select! {
-                    ready = from.readable() => match ready {
-                        Ok(ready) => ready,
-                        Err(_) => return Ok(()),
-                    },
-                    () = over.cancelled() => continue,
-                };
-                match ready.try_io(|from| from.get_ref().read(&mut buffer)) {
-                    Ok(read) => read,
-                    Err(_) => continue,
-                }
+        let read = if exited.is_cancelled() {
+            from.get_ref().read(&mut buffer)
+        } else {
+            let mut ready = tokio::select! {
+                ready = from.readable() => match ready {
+                    Ok(ready) => ready,
+                    Err(_) => return Ok(()),
+                },
+                () = exited.cancelled() => continue,
+            };
+            match ready.try_io(|from| from.get_ref().read(&mut buffer)) {
+                Ok(read) => read,
+                Err(_) => continue,
             }
         };
         match read {
             Ok(0) => return Ok(()),
             Ok(count) => {
-                say(answers, wrap(Bytes::copy_from_slice(&buffer[..count]))).await?;
-                if over.is_cancelled() {
-                    rest = rest.saturating_sub(count);
-                    if rest == 0 {
+                send_reply(replies, wrap(Bytes::copy_from_slice(&buffer[..count]))).await?;
+                if exited.is_cancelled() {
+                    drain_budget = drain_budget.saturating_sub(count);
+                    if drain_budget == 0 {
                         return Ok(());
                     }
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // Nothing is left after the end, or, on a terminal, everybody has left it.
+            // The stream is drained after the exit, or all processes have closed the terminal.
             Err(_) => return Ok(()),
         }
     }
 }
 
-/// What is typed.
-fn typed(data: MemberData, terminal: Option<&File>) -> Received {
-    // Something of a newer version has no input.
-    let Some(Want::ExecInput(ExecInput { what: Some(input) })) = data.what else {
-        return Received::Nothing;
+/// Classifies a message from the client, and applies a terminal resize.
+fn classify_input(data: MemberData, terminal: Option<&File>) -> Received {
+    // A message from a newer version decodes without an input.
+    let Some(Request::ExecInput(ExecInput { what: Some(input) })) = data.what else {
+        return Received::Ignored;
     };
     match input {
         Input::Stdin(bytes) => Received::Bytes(bytes),
-        // A terminal goes on.
+        // A terminal stays open after the end of the input.
         Input::End(_) if terminal.is_none() => Received::End,
         Input::Size(size) => {
             if let Some(terminal) = terminal {
-                // A size that cannot be set does no harm.
+                // A failed resize is harmless.
                 let _ = sys::set_terminal_size(terminal.as_fd(), &window(size));
             }
-            Received::Nothing
+            Received::Ignored
         }
-        Input::End(_) | Input::Start(_) => Received::Nothing,
+        Input::End(_) | Input::Start(_) => Received::Ignored,
     }
 }
 
-fn grants(bytes: u64) -> Said {
-    Said::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
+fn grant_reply(bytes: u64) -> Reply {
+    Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
 }
 
 fn window(size: TerminalSize) -> Winsize {
-    let bounded = |value: u32| u16::try_from(value.min(TERMINAL_SIZE_MAX)).unwrap_or(u16::MAX);
-    let (ws_col, ws_row) = (bounded(size.columns), bounded(size.rows));
+    let clamp = |value: u32| u16::try_from(value.min(TERMINAL_SIZE_MAX)).unwrap_or(u16::MAX);
+    let ws_col = clamp(size.columns);
+    let ws_row = clamp(size.rows);
     Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
-/// A terminal of this size that belongs to the job's user.
-fn terminal(size: TerminalSize, owner: Option<u32>) -> io::Result<(Files, [OwnedFd; 3])> {
+/// Opens a pseudo-terminal that belongs to the job's user.
+fn terminal(size: TerminalSize, owner: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
     let pty = openpty(Some(&window(size)), None)?;
     close_on_exec(&pty.master)?;
     close_on_exec(&pty.slave)?;
     if let Some(uid) = owner
         && nix::unistd::geteuid().is_root()
     {
-        // Its group stays that of all terminals: it may write.
+        // Keep the `tty` group, which has write access.
         fchown(&pty.slave, Some(Uid::from_raw(uid)), None)?;
     }
-    let theirs = [pty.slave.try_clone()?, pty.slave.try_clone()?, pty.slave];
-    let files = Files {
+    let child_fds = [pty.slave.try_clone()?, pty.slave.try_clone()?, pty.slave];
+    let files = StdioFds {
         input: pty.master.try_clone()?,
         terminal: Some(pty.master.try_clone()?),
         output: pty.master,
         errors: None,
     };
-    Ok((files, theirs))
+    Ok((files, child_fds))
 }
 
-/// Pipes of the job's user, who may open them anew as `/dev/stdout`.
-fn pipes(owner: Option<u32>) -> io::Result<(Files, [OwnedFd; 3])> {
+/// Creates pipes that belong to the job's user, so that the program can reopen `/dev/stdout`.
+fn pipes(owner: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
     let owner = owner.filter(|_| nix::unistd::geteuid().is_root()).map(Uid::from_raw);
     let pipe = || {
         let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
@@ -247,8 +251,10 @@ fn pipes(owner: Option<u32>) -> io::Result<(Files, [OwnedFd; 3])> {
         }
         Ok::<_, io::Error>((read, write))
     };
-    let ((stdin, input), (output, stdout), (errors, stderr)) = (pipe()?, pipe()?, pipe()?);
-    let files = Files { input, output, errors: Some(errors), terminal: None };
+    let (stdin, input) = pipe()?;
+    let (output, stdout) = pipe()?;
+    let (errors, stderr) = pipe()?;
+    let files = StdioFds { input, output, errors: Some(errors), terminal: None };
     Ok((files, [stdin, stdout, stderr]))
 }
 
@@ -256,9 +262,9 @@ fn close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
     fcntl(fd, FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC)).map(drop)
 }
 
-impl Ends {
-    fn new(files: Files) -> io::Result<Ends> {
-        Ok(Ends {
+impl AsyncStdio {
+    fn new(files: StdioFds) -> io::Result<AsyncStdio> {
+        Ok(AsyncStdio {
             input: sys::watched(files.input)?,
             output: sys::watched(files.output)?,
             errors: files.errors.map(sys::watched).transpose()?,

@@ -1,14 +1,14 @@
-//! The process that reads and writes files as somebody else: `yard file-access`, with its order as
-//! the first frame of standard input. What it finds it says on standard output, in the messages
-//! that the agent hands on.
+//! `yard file-access`: a helper process that reads and writes files as another user. It reads its
+//! request from the first frame of stdin, and writes replies to stdout for the agent to forward.
 //!
-//! **Invariants:** it has one thread, and is the user whose files they are before it looks at any
-//! path that is not the agent's own. A file has its name once all of it is there and its hash is
-//! right; until then it lies beside, and an upload that broke off goes on behind it.
+//! **Invariants:** the process has one thread, and switches to the files' owner before it accesses
+//! any path that is not the agent's own. An upload gets its final name only when it is complete and
+//! its hash matches. Until then it is a partial file in the same directory, from which an
+//! interrupted upload resumes.
 
 use super::DataError;
-use super::files::{Reading, entries};
-use super::safe_open::{Maker, Root};
+use super::files::{FileReader, entries};
+use super::safe_open::{Creator, Root};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -24,50 +24,50 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use yard_agent_sys::{Identity, become_user};
 use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
-use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AgentData, FileData};
 use yard_proto::v1::write_files_request::What as Input;
 use yard_proto::v1::write_files_response::What as Written;
 use yard_proto::v1::{FileBegin, FileStored, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::{Hash, Sha256, hex};
 
-/// Between two looks at a file that is followed.
-const LOOK: Duration = Duration::from_millis(250);
-/// How often it shows that it lives while nothing comes.
-const BEAT: Duration = Duration::from_secs(5);
-/// Of directories and files that it makes, others may read what their owner lets them.
-const MASK: u32 = 0o022;
-/// The id of an upload.
-const ID_BYTES: usize = 16;
+/// How often a followed file is checked for new data.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often an empty frame shows that the process is alive while the file does not grow.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// New files and directories are writable only by their owner.
+const UMASK: u32 = 0o022;
+const UPLOAD_ID_BYTES: usize = 16;
 
-/// What is to be done.
+/// The request that the helper process executes.
 #[derive(Encode, Decode)]
-pub(super) struct Order {
+pub(super) struct FileRequest {
     #[n(0)]
-    pub(super) place: Place,
-    /// User, main group and all groups; none: whoever has the directory, or nobody else.
+    pub(super) base: BaseDir,
+    /// The uid, gid and supplementary groups to switch to. If `None`, the owner of an attempt's
+    /// directory is used; in other directories the user does not change.
     #[n(1)]
     pub(super) identity: Option<(u32, u32, Vec<u32>)>,
     #[n(2)]
-    pub(super) task: Task,
+    pub(super) operation: Operation,
 }
 
-/// The directory that all paths are below.
+/// The directory that all paths of a request are relative to.
 #[derive(Encode, Decode)]
-pub(super) enum Place {
-    /// Of an attempt: only the agent can change the way there.
+pub(super) enum BaseDir {
+    /// A directory of an attempt. Only the agent can change its ancestors.
     #[n(0)]
     Attempt(#[n(0)] String),
-    /// Where a volume is mounted, in a place that only root gets to.
+    /// The mount point of a volume, in a directory that only root can access.
     #[n(1)]
     Volume(#[n(0)] String),
-    /// One of this node, which the user must be able to reach.
+    /// A local directory, which the user must be able to access.
     #[n(2)]
     Local(#[n(0)] String),
 }
 
 #[derive(Encode, Decode)]
-pub(super) enum Task {
+pub(super) enum Operation {
     #[n(0)]
     List {
         #[n(0)]
@@ -83,71 +83,72 @@ pub(super) enum Task {
         path: String,
         #[n(1)]
         offset: u64,
-        /// 0: to the end.
+        /// 0 reads to the end of the file.
         #[n(2)]
         len: u64,
         #[n(3)]
         follow: bool,
     },
-    /// Files follow.
+    /// Writes the files that follow on stdin into this directory.
     #[n(2)]
     Write(#[n(0)] String),
 }
 
-/// Runs it.
+/// The entry point of `yard file-access`.
 #[must_use]
 pub(crate) fn main() -> ExitCode {
-    umask(Mode::from_bits_truncate(MASK));
-    let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let order = read_frame(&mut input).and_then(|bytes| {
+    umask(Mode::from_bits_truncate(UMASK));
+    let mut input = io::stdin().lock();
+    let mut output = io::stdout().lock();
+    let request = read_frame(&mut input).and_then(|bytes| {
         let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
-        minicbor::decode::<Order>(&bytes).map_err(io::Error::other)
+        minicbor::decode::<FileRequest>(&bytes).map_err(io::Error::other)
     });
-    let done = match order {
-        Ok(order) => order.carry_out(&mut input, &mut output),
+    let done = match request {
+        Ok(request) => request.execute(&mut input, &mut output),
         Err(error) => Err(DataError::io(error.to_string()).into()),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Broken::Task(DataError { kind, message })) => {
+        Err(AccessError::Request(DataError { kind, message })) => {
             let error = yard_proto::internal::DataError { kind: kind.into(), message };
-            match say(&mut output, Said::Error(error)) {
+            match send_reply(&mut output, Reply::Error(error)) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(_) => ExitCode::FAILURE,
             }
         }
-        // Nobody listens any more.
-        Err(Broken::Agent) => ExitCode::FAILURE,
+        // There is no reader for an error message.
+        Err(AccessError::AgentGone) => ExitCode::FAILURE,
     }
 }
 
-/// Why it did not come to an end.
-enum Broken {
-    Task(DataError),
-    /// The agent is gone, or has given it up.
-    Agent,
+/// Why a request did not complete.
+enum AccessError {
+    Request(DataError),
+    /// The agent has exited, or has abandoned the request.
+    AgentGone,
 }
 
-impl From<DataError> for Broken {
-    fn from(error: DataError) -> Broken {
-        Broken::Task(error)
+impl From<DataError> for AccessError {
+    fn from(error: DataError) -> AccessError {
+        AccessError::Request(error)
     }
 }
 
-impl From<io::Error> for Broken {
-    fn from(_: io::Error) -> Broken {
-        Broken::Agent
+impl From<io::Error> for AccessError {
+    fn from(_: io::Error) -> AccessError {
+        AccessError::AgentGone
     }
 }
 
-/// A message with its length before it; none: there are no more.
+/// Reads a length-prefixed message; `None` at the end of the input.
 pub(super) fn read_frame(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     let mut len = [0; 4];
-    let begun = from.read(&mut len)?;
-    if begun == 0 {
+    let prefix_read = from.read(&mut len)?;
+    if prefix_read == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut len[begun..])?;
+    from.read_exact(&mut len[prefix_read..])?;
     let len = u32::from_le_bytes(len) as usize;
     if len > INTERNAL_FRAME_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
@@ -157,97 +158,102 @@ pub(super) fn read_frame(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// The same as bytes.
+/// Prefixes a message with its length.
 pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     let len = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&len.to_le_bytes()[..], message].concat()
 }
 
-fn say(to: &mut dyn Write, what: Said) -> io::Result<()> {
+fn send_reply(to: &mut dyn Write, what: Reply) -> io::Result<()> {
     to.write_all(&frame(&AgentData { what: Some(what) }.encode_to_vec()))?;
     to.flush()
 }
 
-impl Order {
-    fn carry_out(self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), Broken> {
-        let (root, is_volume) = open(self.place, self.identity)?;
-        match self.task {
-            Task::List { path, after, count_max } => {
+impl FileRequest {
+    fn execute(self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
+        let (root, is_volume) = open(self.base, self.identity)?;
+        match self.operation {
+            Operation::List { path, after, count_max } => {
                 let list = entries(&root.directory(&path)?, &after, count_max as usize)?;
-                Ok(say(output, Said::Files(list))?)
+                Ok(send_reply(output, Reply::Files(list))?)
             }
-            Task::Read { path, offset, len, follow } => {
-                read(Reading::open(root, path, offset)?, len, follow, output)
+            Operation::Read { path, offset, len, follow } => {
+                read(FileReader::open(root, path, offset)?, len, follow, output)
             }
-            Task::Write(path) => Writer { root, path, is_volume, file: None }.run(input, output),
+            Operation::Write(path) => {
+                Writer { root, path, is_volume, file: None }.run(input, output)
+            }
         }
     }
 }
 
-/// Opens the directory, and becomes the user: before that where only root gets to it, after it
-/// where the user must. Returns whether it is a volume.
-fn open(place: Place, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, bool), DataError> {
-    let become_it = |identity: Option<(u32, u32, Vec<u32>)>| {
+/// Opens the base directory and switches to the user. A directory that only root can access is
+/// opened before the switch, and a local one after it. Also returns whether it is a volume.
+fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, bool), DataError> {
+    let switch_user = |identity: Option<(u32, u32, Vec<u32>)>| {
         let Some((uid, gid, groups)) = identity.filter(|_| geteuid().is_root()) else {
             return Ok(());
         };
-        let became = become_user(&Identity { uid, gid, groups });
-        became.map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
+        let switched = become_user(&Identity { uid, gid, groups });
+        switched.map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
     };
-    match place {
-        Place::Attempt(at) => {
-            let root = Root::open(at.as_ref(), Maker::Agent)?;
-            let found = root.directory("")?.metadata();
-            let found = found.map_err(|error| DataError::io(error.to_string()))?;
-            let (uid, gid) = (found.uid(), found.gid());
-            // It is root's until all is prepared, and the job could change the way below it.
-            if identity.as_ref().is_some_and(|(wanted, ..)| *wanted != uid) {
+    match base {
+        BaseDir::Attempt(base_path) => {
+            let root = Root::open(base_path.as_ref(), Creator::Agent)?;
+            let metadata = root.directory("")?.metadata();
+            let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
+            let uid = metadata.uid();
+            let gid = metadata.gid();
+            // Root owns it until preparation ends; after that the job can change its contents.
+            if identity.as_ref().is_some_and(|(requested_uid, ..)| *requested_uid != uid) {
                 return Err(DataError::busy(
                     "the job's directory is still being prepared; try again later",
                 ));
             }
-            become_it(identity.or((uid != 0).then(|| (uid, gid, vec![gid]))))?;
+            switch_user(identity.or((uid != 0).then(|| (uid, gid, vec![gid]))))?;
             Ok((root, false))
         }
-        Place::Volume(at) => {
-            let root = Root::of_volume(at.as_ref())?;
-            become_it(identity)?;
+        BaseDir::Volume(base_path) => {
+            let root = Root::of_volume(base_path.as_ref())?;
+            switch_user(identity)?;
             Ok((root, true))
         }
-        Place::Local(at) => {
-            become_it(identity)?;
-            Ok((Root::of_volume(at.as_ref())?, true))
+        BaseDir::Local(base_path) => {
+            switch_user(identity)?;
+            Ok((Root::of_volume(base_path.as_ref())?, true))
         }
     }
 }
 
 fn read(
-    mut reading: Reading,
+    mut reader: FileReader,
     len: u64,
     follow: bool,
     output: &mut dyn Write,
-) -> Result<(), Broken> {
-    let end = if len == 0 { u64::MAX } else { reading.offset.saturating_add(len) };
-    let (mut is_first, mut said) = (true, Instant::now());
+) -> Result<(), AccessError> {
+    let end = if len == 0 { u64::MAX } else { reader.offset.saturating_add(len) };
+    let mut is_first = true;
+    let mut last_sent = Instant::now();
     loop {
-        let left = usize::try_from(end.saturating_sub(reading.offset)).unwrap_or(usize::MAX);
-        let offset = reading.offset;
-        let (data, size_bytes) = reading.piece(left.min(LOG_READ_BYTES_MAX))?;
+        let remaining = usize::try_from(end.saturating_sub(reader.offset)).unwrap_or(usize::MAX);
+        let offset = reader.offset;
+        let (data, size_bytes) = reader.read_chunk(remaining.min(LOG_READ_BYTES_MAX))?;
         let is_empty = data.is_empty();
         if !is_empty || is_first {
-            say(output, Said::File(FileData { offset, data: data.into(), size_bytes }))?;
-            (is_first, said) = (false, Instant::now());
+            send_reply(output, Reply::File(FileData { offset, data: data.into(), size_bytes }))?;
+            is_first = false;
+            last_sent = Instant::now();
         }
-        match (is_empty || reading.offset >= end, follow) {
+        match (is_empty || reader.offset >= end, follow) {
             (false, _) => {}
             (true, false) => return Ok(()),
             (true, true) => {
-                if said.elapsed() >= BEAT {
+                if last_sent.elapsed() >= HEARTBEAT_INTERVAL {
                     output.write_all(&frame(&[])).and_then(|()| output.flush())?;
-                    said = Instant::now();
+                    last_sent = Instant::now();
                 }
-                std::thread::sleep(LOOK);
-                reading.look_again()?;
+                std::thread::sleep(POLL_INTERVAL);
+                reader.reopen_if_replaced()?;
             }
         }
     }
@@ -256,108 +262,110 @@ fn read(
 /// Writes files below a directory.
 struct Writer {
     root: Root,
-    /// The directory, below the root.
+    /// The destination directory, relative to the root.
     path: String,
     is_volume: bool,
-    file: Option<Part>,
+    file: Option<PartialFile>,
 }
 
-/// A file that is not whole yet.
-struct Part {
-    above: File,
-    /// What it is called until it is whole, and afterwards.
+/// An upload in progress.
+struct PartialFile {
+    parent: File,
+    /// The temporary name and the final name.
     names: [String; 2],
-    /// As it was asked for.
-    shown: String,
+    /// The path for error messages.
+    display_path: String,
     file: File,
     hash: Sha256,
     mode: u32,
 }
 
 impl Writer {
-    fn run(mut self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), Broken> {
-        let mut written =
-            |what| say(output, Said::FileWritten(WriteFilesResponse { what: Some(what) }));
-        // One that breaks off leaves what it has brought, for the next one.
+    fn run(mut self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
+        let mut respond =
+            |what| send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(what) }));
+        // An interrupted upload leaves its partial file, so that the next one can resume.
         while let Some(bytes) = read_frame(input)? {
             let message = WriteFilesRequest::decode(&*bytes).map_err(io::Error::other)?;
             match message.what {
                 Some(Input::Begin(begin)) if begin.is_directory => {
                     self.make_directory(&begin)?;
-                    written(Written::Stored(FileStored {}))?;
+                    respond(Written::Stored(FileStored {}))?;
                 }
-                Some(Input::Begin(begin)) => written(Written::Offset(self.begin(&begin)?))?,
+                Some(Input::Begin(begin)) => respond(Written::Offset(self.begin(&begin)?))?,
                 Some(Input::Data(data)) => self.write(&data)?,
                 Some(Input::End(end)) => {
                     self.end(&end.sha256)?;
-                    written(Written::Stored(FileStored {}))?;
+                    respond(Written::Stored(FileStored {}))?;
                 }
-                // Of a later version, or what came before.
+                // A message from a newer version, or the header that the agent has already handled.
                 Some(Input::Directory(_)) | None => {}
             }
         }
         Ok(())
     }
 
-    /// The directory that something is in, and its name there.
-    fn place(&self, path: &str) -> Result<(File, String, String), DataError> {
-        let whole = [self.path.trim_matches('/'), path.trim_matches('/')];
-        let whole: Vec<&str> = whole.into_iter().filter(|part| !part.is_empty()).collect();
-        let whole = whole.join("/");
-        let (above, name) = whole.rsplit_once('/').unwrap_or(("", &whole));
+    /// Returns the open parent directory of a path, the file name, and the path from the root.
+    fn locate(&self, path: &str) -> Result<(File, String, String), DataError> {
+        let full_path = [self.path.trim_matches('/'), path.trim_matches('/')];
+        let full_path: Vec<&str> = full_path.into_iter().filter(|part| !part.is_empty()).collect();
+        let full_path = full_path.join("/");
+        let (parent, name) = full_path.rsplit_once('/').unwrap_or(("", &full_path));
         if matches!(name, "" | "." | "..") {
             return Err(DataError::not_allowed(format!("{path:?} is not a file name")));
         }
         let name = name.to_string();
-        Ok((self.root.directory(above)?, name, whole))
+        Ok((self.root.directory(parent)?, name, full_path))
     }
 
     fn make_directory(&self, begin: &FileBegin) -> Result<(), DataError> {
-        let (above, name, shown) = self.place(&begin.path)?;
+        let (parent, name, display_path) = self.locate(&begin.path)?;
         let mode = if begin.is_private { 0o700 } else { 0o777 };
-        match mkdirat(&above, &*name, Mode::from_bits_truncate(mode)) {
+        match mkdirat(&parent, &*name, Mode::from_bits_truncate(mode)) {
             Ok(()) => Ok(()),
-            // A file of this name is no directory.
-            Err(Errno::EEXIST) => self.root.directory(&shown).map(drop),
-            Err(errno) => Err(failed(&shown, errno)),
+            // Fails if the existing entry is not a directory.
+            Err(Errno::EEXIST) => self.root.directory(&display_path).map(drop),
+            Err(errno) => Err(write_error(&display_path, errno)),
         }
     }
 
-    /// Begins a file, or goes on with one. Returns how much of it is there.
+    /// Starts or resumes an upload. Returns the number of bytes that are already stored.
     fn begin(&mut self, begin: &FileBegin) -> Result<u64, DataError> {
-        if begin.id.len() != ID_BYTES {
+        if begin.id.len() != UPLOAD_ID_BYTES {
             return Err(DataError::not_allowed(format!(
-                "an upload id must be {ID_BYTES} bytes long"
+                "an upload id must be {UPLOAD_ID_BYTES} bytes long"
             )));
         }
-        let (above, name, shown) = self.place(&begin.path)?;
+        let (parent, name, display_path) = self.locate(&begin.path)?;
         let id: String = begin.id.iter().map(|byte| format!("{byte:02x}")).collect();
         let part = format!(".yard-{id}.part");
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
         let mode = Mode::from_bits_truncate(0o600);
-        let opened = openat(&above, &*part, flags | OFlag::O_CLOEXEC, mode);
-        let mut file = File::from(opened.map_err(|errno| failed(&shown, errno))?);
-        if !file.metadata().is_ok_and(|found| found.is_file()) {
+        let opened = openat(&parent, &*part, flags | OFlag::O_CLOEXEC, mode);
+        let mut file = File::from(opened.map_err(|errno| write_error(&display_path, errno))?);
+        if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(DataError::not_allowed(format!("{part} is not a regular file")));
         }
-        // Not every server knows locks.
+        // Other errors are ignored: some file servers do not support locks.
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
-            return Err(DataError::busy(format!("{shown} is already being written")));
+            return Err(DataError::busy(format!("{display_path} is already being written")));
         }
-        let (mut hash, mut len) = (Sha256::default(), 0);
-        let mut piece = vec![0; LOG_READ_BYTES_MAX];
+        let mut hash = Sha256::default();
+        let mut len = 0;
+        let mut buffer = vec![0; LOG_READ_BYTES_MAX];
         loop {
-            match file.read(&mut piece).map_err(|error| io_failed(&shown, &error))? {
+            match file.read(&mut buffer).map_err(|error| io_write_error(&display_path, &error))? {
                 0 => break,
                 read => {
-                    hash.update(&piece[..read]);
+                    hash.update(&buffer[..read]);
                     len += read as u64;
                 }
             }
         }
         let mode = if begin.is_executable { 0o777 } else { 0o666 };
         let mode = if begin.is_private { mode & 0o700 } else { mode };
-        self.file = Some(Part { above, names: [part, name], shown, file, hash, mode });
+        self.file =
+            Some(PartialFile { parent, names: [part, name], display_path, file, hash, mode });
         Ok(len)
     }
 
@@ -365,59 +373,64 @@ impl Writer {
         let part =
             self.file.as_mut().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
         part.hash.update(data);
-        part.file.write_all(data).map_err(|error| io_failed(&part.shown, &error))
+        part.file.write_all(data).map_err(|error| io_write_error(&part.display_path, &error))
     }
 
-    /// Gives a file its name, if it is what was sent.
+    /// Verifies the hash of the upload, and renames it to its final name.
     fn end(&mut self, sha256: &[u8]) -> Result<(), DataError> {
         let part =
             self.file.take().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        let Part { above, names: [part, name], shown, file, hash, mode } = part;
-        let found: Hash = hash.finish();
-        if found[..] != *sha256 {
-            let _ = unlinkat(&above, &*part, UnlinkatFlags::NoRemoveDir);
-            let found = hex(&found);
+        let PartialFile { parent, names: [part, name], display_path, file, hash, mode } = part;
+        let actual: Hash = hash.finish();
+        if actual[..] != *sha256 {
+            let _ = unlinkat(&parent, &*part, UnlinkatFlags::NoRemoveDir);
+            let actual = hex(&actual);
             return Err(DataError::io(format!(
-                "{shown} was damaged in transit: its SHA-256 is {found}"
+                "{display_path} was damaged in transit: its SHA-256 is {actual}"
             )));
         }
-        let mode = Mode::from_bits_truncate(mode & !MASK);
+        let mode = Mode::from_bits_truncate(mode & !UMASK);
         fchmod(file.as_fd(), mode).or_else(|errno| match errno {
-            // Some servers have no modes.
+            // Some file servers do not support permission modes.
             Errno::EPERM | Errno::EOPNOTSUPP | Errno::ENOSYS => Ok(()),
-            errno => Err(failed(&shown, errno)),
+            errno => Err(write_error(&display_path, errno)),
         })?;
         if self.is_volume {
-            // What a server has not taken, it says now or never.
-            file.sync_all().map_err(|error| io_failed(&shown, &error))?;
+            // A file server may report a write error only on a flush.
+            file.sync_all().map_err(|error| io_write_error(&display_path, &error))?;
         }
         drop(file);
-        renameat(&above, &*part, &above, &*name).map_err(|errno| {
-            let _ = unlinkat(&above, &*part, UnlinkatFlags::NoRemoveDir);
+        renameat(&parent, &*part, &parent, &*name).map_err(|errno| {
+            let _ = unlinkat(&parent, &*part, UnlinkatFlags::NoRemoveDir);
             match errno {
                 Errno::EISDIR | Errno::ENOTEMPTY | Errno::EEXIST => {
-                    DataError::not_allowed(format!("{shown} is a directory"))
+                    DataError::not_allowed(format!("{display_path} is a directory"))
                 }
-                errno => failed(&shown, errno),
+                errno => write_error(&display_path, errno),
             }
         })
     }
 }
 
-fn failed(shown: &str, errno: Errno) -> DataError {
+fn write_error(display_path: &str, errno: Errno) -> DataError {
     match errno {
         Errno::EACCES | Errno::EPERM => {
-            DataError::not_allowed(format!("cannot write {shown}: permission denied"))
+            DataError::not_allowed(format!("cannot write {display_path}: permission denied"))
         }
-        Errno::EROFS => DataError::not_allowed(format!("{shown}: the volume is read-only")),
-        Errno::ENOSPC | Errno::EDQUOT => DataError::limit(format!("{shown}: {}", errno.desc())),
-        errno => DataError::io(format!("cannot write {shown}: {}", errno.desc())),
+        Errno::EROFS => DataError::not_allowed(format!("{display_path}: the volume is read-only")),
+        Errno::ENOSPC | Errno::EDQUOT => {
+            DataError::limit(format!("{display_path}: {}", errno.desc()))
+        }
+        errno => DataError::io(format!("cannot write {display_path}: {}", errno.desc())),
     }
 }
 
-fn io_failed(shown: &str, error: &io::Error) -> DataError {
+fn io_write_error(display_path: &str, error: &io::Error) -> DataError {
     let errno = error.raw_os_error().map(Errno::from_raw);
-    errno.map_or_else(|| DataError::io(format!("{shown}: {error}")), |errno| failed(shown, errno))
+    errno.map_or_else(
+        || DataError::io(format!("{display_path}: {error}")),
+        |errno| write_error(display_path, errno),
+    )
 }
 
 #[cfg(test)]
@@ -426,30 +439,36 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
     use yard_proto::internal::DataErrorKind;
 
-    /// What the process says to these messages in a directory.
-    fn write(at: &std::path::Path, messages: &[Input]) -> Result<Vec<Written>, DataErrorKind> {
+    /// Runs a write request with these messages in a directory, and returns the replies.
+    fn write(
+        base_path: &std::path::Path,
+        messages: &[Input],
+    ) -> Result<Vec<Written>, DataErrorKind> {
         let message =
             |what: &Input| frame(&WriteFilesRequest { what: Some(what.clone()) }.encode_to_vec());
         let input: Vec<u8> = messages.iter().flat_map(message).collect();
-        let order = Order {
-            place: Place::Attempt(at.display().to_string()),
+        let request = FileRequest {
+            base: BaseDir::Attempt(base_path.display().to_string()),
             identity: None,
-            task: Task::Write(String::new()),
+            operation: Operation::Write(String::new()),
         };
         let mut output = Vec::new();
-        match order.carry_out(&mut &*input, &mut output) {
+        match request.execute(&mut &*input, &mut output) {
             Ok(()) => {}
-            Err(Broken::Task(error)) => return Err(error.kind),
-            Err(Broken::Agent) => panic!("it broke off"),
+            Err(AccessError::Request(error)) => return Err(error.kind),
+            Err(AccessError::AgentGone) => panic!("the request was aborted"),
         }
-        let (mut output, mut said) = (&*output, Vec::new());
+        let mut output = &*output;
+        let mut replies = Vec::new();
         while let Some(bytes) = read_frame(&mut output).unwrap() {
             match AgentData::decode(&*bytes).unwrap().what {
-                Some(Said::FileWritten(WriteFilesResponse { what: Some(what) })) => said.push(what),
+                Some(Reply::FileWritten(WriteFilesResponse { what: Some(what) })) => {
+                    replies.push(what);
+                }
                 other => panic!("{other:?}"),
             }
         }
-        Ok(said)
+        Ok(replies)
     }
 
     fn begin(path: &str) -> Input {
@@ -467,46 +486,51 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_broke_off_goes_on_and_appears_whole() {
-        let place = tempfile::tempdir().unwrap();
-        let at = place.path().join("root");
-        std::fs::create_dir(&at).unwrap();
-        assert_eq!(write(&at, &[begin("a"), data("abc")]), Ok(vec![Written::Offset(0)]));
-        assert!(!at.join("a").exists());
+    fn an_interrupted_upload_resumes_and_appears_atomically() {
+        let temp = tempfile::tempdir().unwrap();
+        let base_path = temp.path().join("root");
+        std::fs::create_dir(&base_path).unwrap();
+        assert_eq!(write(&base_path, &[begin("a"), data("abc")]), Ok(vec![Written::Offset(0)]));
+        assert!(!base_path.join("a").exists());
         let stored = Written::Stored(FileStored {});
         let rest = [begin("a"), data("de"), end("abcde")];
-        assert_eq!(write(&at, &rest), Ok(vec![Written::Offset(3), stored]));
-        assert_eq!(std::fs::read_to_string(at.join("a")).unwrap(), "abcde");
-        assert_eq!(at.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);
-        let (path, id) = ("b".into(), vec![8; 16].into());
+        assert_eq!(write(&base_path, &rest), Ok(vec![Written::Offset(3), stored]));
+        assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
+        assert_eq!(base_path.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);
+        let path = "b".into();
+        let id = vec![8; 16].into();
         let private = FileBegin { path, id, is_private: true, ..FileBegin::default() };
-        write(&at, &[Input::Begin(private), end("")]).unwrap();
-        assert_eq!(at.join("b").metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        std::fs::remove_file(at.join("b")).unwrap();
-        // Another content is another file, whatever was there.
+        write(&base_path, &[Input::Begin(private), end("")]).unwrap();
+        assert_eq!(base_path.join("b").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        std::fs::remove_file(base_path.join("b")).unwrap();
+        // A damaged upload does not replace the existing file.
         let damaged = [begin("a"), data("xy"), end("x")];
-        assert_eq!(write(&at, &damaged), Err(DataErrorKind::Io));
-        assert_eq!(std::fs::read_to_string(at.join("a")).unwrap(), "abcde");
-        assert_eq!(std::fs::read_dir(&at).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(write(&base_path, &damaged), Err(DataErrorKind::Io));
+        assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
+        assert_eq!(std::fs::read_dir(&base_path).unwrap().count(), 1, "no partial file remains");
     }
 
     #[test]
-    fn nothing_is_written_elsewhere() {
-        let place = tempfile::tempdir().unwrap();
-        let at = place.path().join("root");
-        std::fs::create_dir_all(at.join("sub")).unwrap();
-        symlink(place.path(), at.join("out")).unwrap();
-        symlink("sub", at.join("dir")).unwrap();
+    fn writes_cannot_escape_the_base_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let base_path = temp.path().join("root");
+        std::fs::create_dir_all(base_path.join("sub")).unwrap();
+        symlink(temp.path(), base_path.join("out")).unwrap();
+        symlink("sub", base_path.join("dir")).unwrap();
         for path in ["../a", "out/a", "dir/a", "sub/../../a", "", "..", "sub/.."] {
-            assert_eq!(write(&at, &[begin(path)]), Err(DataErrorKind::NotAllowed), "{path:?}");
+            assert_eq!(
+                write(&base_path, &[begin(path)]),
+                Err(DataErrorKind::NotAllowed),
+                "{path:?}"
+            );
         }
-        assert_eq!(write(&at, &[begin("none/a")]), Err(DataErrorKind::NotFound));
-        assert_eq!(write(&at, &[begin("sub"), end("")]), Err(DataErrorKind::NotAllowed));
-        // A link in the place of a file is replaced, and not followed.
-        std::fs::write(place.path().join("kept"), "kept").unwrap();
-        symlink("../kept", at.join("link")).unwrap();
-        write(&at, &[begin("link"), data("new"), end("new")]).unwrap();
-        assert_eq!(std::fs::read_to_string(at.join("link")).unwrap(), "new");
-        assert_eq!(std::fs::read_to_string(place.path().join("kept")).unwrap(), "kept");
+        assert_eq!(write(&base_path, &[begin("none/a")]), Err(DataErrorKind::NotFound));
+        assert_eq!(write(&base_path, &[begin("sub"), end("")]), Err(DataErrorKind::NotAllowed));
+        // A symlink at the destination is replaced, not followed.
+        std::fs::write(temp.path().join("kept"), "kept").unwrap();
+        symlink("../kept", base_path.join("link")).unwrap();
+        write(&base_path, &[begin("link"), data("new"), end("new")]).unwrap();
+        assert_eq!(std::fs::read_to_string(base_path.join("link")).unwrap(), "new");
+        assert_eq!(std::fs::read_to_string(temp.path().join("kept")).unwrap(), "kept");
     }
 }

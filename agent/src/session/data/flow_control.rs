@@ -1,10 +1,9 @@
-//! Flow control of what clients of `exec` and `forward` send, to a program or a port that may not
-//! read it.
+//! Flow control for the input of `exec` and `forward`, whose program or port may not read it.
 //!
-//! **Invariants.** No more waits here than was granted: a client that sends more is cut off. The
-//! stream is always read, so that nothing that was sent stands before the client's end.
+//! **Invariants.** No more bytes are buffered than were granted: a client that sends more is
+//! disconnected. The stream is always read, so that unread input never hides a client's disconnect.
 
-use super::{Answers, Cut, DataError, Gone};
+use super::{DataError, Disconnected, ReplySender, ServeError};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,129 +13,132 @@ use tokio::net::tcp::OwnedWriteHalf;
 use tonic::Streaming;
 use yard_common::limits::EXEC_WINDOW_BYTES;
 use yard_proto::internal::MemberData;
-use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::agent_data::What as Reply;
 
-/// What was taken is granted anew in portions of this: a message for every few bytes would be as
-/// much work as the bytes.
-const PORTION: usize = EXEC_WINDOW_BYTES / 4;
+/// Consumed bytes are granted again in batches of at least this size. A grant for every few bytes
+/// would cost as much as the data.
+const GRANT_BYTES_MIN: usize = EXEC_WINDOW_BYTES / 4;
 
-/// Where it goes. Dropped, it ends there.
+/// The destination of the input. Dropping it closes the input.
 #[derive(Debug)]
 pub(super) enum Sink {
     Program(AsyncFd<File>),
     Port(OwnedWriteHalf),
 }
 
-/// What a client sent.
+/// A message from the client.
 #[derive(Debug)]
 pub(super) enum Received {
     Bytes(bytes::Bytes),
-    /// Nothing more follows.
+    /// The end of the input.
     End,
-    /// Something else, which is done with.
-    Nothing,
+    /// A message without input data, which needs no further handling.
+    Ignored,
 }
 
-/// The bytes between the two.
+/// The flow control window between the client and the sink.
 #[derive(Debug)]
 struct Window {
-    waits: VecDeque<u8>,
-    /// What may still come.
-    open: usize,
-    /// What may come once the client is told.
-    taken: usize,
+    buffered: VecDeque<u8>,
+    /// Bytes that the client may still send.
+    credit: usize,
+    /// Bytes that have left the buffer, and are not yet granted again.
+    consumed: usize,
 }
 
 impl Window {
     fn new() -> Window {
-        Window { waits: VecDeque::new(), open: 0, taken: EXEC_WINDOW_BYTES }
+        Window { buffered: VecDeque::new(), credit: 0, consumed: EXEC_WINDOW_BYTES }
     }
 
-    /// Bytes that came; they wait, or are taken at once, as nobody reads them any more.
-    fn put(&mut self, bytes: &[u8], wanted: bool) -> Result<(), DataError> {
-        let Some(open) = self.open.checked_sub(bytes.len()) else {
+    /// Buffers received bytes, or discards them if the sink is closed.
+    fn receive(&mut self, bytes: &[u8], is_sink_open: bool) -> Result<(), DataError> {
+        let Some(credit) = self.credit.checked_sub(bytes.len()) else {
             return Err(DataError::limit(format!(
                 "received {} bytes, but the flow control window allows only {}",
                 bytes.len(),
-                self.open
+                self.credit
             )));
         };
-        self.open = open;
-        match wanted {
-            true => self.waits.extend(bytes),
-            false => self.taken += bytes.len(),
+        self.credit = credit;
+        if is_sink_open {
+            self.buffered.extend(bytes);
+        } else {
+            self.consumed += bytes.len();
         }
         Ok(())
     }
 
-    /// So many of those that wait went on.
-    fn take(&mut self, count: usize) {
-        self.waits.drain(..count);
-        self.taken += count;
+    /// Removes bytes that were written to the sink.
+    fn consume(&mut self, count: usize) {
+        self.buffered.drain(..count);
+        self.consumed += count;
     }
 
-    /// Nobody reads any more.
-    fn give_up(&mut self) {
-        self.taken += self.waits.len();
-        self.waits = VecDeque::new();
+    /// Discards the buffer after the sink has closed.
+    fn discard_buffered(&mut self) {
+        self.consumed += self.buffered.len();
+        self.buffered = VecDeque::new();
     }
 
     fn grant(&mut self) -> u64 {
-        let granted = std::mem::take(&mut self.taken);
-        self.open += granted;
+        let granted = std::mem::take(&mut self.consumed);
+        self.credit += granted;
         granted as u64
     }
 }
 
-/// Carries what is sent, until nobody is there any more, or too much came.
-pub(super) async fn carry(
-    to: Sink,
+/// Writes the client's input to a sink until the client disconnects or exceeds its window.
+pub(super) async fn forward_input(
+    sink: Sink,
     inputs: &mut Streaming<MemberData>,
-    answers: &Answers,
-    grants: fn(u64) -> Said,
-    mut sort: impl FnMut(MemberData) -> Received,
-) -> Cut {
-    let mut to = Some(to);
+    replies: &ReplySender,
+    grant_reply: fn(u64) -> Reply,
+    mut classify: impl FnMut(MemberData) -> Received,
+) -> ServeError {
+    let mut sink = Some(sink);
     let mut window = Window::new();
-    let mut has_ended = false;
+    let mut input_ended = false;
     loop {
-        if has_ended && window.waits.is_empty() {
-            to = None;
+        if input_ended && window.buffered.is_empty() {
+            sink = None;
         }
         tokio::select! {
-            came = inputs.message() => match came {
-                Ok(Some(data)) => match sort(data) {
+            message = inputs.message() => match message {
+                Ok(Some(data)) => match classify(data) {
                     Received::Bytes(bytes) => {
-                        if let Err(error) = window.put(&bytes, to.is_some() && !has_ended) {
+                        if let Err(error) = window.receive(&bytes, sink.is_some() && !input_ended) {
                             return error.into();
                         }
                     }
-                    Received::End => has_ended = true,
-                    Received::Nothing => {}
+                    Received::End => input_ended = true,
+                    Received::Ignored => {}
                 },
-                Ok(None) | Err(_) => return Cut::Gone,
+                Ok(None) | Err(_) => return ServeError::Disconnected,
             },
-            written = write(&mut to, window.waits.as_slices().0), if !window.waits.is_empty() => {
+            written = write(&mut sink, window.buffered.as_slices().0),
+                if !window.buffered.is_empty() =>
+            {
                 match written {
-                    Ok(count) => window.take(count),
-                    // It does not read any more. It may write all the same.
+                    Ok(count) => window.consume(count),
+                    // The peer has closed its input, but may still produce output.
                     Err(_) => {
-                        to = None;
-                        window.give_up();
+                        sink = None;
+                        window.discard_buffered();
                     }
                 }
             }
-            permit = answers.reserve(), if window.taken >= PORTION => match permit {
-                Ok(permit) => permit.fill(grants(window.grant())),
-                Err(Gone) => return Cut::Gone,
+            permit = replies.reserve(), if window.consumed >= GRANT_BYTES_MIN => match permit {
+                Ok(permit) => permit.fill(grant_reply(window.grant())),
+                Err(Disconnected) => return ServeError::Disconnected,
             },
         }
     }
 }
 
-/// Writes as much as fits, at least a byte. May be dropped and called again.
-async fn write(to: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usize> {
-    let written = match to {
+/// Writes at least one byte, and as many as fit. Cancel-safe.
+async fn write(sink: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usize> {
+    let written = match sink {
         None => return Err(io::ErrorKind::BrokenPipe.into()),
         Some(Sink::Port(port)) => port.write(bytes).await?,
         Some(Sink::Program(file)) => loop {
@@ -158,25 +160,25 @@ mod tests {
     #[test]
     fn a_client_sends_no_more_than_was_granted() {
         let mut window = Window::new();
-        assert!(window.put(b"x", true).is_err(), "nothing was granted");
+        assert!(window.receive(b"x", true).is_err(), "nothing was granted");
         let window_bytes = EXEC_WINDOW_BYTES as u64;
         assert_eq!(window.grant(), window_bytes);
-        let all = vec![7; EXEC_WINDOW_BYTES];
-        window.put(&all[1..], true).unwrap();
-        let error = window.put(b"xy", true).unwrap_err();
+        let full_window = vec![7; EXEC_WINDOW_BYTES];
+        window.receive(&full_window[1..], true).unwrap();
+        let error = window.receive(b"xy", true).unwrap_err();
         assert_eq!(error.message, "received 2 bytes, but the flow control window allows only 1");
-        window.put(b"x", true).unwrap();
-        assert!(window.put(b"y", true).is_err());
-        assert_eq!((window.waits.len(), window.grant()), (EXEC_WINDOW_BYTES, 0));
-        // What goes on makes room for as much.
-        window.take(10);
+        window.receive(b"x", true).unwrap();
+        assert!(window.receive(b"y", true).is_err());
+        assert_eq!((window.buffered.len(), window.grant()), (EXEC_WINDOW_BYTES, 0));
+        // Consumed bytes are granted again.
+        window.consume(10);
         assert_eq!(window.grant(), 10);
-        window.put(b"0123456789", true).unwrap();
-        assert_eq!((window.waits.len(), window.open), (EXEC_WINDOW_BYTES, 0));
-        // What nobody reads waits for nobody.
-        window.give_up();
+        window.receive(b"0123456789", true).unwrap();
+        assert_eq!((window.buffered.len(), window.credit), (EXEC_WINDOW_BYTES, 0));
+        // Nothing is buffered for a closed sink.
+        window.discard_buffered();
         assert_eq!(window.grant(), window_bytes);
-        window.put(&all, false).unwrap();
-        assert_eq!((window.waits.len(), window.grant()), (0, window_bytes));
+        window.receive(&full_window, false).unwrap();
+        assert_eq!((window.buffered.len(), window.grant()), (0, window_bytes));
     }
 }

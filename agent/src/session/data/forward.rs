@@ -1,11 +1,11 @@
 //! Port forwarding to a process of an assignment.
 //!
-//! **Invariant:** only what the assignment itself listens on is reached. Anything else that listens
-//! on the machine is somebody else's.
+//! **Invariant:** only ports on which the assignment's own processes listen can be reached, never
+//! those of other processes on the node.
 
 use super::attempt_ref::AttemptRef;
 use super::flow_control::{self, Received, Sink};
-use super::{Answers, Cut, DataError, Gone, blocking};
+use super::{DataError, Disconnected, ReplySender, ServeError, blocking};
 use crate::session::Shared;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -20,121 +20,128 @@ use yard_agent_base::listening_ports;
 use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::EXEC_CHUNK_BYTES_MAX;
-use yard_proto::internal::agent_data::What as Said;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{ForwardWant, MemberData};
 use yard_proto::v1::forward_input::What as Input;
 use yard_proto::v1::forward_output::What as Output;
 use yard_proto::v1::{ForwardEnd, ForwardInput, ForwardOpened, ForwardOutput, VisitGrant};
 
-/// How long a process may take to accept.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often it is looked whether somebody listens by now.
-const LOOK: Duration = Duration::from_millis(200);
+/// How long a process may take to accept the connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check whether a process listens on the port yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Connects, and carries bytes to and fro until the process closes, or nobody wants it any more.
+/// Connects to the port, and relays data until the process closes it or the client disconnects.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: ForwardWant,
-    answers: &Answers,
+    request: ForwardWant,
+    replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
-) -> Result<(), Cut> {
-    let attempt_ref = AttemptRef::new(shared, want.assignment)?;
-    let port = u16::try_from(want.port).ok().filter(|port| *port > 0);
-    let port = port.ok_or_else(|| DataError::not_found(format!("invalid port {}", want.port)))?;
-    let address = find(shared, &attempt_ref, port, Duration::from_millis(want.wait_ms)).await?;
+) -> Result<(), ServeError> {
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let port = u16::try_from(request.port).ok().filter(|port| *port > 0);
+    let port =
+        port.ok_or_else(|| DataError::not_found(format!("invalid port {}", request.port)))?;
+    let address =
+        wait_for_listener(shared, &attempt_ref, port, Duration::from_millis(request.wait_ms))
+            .await?;
     let opened =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
     // A probe must not connect: debuggers such as debugpy serve only their first connection.
-    if want.probe {
-        return Ok(say(answers, opened).await?);
+    if request.probe {
+        return Ok(send_reply(replies, opened).await?);
     }
     let refused = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
-    let late = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
-    let stream = timeout(PATIENCE, TcpStream::connect(listening_ports::reached_at(address))).await;
-    let stream = stream.map_err(late)?.map_err(refused)?;
-    // Small answers of an interactive program must not wait for the next ones.
+    let timed_out = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
+    let stream =
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(listening_ports::reached_at(address))).await;
+    let stream = stream.map_err(timed_out)?.map_err(refused)?;
+    // Disable Nagle's algorithm, which would delay interactive traffic.
     let _ = stream.set_nodelay(true);
-    say(answers, opened).await?;
+    send_reply(replies, opened).await?;
     let (from, to) = stream.into_split();
+    let sink = Sink::Port(to);
     tokio::select! {
-        carried = carry_out(from, answers) => Ok(carried?),
-        cut = flow_control::carry(Sink::Port(to), inputs, answers, grants, sent) => Err(cut),
+        result = send_output(from, replies) => Ok(result?),
+        error = flow_control::forward_input(sink, inputs, replies, grant_reply, classify_input) => {
+            Err(error)
+        }
     }
 }
 
-/// Where a process of the assignment listens on a port, as soon as one does.
-async fn find(
+/// Waits until a process of the assignment listens on a port, and returns its address.
+async fn wait_for_listener(
     shared: &Arc<Shared>,
     attempt_ref: &AttemptRef,
     port: u16,
-    patience: Duration,
-) -> Result<SocketAddr, Cut> {
-    let begun = Instant::now();
+    time_limit: Duration,
+) -> Result<SocketAddr, ServeError> {
+    let start = Instant::now();
     loop {
-        let home = shared.paths.shim(attempt_ref.id);
-        let asked = blocking(move || Ok(exec_client::ask(&home, &ExecRequest::Members, &[])?));
-        let mut shim = ExecClient::new(asked.await?).map_err(DataError::from)?;
+        let shim_dir = shared.paths.shim(attempt_ref.id);
+        let connected =
+            blocking(move || Ok(exec_client::ask(&shim_dir, &ExecRequest::Members, &[])?));
+        let mut shim = ExecClient::new(connected.await?).map_err(DataError::from)?;
         let ExecReply::Members(members) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::Strange).into());
         };
-        let theirs = blocking(move || Ok(listening_ports::of(&members))).await?;
-        if let Some(found) = theirs.iter().find(|address| address.port() == port) {
-            return Ok(*found);
+        let listening = blocking(move || Ok(listening_ports::of(&members))).await?;
+        if let Some(address) = listening.iter().find(|address| address.port() == port) {
+            return Ok(*address);
         }
-        if begun.elapsed() >= patience {
-            return Err(DataError::not_found(nobody(port, &theirs)).into());
+        if start.elapsed() >= time_limit {
+            return Err(DataError::not_found(no_listener_message(port, &listening)).into());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Why a port is not reached, with those that would be.
-fn nobody(port: u16, theirs: &[SocketAddr]) -> String {
-    let mut ports: Vec<u16> = theirs.iter().map(SocketAddr::port).collect();
+/// The error for a port without a listener. It lists the ports that have one.
+fn no_listener_message(port: u16, listening: &[SocketAddr]) -> String {
+    let mut ports: Vec<u16> = listening.iter().map(SocketAddr::port).collect();
     ports.sort_unstable();
     ports.dedup();
     let ports: Vec<String> = ports.iter().take(16).map(u16::to_string).collect();
-    match ports.is_empty() {
-        true => format!("no process of the job listens on port {port}, or on any other"),
-        false => {
-            format!(
-                "no process of the job listens on port {port}; the job listens on {}",
-                ports.join(", ")
-            )
-        }
+    if ports.is_empty() {
+        format!("no process of the job listens on port {port}, or on any other")
+    } else {
+        format!(
+            "no process of the job listens on port {port}; the job listens on {}",
+            ports.join(", ")
+        )
     }
 }
 
-async fn say(answers: &Answers, what: Output) -> Result<(), Gone> {
-    answers.send(Said::Forward(ForwardOutput { what: Some(what) })).await
+async fn send_reply(replies: &ReplySender, what: Output) -> Result<(), Disconnected> {
+    replies.send(Reply::Forward(ForwardOutput { what: Some(what) })).await
 }
 
-async fn carry_out(mut from: OwnedReadHalf, answers: &Answers) -> Result<(), Gone> {
+async fn send_output(mut from: OwnedReadHalf, replies: &ReplySender) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
     loop {
         match from.read(&mut buffer).await {
             Ok(count) if count > 0 => {
-                say(answers, Output::Data(Bytes::copy_from_slice(&buffer[..count]))).await?;
+                send_reply(replies, Output::Data(Bytes::copy_from_slice(&buffer[..count]))).await?;
             }
-            Ok(_) | Err(_) => return say(answers, Output::End(ForwardEnd {})).await,
+            Ok(_) | Err(_) => return send_reply(replies, Output::End(ForwardEnd {})).await,
         }
     }
 }
 
-/// What is sent.
-fn sent(data: MemberData) -> Received {
-    // Something of a newer version has no input.
-    let Some(Want::ForwardInput(ForwardInput { what: Some(input) })) = data.what else {
-        return Received::Nothing;
+/// Classifies a message from the client.
+fn classify_input(data: MemberData) -> Received {
+    // A message from a newer version decodes without an input.
+    let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = data.what else {
+        return Received::Ignored;
     };
     match input {
         Input::Data(bytes) => Received::Bytes(bytes),
         Input::End(_) => Received::End,
-        Input::Start(_) => Received::Nothing,
+        Input::Start(_) => Received::Ignored,
     }
 }
 
-fn grants(bytes: u64) -> Said {
-    Said::Forward(ForwardOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
+fn grant_reply(bytes: u64) -> Reply {
+    Reply::Forward(ForwardOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
 }

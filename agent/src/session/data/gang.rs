@@ -1,6 +1,7 @@
-//! A link of a gang that a member carries, as the other agent does not reach this one.
+//! A connection between two shims of a gang, which a coordinator relays because the other agent
+//! cannot reach this one.
 
-use super::{Answers, Cut, DataError, Gone};
+use super::{DataError, Disconnected, ReplySender, ServeError};
 use crate::peers;
 use crate::session::Shared;
 use bytes::Bytes;
@@ -10,35 +11,37 @@ use tonic::Streaming;
 use yard_common::id::AllocationId;
 use yard_common::limits::EXEC_CHUNK_BYTES_MAX;
 use yard_core::agent::AssignmentId;
-use yard_proto::internal::agent_data::What as Said;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{GangWant, MemberData};
 
-/// Connects the shim of an assignment with that of another node, until either ends. Who that is was
-/// looked at by the member.
+/// Relays data between an assignment's shim and that of another node, until either disconnects. The
+/// coordinator has authenticated the other node.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: GangWant,
-    answers: &Answers,
-    wants: &mut Streaming<MemberData>,
-) -> Result<(), Cut> {
-    let nothing = || DataError::not_found("the gang is not running on this node");
-    let group = u8::try_from(want.group).map_err(|_| nothing())?;
-    let id = AssignmentId { allocation: AllocationId(want.allocation_id), group };
-    let shim = peers::carried(&shared.paths, id, want.node_rank).await.ok_or_else(nothing)?;
+    request: GangWant,
+    replies: &ReplySender,
+    inbound: &mut Streaming<MemberData>,
+) -> Result<(), ServeError> {
+    let not_running = || DataError::not_found("the gang is not running on this node");
+    let group = u8::try_from(request.group).map_err(|_| not_running())?;
+    let id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
+    let shim =
+        peers::carried(&shared.paths, id, request.node_rank).await.ok_or_else(not_running)?;
     let (mut from, mut to) = shim.into_split();
-    let say = |data| answers.send(Said::GangPiece(data));
-    // The shim is there.
-    say(Bytes::new()).await?;
-    let out = async {
+    let send_reply = |data| replies.send(Reply::GangPiece(data));
+    // An empty message confirms that the shim is connected.
+    send_reply(Bytes::new()).await?;
+    let from_shim = async {
         let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
-            say(Bytes::copy_from_slice(&buffer[..count])).await?;
+            send_reply(Bytes::copy_from_slice(&buffer[..count])).await?;
         }
-        Ok::<(), Gone>(())
+        Ok::<(), Disconnected>(())
     };
-    let back = async {
-        while let Ok(Some(MemberData { what: Some(Want::GangPiece(data)) })) = wants.message().await
+    let to_shim = async {
+        while let Ok(Some(MemberData { what: Some(Request::GangPiece(data)) })) =
+            inbound.message().await
         {
             if to.write_all(&data).await.is_err() {
                 break;
@@ -46,7 +49,7 @@ pub(super) async fn answer(
         }
     };
     tokio::select! {
-        carried = out => Ok(carried?),
-        () = back => Ok(()),
+        result = from_shim => Ok(result?),
+        () = to_shim => Ok(()),
     }
 }

@@ -1,8 +1,8 @@
-//! What the node keeps of jobs that have ended: how much it is, and its removal, because the owner
-//! wants no more of it.
+//! The logs and outputs that the node keeps of finished jobs: reports their sizes, and removes them
+//! at the owner's request.
 
 use super::attempt_ref::AttemptRef;
-use super::{Answers, Cut, DataError, Said, blocking, output_listing};
+use super::{DataError, Reply, ReplySender, ServeError, blocking, output_listing};
 use crate::session::Shared;
 use std::io;
 use std::sync::Arc;
@@ -13,30 +13,32 @@ use yard_agent_base::tree::remove;
 use yard_common::id::JobId;
 use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 
-/// How long a job that has ended may hold something here.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks whether it still does.
-const LOOK: Duration = Duration::from_millis(50);
-/// How long its output is removed for. What is left then, the next start of the agent removes.
-const REMOVAL: Duration = Duration::from_secs(120);
+/// How long to wait until the assignments of a finished job are released.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether they are.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time limit for deleting the files. The next start of the agent deletes the rest.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Removes it. It is out of sight when that is told, and goes from the disk meanwhile.
+/// Removes a job's logs and outputs. They are moved away before the reply, and deleted in the
+/// background.
 pub(super) async fn remove_all(
     shared: &Arc<Shared>,
-    want: OutputRemoveWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
-    let (job, until) = (JobId(want.job_id), Instant::now() + PATIENCE);
-    let aside = loop {
+    request: OutputRemoveWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    let job = JobId(request.job_id);
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let trash_path = loop {
         let retention = Retention::new(&shared.paths);
         match blocking(move || Ok(retention.set_aside(job))).await? {
-            Ok(aside) => break aside,
+            Ok(trash_path) => break trash_path,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                if Instant::now() > until {
+                if Instant::now() > deadline {
                     let why = format!("job {job} is still active on node {}", shared.name);
                     return Err(DataError::busy(why).into());
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             Err(error) => {
                 return Err(DataError::io(format!(
@@ -46,28 +48,30 @@ pub(super) async fn remove_all(
             }
         }
     };
-    if let Some(aside) = aside {
-        let end = std::time::Instant::now() + REMOVAL;
-        let removal = move || remove(&aside, &mut || std::time::Instant::now() < end);
+    if let Some(trash_path) = trash_path {
+        let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
+        let removal =
+            move || remove(&trash_path, &mut || std::time::Instant::now() < removal_deadline);
         drop(tokio::task::spawn_blocking(removal));
     }
-    Ok(answers.send(Said::OutputRemoved(OutputRemoved {})).await?)
+    Ok(replies.send(Reply::OutputRemoved(OutputRemoved {})).await?)
 }
 
 /// Lists the outputs and undeclared files of an attempt or a job, and until when they are kept.
 pub(super) async fn sizes(
     shared: &Arc<Shared>,
-    want: OutputSizesWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
-    let attempt = AttemptRef::new(shared, want.assignment)?;
+    request: OutputSizesWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    let attempt = AttemptRef::new(shared, request.assignment)?;
     let paths = shared.paths.clone();
-    let list = move || match want.warnings_only {
-        true => Ok(output_listing::of_job(&paths, attempt.job)),
-        false => {
+    let list = move || {
+        if request.warnings_only {
+            Ok(output_listing::of_job(&paths, attempt.job))
+        } else {
             Ok(output_listing::of_attempt(&paths, attempt.job, (attempt.task, attempt.attempt)))
         }
     };
     let sizes = blocking(list).await?;
-    Ok(answers.send(Said::OutputSizes(sizes)).await?)
+    Ok(replies.send(Reply::OutputSizes(sizes)).await?)
 }

@@ -1,12 +1,12 @@
-//! Output of ranks for a reader, from where it is, until there is no more.
+//! Streams the logs of ranks to a reader, from the requested offsets.
 //!
-//! **Invariants:** offsets are those of the files, so that whoever asks again goes on where it
-//! was. That the ranks have ended is asked before the last look at a file: what was written before
-//! the end is read after it.
+//! **Invariants:** offsets are those of the log files, so that a reader can resume after a
+//! reconnect. The exit of the ranks is checked before the last read of a file, so that no data is
+//! missed.
 
-use super::attempt_ref::{AttemptRef, Progress};
-use super::merged::{Next, Source, next};
-use super::{Answers, Cut, DataError, Said, blocking};
+use super::attempt_ref::{AttemptPhase, AttemptRef};
+use super::merged::{NextPiece, Source, next};
+use super::{DataError, Reply, ReplySender, ServeError, blocking};
 use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
 use crate::session::Shared;
 use std::sync::Arc;
@@ -17,38 +17,48 @@ use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;
 
-/// The shortest and the longest wait between two looks at files that do not grow.
-const WAIT_MS: (u64, u64) = (20, 500);
-/// How long to wait for an assignment that nobody here has heard of: its set may be on its way.
-const UNKNOWN: Duration = Duration::from_secs(5);
+/// The shortest and the longest interval between polls of files that do not grow.
+const POLL_MS: (u64, u64) = (20, 500);
+/// How long to wait for an assignment that this node does not know: its desired set may be in
+/// transit.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers a question about output.
+/// Serves a request for logs.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: LogWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
-    let attempt_ref = AttemptRef::new(shared, want.assignment)?;
+    request: LogWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let logs =
         AttemptLogs::new(&shared.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
-    let sources = sources(&want.sources)?;
-    let from = Begin { tail: want.tail_lines, since_wall_ms: want.since_wall_ms };
-    let (follow, times, prepare) = (want.follow, want.times, want.prepare);
-    let (first_rank, looked) = (None, false);
-    let following =
-        Following { attempt_ref, logs, sources, from, follow, times, prepare, first_rank, looked };
-    following.run(answers).await
+    let sources = sources(&request.sources)?;
+    let start_filter =
+        StartFilter { tail: request.tail_lines, since_wall_ms: request.since_wall_ms };
+    let follower = LogFollower {
+        attempt_ref,
+        logs,
+        sources,
+        start_filter,
+        follow: request.follow,
+        times: request.times,
+        prepare: request.prepare,
+        first_rank: None,
+        has_scanned: false,
+    };
+    follower.run(replies).await
 }
 
-fn sources(wanted: &[LogSource]) -> Result<Vec<Source>, DataError> {
+fn sources(requested: &[LogSource]) -> Result<Vec<Source>, DataError> {
     let mut sources = Vec::new();
-    for one in wanted {
-        let kinds: &[Kind] = match one.stream() {
+    for source in requested {
+        let kinds: &[Kind] = match source.stream() {
             LogStream::Stdout => &[Kind::Out],
             LogStream::Stderr => &[Kind::Err],
             LogStream::Unspecified => &[Kind::Out, Kind::Err],
         };
-        sources.extend(kinds.iter().map(|kind| Source::new(one.local_rank, *kind, one.offset)));
+        sources
+            .extend(kinds.iter().map(|kind| Source::new(source.local_rank, *kind, source.offset)));
         if sources.len() > LOG_STREAMS_MAX {
             return Err(DataError::limit(format!(
                 "the request has more than {LOG_STREAMS_MAX} streams"
@@ -61,112 +71,123 @@ fn sources(wanted: &[LogSource]) -> Result<Vec<Source>, DataError> {
     Ok(sources)
 }
 
-/// An answer in progress.
-struct Following {
+/// The state of one request for logs.
+struct LogFollower {
     attempt_ref: AttemptRef,
     logs: AttemptLogs,
     sources: Vec<Source>,
-    from: Begin,
+    start_filter: StartFilter,
     follow: bool,
-    /// Whether pieces end where the time of their bytes changes.
+    /// Whether pieces are split where the timestamp changes.
     times: bool,
-    /// Whether it is of what was written before the ranks.
+    /// Whether the request is for the preparation log, instead of the ranks' logs.
     prepare: bool,
     first_rank: Option<u32>,
-    /// Whether it was looked which files are there: those that come later are new from their begin.
-    looked: bool,
+    /// Whether the existing files have been opened. Files that appear later are sent in full.
+    has_scanned: bool,
 }
 
-/// What is not wanted of the beginning.
+/// Selects how much of the beginning of a log is skipped.
 #[derive(Clone, Copy, Debug)]
-struct Begin {
-    /// Only the last lines; 0: all.
+struct StartFilter {
+    /// The number of last lines to send; 0 sends all.
     tail: u32,
-    /// Only what was written from then on; 0: all.
+    /// Skips bytes that were written before this time; 0 skips none.
     since_wall_ms: u64,
 }
 
-impl Following {
-    async fn run(mut self, answers: &Answers) -> Result<(), Cut> {
-        let (begun, mut wait_ms) = (Instant::now(), WAIT_MS.0);
-        let mut progress = self.attempt_ref.progress().await?;
+impl LogFollower {
+    async fn run(mut self, replies: &ReplySender) -> Result<(), ServeError> {
+        let start = Instant::now();
+        let mut wait_ms = POLL_MS.0;
+        let mut phase = self.attempt_ref.phase().await?;
         loop {
-            let unknown = progress == Progress::Unknown;
-            if unknown && (!self.follow || begun.elapsed() > UNKNOWN) {
+            let unknown = phase == AttemptPhase::Unknown;
+            if unknown && (!self.follow || start.elapsed() > UNKNOWN_TIMEOUT) {
                 let message = "the node has no logs of this attempt: it has not started, \
                                or its logs were deleted";
                 return Err(DataError::not_found(message).into());
             }
-            let last_look = !unknown && (!self.follow || progress == Progress::Over);
-            let moved = self.poll_streams(progress, answers).await?;
-            if last_look && !moved {
-                return self.end(progress, answers).await;
+            let is_last_poll = !unknown && (!self.follow || phase == AttemptPhase::Finished);
+            let sent_data = self.poll_streams(phase, replies).await?;
+            if is_last_poll && !sent_data {
+                return self.end(phase, replies).await;
             }
-            if moved {
-                wait_ms = WAIT_MS.0;
+            if sent_data {
+                wait_ms = POLL_MS.0;
                 continue;
             }
             sleep(Duration::from_millis(wait_ms)).await;
-            wait_ms = (wait_ms * 2).min(WAIT_MS.1);
-            progress = self.attempt_ref.progress().await?;
+            wait_ms = (wait_ms * 2).min(POLL_MS.1);
+            phase = self.attempt_ref.phase().await?;
         }
     }
 
-    /// Sends what was written next. Returns whether there was anything.
-    async fn poll_streams(&mut self, progress: Progress, answers: &Answers) -> Result<bool, Cut> {
-        for at in 0..self.sources.len() {
-            if self.sources[at].reader.is_none() {
-                self.open(at, progress == Progress::Over).await?;
+    /// Sends the next piece in write order. Returns whether there was one.
+    async fn poll_streams(
+        &mut self,
+        phase: AttemptPhase,
+        replies: &ReplySender,
+    ) -> Result<bool, ServeError> {
+        for index in 0..self.sources.len() {
+            if self.sources[index].reader.is_none() {
+                self.open(index, phase == AttemptPhase::Finished).await?;
             }
         }
-        self.looked |= self.prepare || self.first_rank.is_some();
-        let (mut sources, times) = (std::mem::take(&mut self.sources), self.times);
+        self.has_scanned |= self.prepare || self.first_rank.is_some();
+        let mut sources = std::mem::take(&mut self.sources);
+        let times = self.times;
         let read = move || {
             let next = next(&mut sources, times)?;
             Ok((sources, next))
         };
         let (sources, next) = blocking(read).await?;
         self.sources = sources;
-        let Some(Next { local_rank, kind, offset, piece, written_wall_ms }) = next else {
+        let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next else {
             return Ok(false);
         };
         let stream = stream_of(kind);
-        let said = match piece {
+        let reply = match piece {
             Piece::Bytes(bytes) => {
-                let (data, written_wall_ms) = (bytes.into(), written_wall_ms.unwrap_or(0));
-                Said::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
+                let data = bytes.into();
+                let written_wall_ms = written_wall_ms.unwrap_or(0);
+                Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
             }
             Piece::Gap { upto, why } => {
-                let (len, reason) = (upto.saturating_sub(offset), why.to_string());
-                Said::LogGap(LogGap { local_rank, stream, offset, len, reason })
+                let len = upto.saturating_sub(offset);
+                let reason = why.to_string();
+                Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
             }
         };
-        answers.send(said).await?;
+        replies.send(reply).await?;
         Ok(true)
     }
 
-    /// Says that no more comes.
-    async fn end(&self, progress: Progress, answers: &Answers) -> Result<(), Cut> {
-        let complete = progress == Progress::Over;
+    /// Sends the end marker of each stream.
+    async fn end(&self, phase: AttemptPhase, replies: &ReplySender) -> Result<(), ServeError> {
+        let complete = phase == AttemptPhase::Finished;
         for Source { local_rank, kind, offset, .. } in &self.sources {
-            let (local_rank, offset, stream) = (*local_rank, *offset, stream_of(*kind));
-            let end = LogEnd { local_rank, stream, offset, complete };
-            answers.send(Said::LogEnd(end)).await?;
+            let stream = stream_of(*kind);
+            let end = LogEnd { local_rank: *local_rank, stream, offset: *offset, complete };
+            replies.send(Reply::LogEnd(end)).await?;
         }
         Ok(())
     }
 
-    /// Opens the file of a stream, if it is there by now.
-    async fn open(&mut self, at: usize, over: bool) -> Result<(), DataError> {
+    /// Opens the file of a stream, if it exists yet.
+    async fn open(&mut self, index: usize, has_finished: bool) -> Result<(), DataError> {
         if self.first_rank.is_none() {
             let attempt_ref = self.attempt_ref.clone();
             self.first_rank = blocking(move || attempt_ref.first_rank()).await?;
         }
-        let Source { local_rank, kind, offset, .. } = self.sources[at];
-        let (logs, from) = (self.logs.clone(), self.from);
-        let (first_rank, prepare, looked) = (self.first_rank, self.prepare, self.looked);
+        let Source { local_rank, kind, offset, .. } = self.sources[index];
+        let logs = self.logs.clone();
+        let start_filter = self.start_filter;
+        let first_rank = self.first_rank;
+        let prepare = self.prepare;
+        let has_scanned = self.has_scanned;
         let opened = blocking(move || {
-            let own = match first_rank {
+            let own_log = match first_rank {
                 _ if prepare && local_rank == Finding::LOG_SOURCE => logs.findings(),
                 _ if prepare => open(&logs, Writer::Prepare, kind)?,
                 Some(first) => {
@@ -174,20 +195,22 @@ impl Following {
                 }
                 None => None,
             };
-            let other = match prepare {
-                true => None,
-                false => instead(&logs, own.as_ref(), local_rank, kind, over)?,
+            let fallback = if prepare {
+                None
+            } else {
+                fallback_log(&logs, own_log.as_ref(), local_rank, kind, has_finished)?
             };
-            // Errors have no file before the first one: its last lines alone would say little.
-            let is_new = looked && other.is_none();
-            let Some(reader) = other.or(own) else { return Ok(None) };
-            let begin = if is_new { 0 } else { from.offset(&reader)? };
+            // The stderr file is created on the first write. A new file is sent in full, since its
+            // last lines alone would say little.
+            let is_new = has_scanned && fallback.is_none();
+            let Some(reader) = fallback.or(own_log) else { return Ok(None) };
+            let begin = if is_new { 0 } else { start_filter.offset(&reader)? };
             let offset = offset.max(begin);
             Ok(Some((reader, offset)))
         });
         if let Some((reader, offset)) = opened.await? {
-            self.sources[at].reader = Some(Arc::new(reader));
-            self.sources[at].offset = offset;
+            self.sources[index].reader = Some(Arc::new(reader));
+            self.sources[index].offset = offset;
         }
         Ok(())
     }
@@ -201,20 +224,20 @@ fn open(logs: &AttemptLogs, writer: Writer, kind: Kind) -> Result<Option<Reader>
     }
 }
 
-/// What the first rank of a node shows where it never wrote anything: what its launcher said, or
-/// why it was never started. The reader of a job that failed to start finds the reason so.
-fn instead(
+/// The log to show for a node's first rank if it finished without writing anything: that of the
+/// launcher or of the preparation. It explains why a job failed to start.
+fn fallback_log(
     logs: &AttemptLogs,
     rank: Option<&Reader>,
     local_rank: u32,
     kind: Kind,
-    over: bool,
+    has_finished: bool,
 ) -> Result<Option<Reader>, DataError> {
     let wrote = match rank {
         Some(reader) => reader.size().map_err(data_error)? > 0,
         None => false,
     };
-    if wrote || !over || local_rank != 0 {
+    if wrote || !has_finished || local_rank != 0 {
         return Ok(None);
     }
     for writer in [Writer::Launcher, Writer::Prepare] {
@@ -225,8 +248,8 @@ fn instead(
     Ok(None)
 }
 
-impl Begin {
-    /// Where to begin.
+impl StartFilter {
+    /// The offset of the first byte to send.
     fn offset(self, reader: &Reader) -> Result<u64, DataError> {
         let tail = match self.tail {
             0 => 0,
@@ -240,10 +263,10 @@ impl Begin {
     }
 }
 
-/// Where the bytes begin that were written from a moment on. A stream without marks was written
-/// within a second or so, when its file says.
+/// The offset of the first byte written at or after `wall_ms`. A stream without timestamps was
+/// written within about a second of its file's modification time.
 fn since_offset(reader: &Reader, wall_ms: u64) -> Result<u64, DataError> {
-    if reader.modified_wall_ms().is_some_and(|at| at < wall_ms) {
+    if reader.modified_wall_ms().is_some_and(|modified_ms| modified_ms < wall_ms) {
         return reader.size().map_err(data_error);
     }
     Ok(reader.times().since(wall_ms).unwrap_or(0))
@@ -257,47 +280,48 @@ fn stream_of(kind: Kind) -> i32 {
     .into()
 }
 
-/// Where the last lines begin; at most `TAIL_BYTES_MAX` before the end, and behind what is missing.
+/// The offset of the last `lines` lines. It is at most `TAIL_BYTES_MAX` before the end, and after
+/// any gap.
 fn tail_offset(reader: &Reader, lines: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(data_error)?;
-    let mut least = size.saturating_sub(TAIL_BYTES_MAX);
-    let (mut end, mut found) = (size, 0u32);
-    while end > least {
-        let wanted = end.saturating_sub(LOG_READ_BYTES_MAX as u64).max(least);
-        let (begin, bytes) = last_part(reader, wanted, end)?;
-        if begin > wanted {
-            least = begin;
+    let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
+    let mut end = size;
+    let mut newlines = 0u32;
+    while end > min_offset {
+        let chunk_start = end.saturating_sub(LOG_READ_BYTES_MAX as u64).max(min_offset);
+        let (begin, bytes) = contiguous_tail(reader, chunk_start, end)?;
+        if begin > chunk_start {
+            min_offset = begin;
         }
-        for (at, byte) in bytes.iter().enumerate().rev() {
-            let offset = begin + at as u64;
-            // The end of the last line does not begin another one.
+        for (index, byte) in bytes.iter().enumerate().rev() {
+            let offset = begin + index as u64;
+            // The final newline does not start another line.
             if *byte == b'\n' && offset + 1 < size {
-                found += 1;
-                if found == lines {
+                newlines += 1;
+                if newlines == lines {
                     return Ok(offset + 1);
                 }
             }
         }
         end = begin.min(end);
     }
-    Ok(least)
+    Ok(min_offset)
 }
 
-/// The bytes of a part of a stream, as far as they follow each other up to its end, and where they
-/// begin.
-fn last_part(reader: &Reader, begin: u64, end: u64) -> Result<(u64, Vec<u8>), DataError> {
-    let (mut begin, mut bytes) = (begin, Vec::new());
+/// Reads a range of a stream. Returns the offset and the bytes of the part after its last gap.
+fn contiguous_tail(reader: &Reader, mut begin: u64, end: u64) -> Result<(u64, Vec<u8>), DataError> {
+    let mut bytes = Vec::new();
     loop {
-        let at = begin + bytes.len() as u64;
-        let len = usize::try_from(end.saturating_sub(at)).unwrap_or(usize::MAX);
+        let offset = begin + bytes.len() as u64;
+        let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(usize::MAX);
         if len == 0 {
             return Ok((begin, bytes));
         }
-        match reader.read(at, len).map_err(data_error)? {
-            Piece::Bytes(more) if more.is_empty() => return Ok((begin, bytes)),
-            Piece::Bytes(more) => bytes.extend_from_slice(&more),
-            // Of a file that became shorter a moment ago there is no last part.
-            Piece::Gap { upto, .. } => (begin, bytes) = (upto.max(at + 1), Vec::new()),
+        match reader.read(offset, len).map_err(data_error)? {
+            Piece::Bytes(chunk) if chunk.is_empty() => return Ok((begin, bytes)),
+            Piece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
+            // Restart after the gap. A file that was just truncated yields no bytes.
+            Piece::Gap { upto, .. } => (begin, bytes) = (upto.max(offset + 1), Vec::new()),
         }
     }
 }
@@ -319,16 +343,16 @@ mod tests {
     fn logs(files: &[(&str, &str)]) -> (tempfile::TempDir, AttemptLogs) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
-        let at = paths.attempt_logs(JobId(8), 3, AttemptNumber(1));
-        std::fs::create_dir_all(&at).unwrap();
+        let log_dir = paths.attempt_logs(JobId(8), 3, AttemptNumber(1));
+        std::fs::create_dir_all(&log_dir).unwrap();
         for (name, text) in files {
-            std::fs::write(at.join(name), text).unwrap();
+            std::fs::write(log_dir.join(name), text).unwrap();
         }
         (directory, AttemptLogs::new(&paths, JobId(8), 3, AttemptNumber(1)))
     }
 
     #[test]
-    fn the_last_lines_begin_behind_a_line() {
+    fn the_tail_starts_after_a_newline() {
         for (text, lines, expected) in [
             ("a\nb\nc\n", 1, 4),
             ("a\nb\nc\n", 2, 2),
@@ -344,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_looked_for_across_pieces() {
+    fn the_tail_search_spans_several_reads() {
         let long = "x".repeat(LOG_READ_BYTES_MAX);
         let text = format!("a\n{long}\nb\n");
         let (_directory, logs) = logs(&[("0.out", &text)]);
@@ -353,14 +377,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_are_behind_what_was_left_out() {
-        let text: String = (0..400_000).map(|at| format!("line {at}\n")).collect();
+    fn the_tail_starts_after_a_gap() {
+        let text: String = (0..400_000).map(|number| format!("line {number}\n")).collect();
         let (_directory, logs) = logs(&[("0.out", &text)]);
         yard_agent_base::logs::bound(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20).unwrap();
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         let offset = tail_offset(&reader, 3).unwrap() as usize;
         assert_eq!(&text[offset..], "line 399997\nline 399998\nline 399999\n");
-        // More lines than there are begin where the newest part does.
+        // A request for more lines than remain starts right after the gap.
         let offset = tail_offset(&reader, 399_999).unwrap();
         let Piece::Bytes(bytes) = reader.read(offset, 100).unwrap() else { panic!() };
         assert_eq!(bytes, text.as_bytes()[offset as usize..][..100]);
@@ -368,28 +392,33 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wanted_begins_at_a_moment() {
+    fn since_skips_older_bytes() {
         let (_directory, logs) = logs(&[("0.out", "old new")]);
         let path = logs.path(Writer::Rank(0), Kind::Out);
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         let modified_ms = reader.modified_wall_ms().unwrap();
-        let from = |tail, since_wall_ms| Begin { tail, since_wall_ms }.offset(&reader).unwrap();
-        assert_eq!(from(0, modified_ms - 5_000), 0, "nothing is known, so nothing is kept back");
+        let start_offset =
+            |tail, since_wall_ms| StartFilter { tail, since_wall_ms }.offset(&reader).unwrap();
+        assert_eq!(
+            start_offset(0, modified_ms - 5_000),
+            0,
+            "without timestamps nothing is skipped"
+        );
         let mut times = Times::default();
         times.note(&path, 4, modified_ms - 9_000).unwrap();
         times.note(&path, 7, modified_ms).unwrap();
-        assert_eq!(from(0, modified_ms - 5_000), 4);
-        assert_eq!(from(0, modified_ms + 1), 7);
+        assert_eq!(start_offset(0, modified_ms - 5_000), 4);
+        assert_eq!(start_offset(0, modified_ms + 1), 7);
     }
 
     #[test]
-    fn a_rank_that_never_spoke_shows_why() {
+    fn a_rank_without_logs_shows_the_launchers_log() {
         let (_directory, logs) =
             logs(&[("0.err", ""), ("1.err", ""), ("launcher.err", "no mpirun"), ("0.out", "x")]);
-        let text = |rank: u32, kind, over| {
-            let own = open(&logs, Writer::Rank(rank), kind).unwrap();
-            let other = instead(&logs, own.as_ref(), rank, kind, over).unwrap();
-            let shown = other.or(own).unwrap();
+        let text = |rank: u32, kind, has_finished| {
+            let own_log = open(&logs, Writer::Rank(rank), kind).unwrap();
+            let fallback = fallback_log(&logs, own_log.as_ref(), rank, kind, has_finished).unwrap();
+            let shown = fallback.or(own_log).unwrap();
             match shown.read(0, 100).unwrap() {
                 Piece::Bytes(bytes) => String::from_utf8(bytes).unwrap(),
                 gap @ Piece::Gap { .. } => panic!("{gap:?}"),

@@ -1,7 +1,8 @@
-//! Merges the streams of one machine, in the order in which they were written.
+//! Merges the log streams of one node, in the order in which they were written.
 //!
-//! What has a mark was written before all that has none: marks are made of whole looks. A piece
-//! ends where another stream went on, and not within a line if that is there already.
+//! A **mark** records the size of a stream at a time. Each scan marks all streams, so marked bytes
+//! are older than all unmarked ones. A piece ends where another stream has older data, but is
+//! extended to the end of its line if that is already written.
 
 use super::DataError;
 use super::logs::data_error;
@@ -9,29 +10,29 @@ use std::sync::Arc;
 use yard_agent_base::logs::{Kind, Piece, Reader, Times};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 
-/// How far the end of a line is looked for.
+/// How far to search for the end of a line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// One stream that is wanted.
+/// One requested stream.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) local_rank: u32,
     pub(super) kind: Kind,
     pub(super) offset: u64,
-    /// None: it is not there yet.
+    /// `None` until the file exists.
     pub(super) reader: Option<Arc<Reader>>,
-    /// When its bytes were written, as far as that was known at the last look.
+    /// The stream's marks, as of the last poll.
     times: Times,
 }
 
-/// What was written next.
+/// The next piece in write order.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Next {
+pub(super) struct NextPiece {
     pub(super) local_rank: u32,
     pub(super) kind: Kind,
     pub(super) offset: u64,
     pub(super) piece: Piece,
-    /// By when its first byte was there.
+    /// The time by which the piece's first byte had been written.
     pub(super) written_wall_ms: Option<u64>,
 }
 
@@ -41,28 +42,28 @@ impl Source {
     }
 }
 
-/// Reads what was written next; none: nothing more is there. With `times`, a piece ends where the
-/// time of its bytes changes.
-pub(super) fn next(sources: &mut [Source], times: bool) -> Result<Option<Next>, DataError> {
-    if let Some(next) = marked(sources, times)? {
+/// Reads the next piece; `None` if there is no more data. With `times`, a piece ends where the
+/// timestamp changes.
+pub(super) fn next(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>, DataError> {
+    if let Some(next) = next_marked(sources, times)? {
         return Ok(Some(next));
     }
-    let mut fresh = Vec::new();
-    for (at, source) in sources.iter_mut().enumerate() {
+    let mut changed = Vec::new();
+    for (index, source) in sources.iter_mut().enumerate() {
         let Some(reader) = &source.reader else { continue };
-        // One that became shorter has something to tell, too.
+        // A stream that has shrunk has a gap to report.
         if reader.size().map_err(data_error)? != source.offset {
             source.times = reader.times();
-            fresh.push((reader.modified_wall_ms(), at));
+            changed.push((reader.modified_wall_ms(), index));
         }
     }
-    if let Some(next) = marked(sources, times)? {
+    if let Some(next) = next_marked(sources, times)? {
         return Ok(Some(next));
     }
-    // What came since the last mark came now, or when the file was written last.
-    fresh.sort_unstable();
-    for (modified_ms, at) in fresh {
-        let next = read(&mut sources[at], LOG_READ_BYTES_MAX, modified_ms)?;
+    // Order unmarked bytes by the modification time of their file.
+    changed.sort_unstable();
+    for (modified_ms, index) in changed {
+        let next = read(&mut sources[index], LOG_READ_BYTES_MAX, modified_ms)?;
         if next.is_some() {
             return Ok(next);
         }
@@ -70,27 +71,30 @@ pub(super) fn next(sources: &mut [Source], times: bool) -> Result<Option<Next>, 
     Ok(None)
 }
 
-/// The oldest of what has a mark.
-fn marked(sources: &mut [Source], times: bool) -> Result<Option<Next>, DataError> {
-    let (mut first, mut second) = (None, None);
-    for (at, source) in sources.iter().enumerate().filter(|(_, source)| source.reader.is_some()) {
+/// Reads the oldest piece that has a mark.
+fn next_marked(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>, DataError> {
+    let mut oldest = None;
+    let mut second_oldest = None;
+    for (index, source) in sources.iter().enumerate().filter(|(_, source)| source.reader.is_some())
+    {
         let Some(mark) = source.times.of(source.offset) else { continue };
-        let own = Some((mark.wall_ms, at));
-        if first.is_none() || own < first {
-            (first, second) = (own, first);
-        } else if second.is_none() || own < second {
-            second = own;
+        let candidate = Some((mark.wall_ms, index));
+        if oldest.is_none() || candidate < oldest {
+            second_oldest = oldest;
+            oldest = candidate;
+        } else if second_oldest.is_none() || candidate < second_oldest {
+            second_oldest = candidate;
         }
     }
-    let Some((wall_ms, at)) = first else { return Ok(None) };
-    let source = &mut sources[at];
-    let own = source.times.of(source.offset).map_or(source.offset, |mark| mark.upto);
-    let upto = match second {
-        _ if times => own,
-        // At the same moment, the order is that of the list.
-        Some((other_ms, other)) => {
-            let by = if at < other { other_ms } else { other_ms.saturating_sub(1) };
-            source.times.by(source.offset, by).max(own)
+    let Some((wall_ms, index)) = oldest else { return Ok(None) };
+    let source = &mut sources[index];
+    let mark_end = source.times.of(source.offset).map_or(source.offset, |mark| mark.upto);
+    let upto = match second_oldest {
+        _ if times => mark_end,
+        // Equal timestamps are ordered by position in `sources`.
+        Some((other_ms, other_index)) => {
+            let until_ms = if index < other_index { other_ms } else { other_ms.saturating_sub(1) };
+            source.times.by(source.offset, until_ms).max(mark_end)
         }
         None => u64::MAX,
     };
@@ -98,12 +102,12 @@ fn marked(sources: &mut [Source], times: bool) -> Result<Option<Next>, DataError
     read(source, len, Some(wall_ms))
 }
 
-/// Reads a piece, and a line to its end that goes on behind it.
+/// Reads up to `bytes_max` bytes, and then to the end of the current line.
 fn read(
     source: &mut Source,
     bytes_max: usize,
     written_wall_ms: Option<u64>,
-) -> Result<Option<Next>, DataError> {
+) -> Result<Option<NextPiece>, DataError> {
     let Some(reader) = &source.reader else { return Ok(None) };
     let Source { local_rank, kind, offset, .. } = *source;
     let mut piece = reader.read(offset, bytes_max).map_err(data_error)?;
@@ -111,19 +115,19 @@ fn read(
         Piece::Bytes(bytes) if bytes.is_empty() => return Ok(None),
         Piece::Bytes(bytes) => {
             if bytes.len() == bytes_max && bytes.last() != Some(&b'\n') {
-                let behind = offset + bytes.len() as u64;
-                if let Piece::Bytes(more) =
-                    reader.read(behind, LINE_BYTES_MAX).map_err(data_error)?
-                    && let Some(end) = more.iter().position(|byte| *byte == b'\n')
+                let next_offset = offset + bytes.len() as u64;
+                if let Piece::Bytes(rest) =
+                    reader.read(next_offset, LINE_BYTES_MAX).map_err(data_error)?
+                    && let Some(end) = rest.iter().position(|byte| *byte == b'\n')
                 {
-                    bytes.extend_from_slice(&more[..=end]);
+                    bytes.extend_from_slice(&rest[..=end]);
                 }
             }
             source.offset += bytes.len() as u64;
         }
         Piece::Gap { upto, .. } => source.offset = *upto,
     }
-    Ok(Some(Next { local_rank, kind, offset, piece, written_wall_ms }))
+    Ok(Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }))
 }
 
 #[cfg(test)]
@@ -143,8 +147,8 @@ mod tests {
         fn new(out: (&str, &[(u64, u64)]), err: (&str, &[(u64, u64)])) -> Streams {
             let root = tempfile::tempdir().unwrap();
             let logs = AttemptLogs::new(&Paths::new(root.path()), JobId(8), 0, AttemptNumber(1));
-            let of_rank = logs.path(Writer::Rank(0), Kind::Out);
-            std::fs::create_dir_all(of_rank.parent().unwrap()).unwrap();
+            let rank_log = logs.path(Writer::Rank(0), Kind::Out);
+            std::fs::create_dir_all(rank_log.parent().unwrap()).unwrap();
             for (kind, (text, marks)) in [(Kind::Out, out), (Kind::Err, err)] {
                 let path = logs.path(Writer::Rank(0), kind);
                 std::fs::write(&path, text).unwrap();
@@ -154,7 +158,7 @@ mod tests {
             Streams { _root: root, logs }
         }
 
-        /// The pieces in the order in which they come, and when they were written.
+        /// The merged pieces and their timestamps.
         fn read(&self, times: bool) -> Vec<(String, Option<u64>)> {
             let source = |kind| Source {
                 reader: Some(Arc::new(self.logs.open(Writer::Rank(0), kind).unwrap())),
@@ -178,7 +182,8 @@ mod tests {
         );
         let piece = |text: &str, ms| (text.to_string(), Some(ms));
         let read = streams.read(false);
-        // Two epochs are one piece, as nothing came between; what has no mark came last.
+        // Two epochs form one piece, as no other stream wrote between them. Unmarked bytes are
+        // last.
         let expected =
             [piece("epoch 1\nepoch 2\n", 100), piece("warning\n", 250), piece("epoch 3\n", 300)];
         assert_eq!(read[..3], expected);
@@ -189,8 +194,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_not_taken_apart() {
-        // The agent looked while the rank wrote.
+    fn a_line_is_not_split() {
+        // A mark falls in the middle of a line.
         let streams =
             Streams::new(("a long line\nb\n", &[(6, 100), (14, 300)]), ("x\n", &[(2, 200)]));
         let texts: Vec<_> = streams.read(false).into_iter().map(|(text, _)| text).collect();

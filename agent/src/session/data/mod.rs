@@ -1,6 +1,6 @@
-//! Requests for logs, files, `exec` and `forward`: the agent dials back to the member that has one,
-//! shows its ticket, hears the request, and answers it. Each has its own connection unless it is
-//! small, so that no amount of output delays anything else.
+//! Serves data requests: logs, files, `exec` and `forward`. The agent connects back to the
+//! coordinator that has the request, presents its ticket, receives the request, and replies. Each
+//! request that is not small has its own connection, so that bulk data delays nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -23,7 +23,7 @@ mod stream_limits;
 mod uncopied;
 mod volume_visits;
 
-pub(super) use attempt_ref::{needs_note, note};
+pub(super) use attempt_ref::{needs_first_rank_file, save_first_rank};
 pub(crate) use file_access::main as file_access_main;
 pub(super) use output_listing::of_attempt as list_outputs;
 pub(crate) use volume_visits::Visits;
@@ -32,7 +32,7 @@ use super::Shared;
 use crate::cluster::link;
 use std::sync::Arc;
 use std::time::Duration;
-use stream_limits::{Asker, Bounds, Full, StreamLimits, StreamPermit};
+use stream_limits::{LimitReached, Quota, Requester, StreamLimits, StreamPermit};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -41,17 +41,17 @@ use tonic::Streaming;
 use yard_agent_shim::exec_client::ExecError;
 use yard_common::id::MemberId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
-use yard_proto::internal::agent_data::What as Said;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{self, AgentData, DataCall, DataEnd, DataErrorKind, MemberData};
 
-/// How long a member may take to say what it wants, and to take the end.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a coordinator may take to accept the stream, and then to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause before it is told that a limit is reached: whoever follows a job asks again at once.
-const BUSY: Duration = Duration::from_secs(1);
+/// The delay before a "limit reached" error, since a client that follows a job retries immediately.
+const BUSY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a question is not answered, as the member is told.
+/// The error that the coordinator receives for a failed request.
 #[derive(Debug)]
 struct DataError {
     kind: DataErrorKind,
@@ -90,61 +90,61 @@ impl From<ExecError> for DataError {
     }
 }
 
-/// Why there is nothing more to send: the member is gone, or does not want it any more.
+/// The coordinator has disconnected, or has cancelled the request.
 #[derive(Debug)]
-struct Gone;
+struct Disconnected;
 
-/// Where answers go.
+/// Sends the replies to one request.
 #[derive(Clone, Debug)]
-struct Answers(mpsc::Sender<AgentData>);
+struct ReplySender(mpsc::Sender<AgentData>);
 
-impl Answers {
-    async fn send(&self, what: Said) -> Result<(), Gone> {
-        self.0.send(AgentData { what: Some(what) }).await.map_err(|_| Gone)
+impl ReplySender {
+    async fn send(&self, what: Reply) -> Result<(), Disconnected> {
+        self.0.send(AgentData { what: Some(what) }).await.map_err(|_| Disconnected)
     }
 
-    /// A permit for one more answer, for whoever does other things until there is one.
-    async fn reserve(&self) -> Result<AnswerPermit<'_>, Gone> {
-        self.0.reserve().await.map(AnswerPermit).map_err(|_| Gone)
+    /// Reserves space for one reply, for a caller that does other work while the queue is full.
+    async fn reserve(&self) -> Result<ReplyPermit<'_>, Disconnected> {
+        self.0.reserve().await.map(ReplyPermit).map_err(|_| Disconnected)
     }
 }
 
-/// The permit to send one answer.
+/// The permit to send one reply.
 #[must_use]
-struct AnswerPermit<'a>(mpsc::Permit<'a, AgentData>);
+struct ReplyPermit<'a>(mpsc::Permit<'a, AgentData>);
 
-impl AnswerPermit<'_> {
-    fn fill(self, what: Said) {
+impl ReplyPermit<'_> {
+    fn fill(self, what: Reply) {
         self.0.send(AgentData { what: Some(what) });
     }
 }
 
-/// An answer that was not given whole.
+/// Why a request was not served completely.
 #[derive(Debug)]
-enum Cut {
-    /// The member is told.
+enum ServeError {
+    /// The request failed, and the coordinator receives this error.
     Error(DataError),
-    /// Nobody is left to be told.
-    Gone,
+    /// The coordinator can receive no further reply.
+    Disconnected,
 }
 
-impl From<DataError> for Cut {
-    fn from(error: DataError) -> Cut {
-        Cut::Error(error)
+impl From<DataError> for ServeError {
+    fn from(error: DataError) -> ServeError {
+        ServeError::Error(error)
     }
 }
 
-impl From<Gone> for Cut {
-    fn from(Gone: Gone) -> Cut {
-        Cut::Gone
+impl From<Disconnected> for ServeError {
+    fn from(Disconnected: Disconnected) -> ServeError {
+        ServeError::Disconnected
     }
 }
 
-/// The questions that are being answered. They outlive the control stream that brought them.
+/// The data requests in progress. They outlive the control stream that announced them.
 #[derive(Debug)]
 pub(super) struct DataCalls {
     shared: Arc<Shared>,
-    questions: StreamLimits,
+    requests: StreamLimits,
     refusals: StreamLimits,
     sessions: StreamLimits,
     running: JoinSet<()>,
@@ -154,24 +154,24 @@ impl DataCalls {
     pub(super) fn new(shared: Arc<Shared>) -> DataCalls {
         DataCalls {
             shared,
-            questions: StreamLimits::new(Bounds::QUESTIONS),
-            refusals: StreamLimits::new(Bounds::REFUSALS),
-            sessions: StreamLimits::new(Bounds::SESSIONS),
+            requests: StreamLimits::new(Quota::REQUESTS),
+            refusals: StreamLimits::new(Quota::REFUSALS),
+            sessions: StreamLimits::new(Quota::SESSIONS),
             running: JoinSet::new(),
         }
     }
 
-    /// Begins to answer one, or to say that a limit is reached.
+    /// Spawns a task that serves a request, or that reports a reached limit.
     pub(super) fn answer(&mut self, call: DataCall) {
-        while let Some(ended) = self.running.try_join_next() {
-            note_panic(ended);
+        while let Some(result) = self.running.try_join_next() {
+            log_panic(result);
         }
-        let (permit, full) = match self.questions.take(call.user_id) {
+        let (permit, reached_limit) = match self.requests.take(call.user_id) {
             Ok(permit) => (permit, None),
-            Err(full) => match self.refusals.take(call.user_id) {
-                Ok(permit) => (permit, Some(full)),
+            Err(reached_limit) => match self.refusals.take(call.user_id) {
+                Ok(permit) => (permit, Some(reached_limit)),
                 Err(_) => {
-                    // The member's patience ends it.
+                    // The request times out on the coordinator.
                     tracing::warn!(
                         user = call.user_id,
                         "dropped a data request: too many are in progress"
@@ -180,148 +180,160 @@ impl DataCalls {
                 }
             },
         };
-        let (shared, sessions) = (self.shared.clone(), self.sessions.clone());
+        let shared = self.shared.clone();
+        let sessions = self.sessions.clone();
         self.running.spawn(async move {
             let member = call.member_id;
-            if let Err(error) = serve(&shared, call, (permit, full), &sessions).await {
+            if let Err(error) = serve(&shared, call, (permit, reached_limit), &sessions).await {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
         });
     }
 
-    /// Stops all.
+    /// Aborts all requests, and waits for their tasks.
     pub(super) async fn stop(&mut self) {
         self.running.abort_all();
-        while let Some(ended) = self.running.join_next().await {
-            note_panic(ended);
+        while let Some(result) = self.running.join_next().await {
+            log_panic(result);
         }
     }
 }
 
-fn note_panic(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended
+fn log_panic(result: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
         tracing::error!(%error, "a data request handler panicked");
     }
 }
 
-/// Answers a question, or says which limit is reached.
+/// Serves a request, or reports which limit is reached.
 async fn serve(
     shared: &Arc<Shared>,
     call: DataCall,
-    (permit, full): (StreamPermit, Option<Full>),
+    (permit, reached_limit): (StreamPermit, Option<LimitReached>),
     sessions: &StreamLimits,
 ) -> Result<(), String> {
     let address = shared.cluster.rosters.reachable(&call.address);
-    let (member, through) = (MemberId(call.member_id), shared.cluster.relay_for(&address));
+    let member = MemberId(call.member_id);
+    let through = shared.cluster.relay_for(&address);
     let connections = &shared.cluster.connections;
-    let client = match call.is_small && connections.reached_at(&address) == Some(member) {
-        true => connections.standing(member, &address),
-        false => link::client_by(through.as_deref(), member, &address, &shared.cluster.tls),
+    let client = if call.is_small && connections.reached_at(&address) == Some(member) {
+        connections.persistent(member, &address)
+    } else {
+        link::client_by(through.as_deref(), member, &address, &shared.cluster.tls)
     };
     let mut client = client.map_err(|error| error.to_string())?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let answers = Answers(out);
-    let late = |_| "the coordinator does not respond".to_string();
-    let gone = |Gone| "the coordinator disconnected".to_string();
-    // The ticket is there before the stream is.
-    answers.send(Said::Ticket(call.ticket)).await.map_err(gone)?;
-    let opened = timeout(PATIENCE, client.data(ReceiverStream::new(queue))).await;
-    let opened = opened.map_err(late)?.map_err(|status| link::describe_status(&status))?;
-    let mut wants = opened.into_inner();
-    let want = timeout(PATIENCE, wants.message()).await.map_err(late)?;
-    let want = want.map_err(|status| link::describe_status(&status))?;
-    let Some(want) = want.and_then(|want| want.what) else {
+    let replies = ReplySender(out);
+    let timed_out = |_| "the coordinator does not respond".to_string();
+    let disconnected = |Disconnected| "the coordinator disconnected".to_string();
+    // Queue the ticket first, so that it is sent as the stream opens.
+    replies.send(Reply::Ticket(call.ticket)).await.map_err(disconnected)?;
+    let opened = timeout(REQUEST_TIMEOUT, client.data(ReceiverStream::new(queue))).await;
+    let opened = opened.map_err(timed_out)?.map_err(|status| link::describe_status(&status))?;
+    let mut inbound = opened.into_inner();
+    let request = timeout(REQUEST_TIMEOUT, inbound.message()).await.map_err(timed_out)?;
+    let request = request.map_err(|status| link::describe_status(&status))?;
+    let Some(request) = request.and_then(|request| request.what) else {
         return Err("the coordinator sent no request".into());
     };
-    // Until the member has taken everything. A link of a gang lasts as long as its job, and would
-    // leave no place for questions; its bound is that of the member.
-    let _permit = Some(permit).filter(|_| !matches!(want, Want::Gang(_)));
+    // The permit is held until the coordinator has received all replies. A gang connection releases
+    // it, since it lasts as long as its job; the coordinator limits those.
+    let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
     let node = &shared.name;
     let outcome = async {
-        if let Some(full) = full {
-            sleep(BUSY).await;
-            return Err(limit_reached(node, "questions", full));
+        if let Some(reached_limit) = reached_limit {
+            sleep(BUSY_DELAY).await;
+            return Err(limit_reached(node, "questions", reached_limit));
         }
-        let session = |asker: Asker| {
-            sessions.take(asker).map_err(|full| limit_reached(node, "sessions", full))
+        let session = |requester: Requester| {
+            sessions.take(requester).map_err(|limit| limit_reached(node, "sessions", limit))
         };
-        match want {
-            Want::Exec(want) => {
+        match request {
+            Request::Exec(request) => {
                 let _permit = session(call.user_id)?;
-                exec::answer(shared, want, &answers, &mut wants).await
+                exec::answer(shared, request, &replies, &mut inbound).await
             }
-            Want::Forward(want) => {
+            Request::Forward(request) => {
                 let _permit = session(call.user_id)?;
-                forward::answer(shared, want, &answers, &mut wants).await
+                forward::answer(shared, request, &replies, &mut inbound).await
             }
-            Want::Gang(want) => gang::answer(shared, want, &answers, &mut wants).await,
-            Want::WriteFiles(want) => files::write(shared, want, &answers, &mut wants).await,
-            want => tokio::select! {
-                answered = answer(shared, want, &answers) => answered,
-                () = unwanted(&mut wants) => Err(Cut::Gone),
+            Request::Gang(request) => gang::answer(shared, request, &replies, &mut inbound).await,
+            Request::WriteFiles(request) => {
+                files::write(shared, request, &replies, &mut inbound).await
+            }
+            request => tokio::select! {
+                served = answer(shared, request, &replies) => served,
+                () = wait_for_cancel(&mut inbound) => Err(ServeError::Disconnected),
             },
         }
     };
-    let answered = tokio::select! {
-        answered = outcome => answered,
-        // The member has given the stream up. Until a session has begun, nobody else looks.
-        () = answers.0.closed() => return Ok(()),
+    let served = tokio::select! {
+        served = outcome => served,
+        // The coordinator has closed the stream. Only this branch detects that during a session's
+        // setup.
+        () = replies.0.closed() => return Ok(()),
     };
-    let end = match answered {
-        Ok(()) => Said::End(DataEnd {}),
-        Err(Cut::Error(DataError { kind, message })) => {
+    let end = match served {
+        Ok(()) => Reply::End(DataEnd {}),
+        Err(ServeError::Error(DataError { kind, message })) => {
             tracing::debug!(?kind, message, "data request failed");
-            Said::Error(internal::DataError { kind: kind.into(), message })
+            Reply::Error(internal::DataError { kind: kind.into(), message })
         }
-        Err(Cut::Gone) => return Ok(()),
+        Err(ServeError::Disconnected) => return Ok(()),
     };
-    answers.send(end).await.map_err(gone)?;
-    drop(answers);
-    // What was sent must arrive before the connection goes, however long its reader takes. The
-    // member ends the stream as soon as nothing of it is wanted any more; a dead one does not
-    // answer pings. What a client still types comes first.
-    while let Ok(Some(_)) = wants.message().await {}
+    replies.send(end).await.map_err(disconnected)?;
+    drop(replies);
+    // Keep the connection open until the replies have arrived, however slow the reader is. The
+    // coordinator closes the stream when it needs nothing more, and a dead one fails the pings. Any
+    // remaining client input is discarded.
+    while let Ok(Some(_)) = inbound.message().await {}
     Ok(())
 }
 
-fn limit_reached(node: &str, what: &str, full: Full) -> Cut {
-    DataError::busy(format!("node {node} cannot accept more {what} from you now: {full}")).into()
+fn limit_reached(node: &str, kind: &str, reached_limit: LimitReached) -> ServeError {
+    DataError::busy(format!("node {node} cannot accept more {kind} from you now: {reached_limit}"))
+        .into()
 }
 
-/// Waits until the member ends the stream. A second question ends it too.
-async fn unwanted(wants: &mut Streaming<MemberData>) {
-    let _ = wants.message().await;
+/// Waits until the coordinator closes the stream. An unexpected second message also cancels the
+/// request.
+async fn wait_for_cancel(inbound: &mut Streaming<MemberData>) {
+    let _ = inbound.message().await;
 }
 
-async fn answer(shared: &Arc<Shared>, want: Want, answers: &Answers) -> Result<(), Cut> {
-    match want {
-        Want::Log(want) => logs::answer(shared, want, answers).await,
-        Want::Files(want) => files::list(shared, want, answers).await,
-        Want::File(want) => files::read(shared, want, answers).await,
-        Want::Samples(want) => samples::answer(shared, want, answers).await,
-        Want::Checkpoint(want) => checkpoint::answer(shared, want, answers).await,
-        Want::SetupLog(want) => setup::answer(shared, want, answers).await,
-        Want::RemoveOutput(want) => kept_output::remove_all(shared, want, answers).await,
-        Want::OutputSizes(want) => kept_output::sizes(shared, want, answers).await,
-        Want::Uncopied(want) => uncopied::answer(shared, want, answers).await,
-        Want::Serve(want) => serve::answer(shared, want, answers).await,
-        Want::Image(want) => images::answer(shared, want, answers).await,
-        Want::Exec(_)
-        | Want::Forward(_)
-        | Want::Gang(_)
-        | Want::WriteFiles(_)
-        | Want::FileInput(_)
-        | Want::ExecInput(_)
-        | Want::ForwardInput(_)
-        | Want::GangPiece(_) => {
+async fn answer(
+    shared: &Arc<Shared>,
+    request: Request,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    match request {
+        Request::Log(request) => logs::answer(shared, request, replies).await,
+        Request::Files(request) => files::list(shared, request, replies).await,
+        Request::File(request) => files::read(shared, request, replies).await,
+        Request::Samples(request) => samples::answer(shared, request, replies).await,
+        Request::Checkpoint(request) => checkpoint::answer(shared, request, replies).await,
+        Request::SetupLog(request) => setup::answer(shared, request, replies).await,
+        Request::RemoveOutput(request) => kept_output::remove_all(shared, request, replies).await,
+        Request::OutputSizes(request) => kept_output::sizes(shared, request, replies).await,
+        Request::Uncopied(request) => uncopied::answer(shared, request, replies).await,
+        Request::Serve(request) => serve::answer(shared, request, replies).await,
+        Request::Image(request) => images::answer(shared, request, replies).await,
+        Request::Exec(_)
+        | Request::Forward(_)
+        | Request::Gang(_)
+        | Request::WriteFiles(_)
+        | Request::FileInput(_)
+        | Request::ExecInput(_)
+        | Request::ForwardInput(_)
+        | Request::GangPiece(_) => {
             Err(DataError::not_allowed("unexpected message at the start of a data request").into())
         }
     }
 }
 
-/// Runs what may wait for a disk where nobody else waits.
+/// Runs work that may block on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {

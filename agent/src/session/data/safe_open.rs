@@ -1,9 +1,9 @@
-//! Safe opening of files below a directory of an attempt: no link leads anywhere else.
+//! Opens files below a directory of an attempt, without following links out of it.
 //!
-//! **Invariant:** the agent may be root, the directory the job's. So every path is resolved by the
-//! kernel beneath an open directory, through no link and onto no other file system's magic. What is
-//! opened is a plain file, and where the job can make hard links, it is opened as the directory's
-//! owner, and is that user's own.
+//! **Invariant:** the agent may be root while the job controls the directory. So the kernel
+//! resolves every path beneath an open directory, without following symlinks, magic links or
+//! mounts. Only regular files are read. Where the job can create hard links, a file is opened as
+//! the directory's owner, and must belong to that user.
 
 use super::DataError;
 use nix::errno::Errno;
@@ -16,49 +16,49 @@ use yard_agent_base::tree;
 use yard_agent_sys::Disguise;
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 
-/// Who makes the entries of a directory.
+/// Who creates the entries of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Maker {
-    /// The agent alone: they may be given to the job's user, and are as they were made.
+pub(super) enum Creator {
+    /// Only the agent. The job's user may own the entries, but cannot replace them.
     Agent,
-    /// The job: a hard link may be to a file that it cannot read.
+    /// The job, which may create a hard link to a file that it cannot read.
     Job,
 }
 
-/// An open directory, and whose files are read in it; none: anybody's.
+/// An open directory, beneath which paths are resolved.
 #[derive(Debug)]
 pub(super) struct Root {
     directory: File,
-    /// User and group.
+    /// The uid and gid with which files are opened. If set, files must belong to this uid.
     owner: Option<(u32, u32)>,
-    /// Where paths may lead.
+    /// The restrictions on path resolution.
     resolve: ResolveFlag,
 }
 
-/// Nowhere else, whatever lies there.
+/// Paths must stay beneath the directory.
 const BENEATH: ResolveFlag = ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RESOLVE_NO_MAGICLINKS);
-/// Through no link either, and onto no other file system.
-const PLAINLY: ResolveFlag =
+/// Like `BENEATH`, and also forbids symlinks and mount points.
+const STRICT: ResolveFlag =
     BENEATH.union(ResolveFlag::RESOLVE_NO_SYMLINKS).union(ResolveFlag::RESOLVE_NO_XDEV);
 
 impl Root {
     /// Opens a directory whose parents only the agent can change.
-    pub(super) fn open(path: &Path, maker: Maker) -> Result<Root, DataError> {
+    pub(super) fn open(path: &Path, creator: Creator) -> Result<Root, DataError> {
         let opened = tree::Root::of(path).and_then(|root| root.entry().enter());
         let directory = File::from(opened.map_err(|errno| match errno {
             rustix::io::Errno::NOENT => {
                 DataError::not_found("the attempt has no such directory on this node")
             }
-            // By the job, as a rule; whoever opened it would wait for what is mounted.
+            // Usually a mount of the job. Opening it could hang on the mounted file system.
             rustix::io::Errno::XDEV => DataError::not_allowed("the directory is hidden by a mount"),
             errno => DataError::io(format!("cannot open the directory: {errno}")),
         })?);
-        let found = directory.metadata().map_err(|e| DataError::io(e.to_string()))?;
-        let owner = (maker == Maker::Job).then(|| (found.uid(), found.gid()));
-        Ok(Root { directory, owner, resolve: PLAINLY })
+        let metadata = directory.metadata().map_err(|error| DataError::io(error.to_string()))?;
+        let owner = (creator == Creator::Job).then(|| (metadata.uid(), metadata.gid()));
+        Ok(Root { directory, owner, resolve: STRICT })
     }
 
-    /// Opens a volume, in which the user's own links count. For a process of that user alone.
+    /// Opens a volume, in which symlinks are followed. The process must run as the volume's user.
     pub(super) fn of_volume(path: &Path) -> Result<Root, DataError> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let opened = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
@@ -74,20 +74,20 @@ impl Root {
         Ok(Root { directory: File::from(directory), owner: None, resolve: BENEATH })
     }
 
-    /// Opens a directory beneath it.
+    /// Opens a directory beneath the root.
     pub(super) fn directory(&self, path: &str) -> Result<File, DataError> {
         self.resolve(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
     }
 
-    /// Opens a plain file beneath it.
+    /// Opens a regular file beneath the root.
     pub(super) fn file(&self, path: &str) -> Result<File, DataError> {
-        // A pipe must not hang whoever opens it.
+        // `O_NONBLOCK` keeps the open of a FIFO from hanging.
         let file = self.resolve(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)?;
-        let found = file.metadata().map_err(|e| DataError::io(e.to_string()))?;
-        if !found.is_file() {
+        let metadata = file.metadata().map_err(|error| DataError::io(error.to_string()))?;
+        if !metadata.is_file() {
             return Err(DataError::not_allowed(format!("{path} is not a regular file")));
         }
-        if self.owner.is_some_and(|(uid, _)| uid != found.uid()) {
+        if self.owner.is_some_and(|(uid, _)| uid != metadata.uid()) {
             return Err(DataError::not_allowed(format!("{path} belongs to another user")));
         }
         Ok(file)
@@ -96,34 +96,35 @@ impl Root {
     fn resolve(&self, path: &str, flags: OFlag) -> Result<File, DataError> {
         let path = relative(path)?;
         let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(self.resolve);
-        let shown = path.display();
+        let display_path = path.display();
         let _disguise = self.owner.and_then(Disguise::of);
         match openat2(&self.directory, &path, how) {
             Ok(fd) => Ok(File::from(fd)),
             Err(Errno::ENOENT | Errno::ENOTDIR) => {
-                Err(DataError::not_found(format!("{shown} does not exist")))
+                Err(DataError::not_found(format!("{display_path} does not exist")))
             }
             Err(Errno::ELOOP | Errno::EXDEV) => Err(DataError::not_allowed(format!(
-                "{shown} goes through a symlink or leaves its directory"
+                "{display_path} goes through a symlink or leaves its directory"
             ))),
             Err(Errno::ENOSYS) => Err(DataError::not_allowed(
                 "this kernel cannot open files safely; Linux 5.6 or later is required",
             )),
             Err(Errno::EACCES | Errno::EPERM) => {
-                let whose = if self.resolve == PLAINLY { "the job's user" } else { "your account" };
-                Err(DataError::not_allowed(format!("{whose} may not read {shown}")))
+                let account =
+                    if self.resolve == STRICT { "the job's user" } else { "your account" };
+                Err(DataError::not_allowed(format!("{account} may not read {display_path}")))
             }
-            Err(errno) => Err(DataError::io(format!("cannot open {shown}: {errno}"))),
+            Err(errno) => Err(DataError::io(format!("cannot open {display_path}: {errno}"))),
         }
     }
 }
 
-/// A path through which nothing but an open file leads: for listings of what is open.
+/// The `/proc/self/fd` path of an open directory, for listing it without resolving it again.
 pub(super) fn path_of(directory: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
-/// The path as it is given to the kernel; empty is the root itself.
+/// Validates a relative path. An empty path means the root itself.
 fn relative(path: &str) -> Result<PathBuf, DataError> {
     if path.len() > FILE_PATH_BYTES_MAX {
         return Err(DataError::limit(format!(
@@ -134,8 +135,8 @@ fn relative(path: &str) -> Result<PathBuf, DataError> {
         return Err(DataError::not_allowed("the path contains a NUL byte"));
     }
     let path = Path::new(path);
-    let stays = |part| matches!(part, Component::Normal(_) | Component::CurDir);
-    if !path.components().all(stays) {
+    let stays_inside = |part| matches!(part, Component::Normal(_) | Component::CurDir);
+    if !path.components().all(stays_inside) {
         return Err(DataError::not_allowed("the path escapes its directory"));
     }
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_path_buf() })
@@ -150,19 +151,19 @@ mod tests {
     use yard_proto::internal::DataErrorKind;
 
     fn root() -> (tempfile::TempDir, Root) {
-        root_of(Maker::Job)
+        root_of(Creator::Job)
     }
 
-    fn root_of(maker: Maker) -> (tempfile::TempDir, Root) {
+    fn root_of(creator: Creator) -> (tempfile::TempDir, Root) {
         let directory = tempfile::tempdir().unwrap();
-        let at = directory.path().join("root");
-        std::fs::create_dir_all(at.join("sub")).unwrap();
-        std::fs::write(at.join("sub/a"), "inside").unwrap();
+        let root_path = directory.path().join("root");
+        std::fs::create_dir_all(root_path.join("sub")).unwrap();
+        std::fs::write(root_path.join("sub/a"), "inside").unwrap();
         std::fs::write(directory.path().join("secret"), "outside").unwrap();
-        symlink("../secret", at.join("link")).unwrap();
-        symlink("sub", at.join("dir")).unwrap();
-        nix::unistd::mkfifo(&at.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        let root = Root::open(&at, maker).unwrap();
+        symlink("../secret", root_path.join("link")).unwrap();
+        symlink("sub", root_path.join("dir")).unwrap();
+        nix::unistd::mkfifo(&root_path.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let root = Root::open(&root_path, creator).unwrap();
         (directory, root)
     }
 
@@ -179,17 +180,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_somebody_else_is_read_only_where_the_job_makes_none() {
-        for (maker, is_read) in [(Maker::Agent, true), (Maker::Job, false)] {
-            let (_directory, mut root) = root_of(maker);
-            // As if the directory were another's: only root could give the file away.
+    fn another_users_file_is_readable_only_in_an_agent_directory() {
+        for (creator, is_read) in [(Creator::Agent, true), (Creator::Job, false)] {
+            let (_directory, mut root) = root_of(creator);
+            // Pretend that another user owns the directory: only root could change the file's
+            // owner.
             root.owner = root.owner.map(|(uid, gid)| (uid + 1, gid));
-            assert_eq!(root.file("sub/a").is_ok(), is_read, "{maker:?}");
+            assert_eq!(root.file("sub/a").is_ok(), is_read, "{creator:?}");
         }
     }
 
     #[test]
-    fn root_opens_what_the_user_of_the_job_may_open_as_root() {
+    fn files_are_opened_with_the_job_users_permissions_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody = 65_534;
         let (_directory, root) = root();
@@ -204,15 +206,15 @@ mod tests {
         root.file("sub/a").unwrap();
         let refused = root.file("sub/kept").unwrap_err();
         assert_eq!(refused.message, "the job's user may not read sub/kept");
-        // And is itself again afterwards.
+        // The thread is root again afterwards.
         assert!(path.join("sub/kept").metadata().is_ok() && geteuid().is_root());
         std::fs::read(path.join("sub/kept")).unwrap();
     }
 
-    /// A kernel may forbid a user to make links to files of others; they are made as root here, as
-    /// a user could on other kernels.
+    /// A kernel may forbid hard links to other users' files. The test creates them as root, as a
+    /// user could on other kernels.
     #[test]
-    fn a_hard_link_to_a_file_of_somebody_else_is_not_read_as_root() {
+    fn a_hard_link_to_another_users_file_is_rejected_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody = 65_534;
         let (directory, root) = root();
@@ -221,7 +223,7 @@ mod tests {
             std::os::unix::fs::chown(path.join(name), Some(nobody), Some(nobody)).unwrap();
         }
         let root = Root { owner: Some((nobody, nobody)), ..root };
-        // One that only root can read, and one that everybody can: neither is the job's.
+        // The file is rejected whether only root or all users can read it: the job does not own it.
         for (mode, why) in [
             (0o600, "the job's user may not read sub/hard"),
             (0o644, "sub/hard belongs to another user"),
@@ -232,14 +234,14 @@ mod tests {
             assert_eq!(root.file("sub/hard").unwrap_err().message, why);
             std::fs::remove_file(path.join("sub/hard")).unwrap();
         }
-        // A second name of a file of the job's own does no harm.
+        // A hard link to the job's own file is allowed.
         std::os::unix::fs::chown(path.join("sub/a"), Some(nobody), Some(nobody)).unwrap();
         std::fs::hard_link(path.join("sub/a"), path.join("sub/second")).unwrap();
         root.file("sub/second").unwrap();
     }
 
     #[test]
-    fn nothing_leads_outside() {
+    fn no_path_escapes_the_root() {
         let (directory, root) = root();
         let absolute = directory.path().join("secret").display().to_string();
         let long = "x/".repeat(FILE_PATH_BYTES_MAX);
@@ -260,8 +262,8 @@ mod tests {
             assert_eq!(root.file(path).unwrap_err().kind, kind, "{path}");
         }
         assert_eq!(root.directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
-        // A link in place of the directory itself.
+        // A symlink in place of the root directory is rejected.
         symlink(directory.path(), directory.path().join("planted")).unwrap();
-        assert!(Root::open(&directory.path().join("planted"), Maker::Job).is_err());
+        assert!(Root::open(&directory.path().join("planted"), Creator::Job).is_err());
     }
 }

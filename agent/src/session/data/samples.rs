@@ -1,47 +1,55 @@
-//! The last samples of what assignments use.
+//! The latest resource usage samples of assignments.
 
 use super::attempt_ref::AttemptRef;
-use super::{Answers, Cut};
+use super::{ReplySender, ServeError};
 use crate::session::Shared;
 use std::sync::Arc;
 use yard_common::limits::SAMPLES_MAX;
-use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SampleList, SamplesWant};
 
-/// Tells the latest of each assignment that runs. The others are left out.
+/// Sends the latest sample of each running assignment, and skips the others.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: SamplesWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
+    request: SamplesWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
     let mut samples = Vec::new();
-    for wanted in want.assignments.into_iter().take(SAMPLES_MAX) {
-        let attempt_ref = AttemptRef::new(shared, Some(wanted))?;
-        let Some(told) = shared.samples.latest(attempt_ref.id) else { continue };
-        let rates = told.rates;
+    for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
+        let attempt_ref = AttemptRef::new(shared, Some(reference))?;
+        let Some(usage_report) = shared.samples.latest(attempt_ref.id) else { continue };
+        let rates = usage_report.rates;
         samples.push(AssignmentSample {
             assignment: Some(AssignmentRef {
-                task_index: told.task,
-                attempt: told.attempt.0,
-                ..wanted
+                task_index: usage_report.task,
+                attempt: usage_report.attempt.0,
+                ..reference
             }),
-            age_ms: told.age_ms,
+            age_ms: usage_report.age_ms,
             cpu_milli: rates.map(|rates| rates.cpu_milli),
-            memory_bytes: told.usage.memory_bytes,
-            memory_peak_bytes: told.usage.memory_peak_bytes,
-            read_bytes_per_s: told.usage.read_bytes.and(rates).map(|r| r.read_bytes_per_s),
-            write_bytes_per_s: told.usage.written_bytes.and(rates).map(|r| r.write_bytes_per_s),
+            memory_bytes: usage_report.usage.memory_bytes,
+            memory_peak_bytes: usage_report.usage.memory_peak_bytes,
+            read_bytes_per_s: usage_report
+                .usage
+                .read_bytes
+                .and(rates)
+                .map(|rates| rates.read_bytes_per_s),
+            write_bytes_per_s: usage_report
+                .usage
+                .written_bytes
+                .and(rates)
+                .map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
-            processes: told.usage.processes,
-            silent_ms: told.silent_ms,
-            gpu_busy_percent: told.gpu.and_then(|gpu| gpu.busy_percent),
-            gpu_memory_bytes: told.gpu.map(|gpu| gpu.used_bytes),
-            gpus: told.gpu.map_or(0, |gpu| gpu.count),
+            processes: usage_report.usage.processes,
+            silent_ms: usage_report.silent_ms,
+            gpu_busy_percent: usage_report.gpu.and_then(|gpu| gpu.busy_percent),
+            gpu_memory_bytes: usage_report.gpu.map(|gpu| gpu.used_bytes),
+            gpus: usage_report.gpu.map_or(0, |gpu| gpu.count),
             net_bytes_per_s: rates.and_then(|rates| rates.net_bytes_per_s),
-            ranks: if want.ranks { ranks(&told.ranks) } else { Vec::new() },
+            ranks: if request.ranks { ranks(&usage_report.ranks) } else { Vec::new() },
         });
     }
-    answers.send(Said::Samples(SampleList { samples })).await?;
+    replies.send(Reply::Samples(SampleList { samples })).await?;
     Ok(())
 }
 

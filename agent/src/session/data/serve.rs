@@ -1,29 +1,30 @@
-//! What this node serves to others.
+//! Requests about the directories that this node exports as a file server.
 
-use super::{Answers, Cut, DataError, blocking};
+use super::{DataError, ReplySender, ServeError, blocking};
 use crate::file_server::{check, make_ready};
 use crate::session::Shared;
 use std::path::Path;
 use std::sync::Arc;
-use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{ServeWant, ServedList};
 
-/// Tells how it is, and makes a directory ready before that if there is to be another one.
+/// Reports the status of the exports. If the request names a directory, prepares that first.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: ServeWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
-    if !want.directory.is_empty() {
-        let own = shared.paths.root().to_path_buf();
-        // Another volume may be there already: what is below a disk that is not mounted is not it.
-        let is_served = shared.file_server.serves(&want.directory);
-        let make = move || {
-            let make = if is_served { check } else { make_ready };
-            make(Path::new(&want.directory), &own).map_err(DataError::not_allowed)
+    request: ServeWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    if !request.directory.is_empty() {
+        let agent_dir = shared.paths.root().to_path_buf();
+        // A directory that is already exported is only checked: its disk may be unmounted, and must
+        // not be replaced by an empty directory.
+        let is_served = shared.file_server.serves(&request.directory);
+        let prepare = move || {
+            let action = if is_served { check } else { make_ready };
+            action(Path::new(&request.directory), &agent_dir).map_err(DataError::not_allowed)
         };
-        blocking(make).await?;
+        blocking(prepare).await?;
     }
     let served = shared.file_server.told.borrow().clone();
-    Ok(answers.send(Said::Served(ServedList { served })).await?)
+    Ok(replies.send(Reply::Served(ServedList { served })).await?)
 }

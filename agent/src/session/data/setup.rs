@@ -1,31 +1,32 @@
-//! Output of the pool's setup.
+//! The log of the pool's setup script.
 
-use super::{Answers, Cut, DataError, blocking};
+use super::{DataError, ReplySender, ServeError, blocking};
 use crate::session::Shared;
 use crate::setup::output;
 use std::io;
 use std::sync::Arc;
 use yard_common::limits::LOG_READ_BYTES_MAX;
-use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{SetupLog, SetupLogWant};
 
-/// Tells what one run wrote.
+/// Sends the log of one run.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: SetupLogWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
+    request: SetupLogWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
     let paths = shared.paths.clone();
-    let read = blocking(move || output::read(&paths, want.back).map_err(|error| failed(&error)));
+    let read =
+        blocking(move || output::read(&paths, request.back).map_err(|error| read_error(&error)));
     let bytes = bytes::Bytes::from(read.await?);
-    for from in (0..bytes.len()).step_by(LOG_READ_BYTES_MAX) {
-        let end = bytes.len().min(from + LOG_READ_BYTES_MAX);
-        answers.send(Said::SetupLog(SetupLog { data: bytes.slice(from..end) })).await?;
+    for start in (0..bytes.len()).step_by(LOG_READ_BYTES_MAX) {
+        let end = bytes.len().min(start + LOG_READ_BYTES_MAX);
+        replies.send(Reply::SetupLog(SetupLog { data: bytes.slice(start..end) })).await?;
     }
     Ok(())
 }
 
-fn failed(error: &io::Error) -> DataError {
+fn read_error(error: &io::Error) -> DataError {
     match error.kind() {
         io::ErrorKind::NotFound => DataError::not_found("no such setup run on this node"),
         _ => DataError::io(format!("cannot read the setup log: {error}")),

@@ -1,7 +1,7 @@
-//! Limits of open requests to a node, for all and for each user.
+//! Limits on a node's open data requests, in total and per user.
 //!
-//! **Invariant:** no user, and no few of them, keep the others out. Each has a share at the most,
-//! and the last permits are for those who have next to none.
+//! **Invariant:** no user or small group of users can lock out the others. Each user has a limit,
+//! and the last permits are reserved for users who have few.
 
 use crate::limits::{
     DATA_CALLS_FEW, DATA_CALLS_KEPT, DATA_CALLS_MAX, DATA_CALLS_USER_MAX, DATA_REFUSALS_MAX,
@@ -9,104 +9,104 @@ use crate::limits::{
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// How many requests may be open, and whose.
+/// The limits on one kind of open request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Bounds {
-    all: usize,
-    /// Of one user.
-    user: usize,
-    /// Those for who has fewer than `few`.
-    kept: usize,
-    few: usize,
+pub(super) struct Quota {
+    total: usize,
+    per_user: usize,
+    /// Permits that only users with fewer than `reserved_below` open requests may take.
+    reserved: usize,
+    reserved_below: usize,
 }
 
-impl Bounds {
-    /// Of all questions.
-    pub(super) const QUESTIONS: Bounds = Bounds {
-        all: DATA_CALLS_MAX,
-        user: DATA_CALLS_USER_MAX,
-        kept: DATA_CALLS_KEPT,
-        few: DATA_CALLS_FEW,
+impl Quota {
+    /// For all data requests.
+    pub(super) const REQUESTS: Quota = Quota {
+        total: DATA_CALLS_MAX,
+        per_user: DATA_CALLS_USER_MAX,
+        reserved: DATA_CALLS_KEPT,
+        reserved_below: DATA_CALLS_FEW,
     };
-    /// Of `exec` and `forward`, which last for days: questions keep room beside them.
-    pub(super) const SESSIONS: Bounds = Bounds {
-        all: DATA_CALLS_MAX / 2,
-        user: DATA_CALLS_USER_MAX / 2,
-        kept: DATA_CALLS_KEPT / 2,
-        few: DATA_CALLS_FEW / 2,
+    /// For `exec` and `forward`, which may last for days and must leave capacity for other
+    /// requests.
+    pub(super) const SESSIONS: Quota = Quota {
+        total: DATA_CALLS_MAX / 2,
+        per_user: DATA_CALLS_USER_MAX / 2,
+        reserved: DATA_CALLS_KEPT / 2,
+        reserved_below: DATA_CALLS_FEW / 2,
     };
-    /// Of questions beyond the limits, until their members know. Of further ones those
-    /// hear nothing.
-    pub(super) const REFUSALS: Bounds = Bounds {
-        all: DATA_REFUSALS_MAX,
-        user: DATA_REFUSALS_MAX / 8,
-        kept: DATA_REFUSALS_MAX / 2,
-        few: DATA_CALLS_FEW,
+    /// For requests over the limit, while their rejection is being sent. Further requests are
+    /// dropped without a reply.
+    pub(super) const REFUSALS: Quota = Quota {
+        total: DATA_REFUSALS_MAX,
+        per_user: DATA_REFUSALS_MAX / 8,
+        reserved: DATA_REFUSALS_MAX / 2,
+        reserved_below: DATA_CALLS_FEW,
     };
 }
 
 /// Which limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Full {
-    /// The user has their share.
+pub(super) enum LimitReached {
+    /// The per-user limit.
     #[error("you have {0} open there, which is the per-user limit; close one first")]
     User(usize),
-    /// Others have theirs.
+    /// The total limit, or the part of it that is not reserved.
     #[error(
         "users have {0} open there; the remaining slots are reserved for users with fewer \
          than {1}"
     )]
-    All(usize, usize),
+    Total(usize, usize),
 }
 
-/// Who asks, as coordinators number users; none: one that does not say, or asks for itself.
-pub(super) type Asker = Option<u32>;
+/// The id of the requesting user; `None` if the coordinator names none or makes its own request.
+pub(super) type Requester = Option<u32>;
 
 /// The open requests of each user.
 #[derive(Clone, Debug)]
 pub(super) struct StreamLimits {
-    bounds: Bounds,
-    taken: Arc<Mutex<BTreeMap<Asker, usize>>>,
+    quota: Quota,
+    counts: Arc<Mutex<BTreeMap<Requester, usize>>>,
 }
 
-/// The permit of an open request. Dropped, it is given back.
+/// The permit of an open request. Dropping it releases the permit.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct StreamPermit {
     limits: StreamLimits,
-    asker: Asker,
+    requester: Requester,
 }
 
 impl StreamLimits {
-    pub(super) fn new(bounds: Bounds) -> StreamLimits {
-        StreamLimits { bounds, taken: Arc::default() }
+    pub(super) fn new(quota: Quota) -> StreamLimits {
+        StreamLimits { quota, counts: Arc::default() }
     }
 
-    /// Takes one.
-    pub(super) fn take(&self, asker: Asker) -> Result<StreamPermit, Full> {
-        let mut taken = self.lock();
-        let all = taken.values().sum();
-        let own = taken.get(&asker).copied().unwrap_or(0);
-        self.bounds.check(all, own, asker.is_some())?;
-        taken.insert(asker, own + 1);
-        Ok(StreamPermit { limits: self.clone(), asker })
+    /// Takes a permit, unless a limit is reached.
+    pub(super) fn take(&self, requester: Requester) -> Result<StreamPermit, LimitReached> {
+        let mut counts = self.lock();
+        let total = counts.values().sum();
+        let held = counts.get(&requester).copied().unwrap_or(0);
+        self.quota.check(total, held, requester.is_some())?;
+        counts.insert(requester, held + 1);
+        Ok(StreamPermit { limits: self.clone(), requester })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Asker, usize>> {
-        // Nothing panics while it holds them; and if so, they are still true.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Requester, usize>> {
+        // The counts remain valid even if a thread panicked with the lock.
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Bounds {
-    /// Whether somebody who has so many of all gets another one.
-    fn check(self, all: usize, own: usize, is_user: bool) -> Result<(), Full> {
-        if is_user && own >= self.user {
-            return Err(Full::User(self.user));
+impl Quota {
+    /// Checks whether a requester who holds `held` of the `total` open permits may take another.
+    fn check(self, total: usize, held: usize, is_user: bool) -> Result<(), LimitReached> {
+        if is_user && held >= self.per_user {
+            return Err(LimitReached::User(self.per_user));
         }
-        let kept = if own < self.few { 0 } else { self.kept };
-        if all + kept >= self.all {
-            return Err(Full::All(all, self.few));
+        let reserved = if held < self.reserved_below { 0 } else { self.reserved };
+        if total + reserved >= self.total {
+            return Err(LimitReached::Total(total, self.reserved_below));
         }
         Ok(())
     }
@@ -114,11 +114,11 @@ impl Bounds {
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let mut taken = self.limits.lock();
-        if let Some(count) = taken.get_mut(&self.asker) {
+        let mut counts = self.limits.lock();
+        if let Some(count) = counts.get_mut(&self.requester) {
             *count -= 1;
             if *count == 0 {
-                taken.remove(&self.asker);
+                counts.remove(&self.requester);
             }
         }
     }
@@ -128,38 +128,38 @@ impl Drop for StreamPermit {
 mod tests {
     use super::*;
 
-    const FEW: Bounds = Bounds { all: 10, user: 5, kept: 4, few: 2 };
+    const SMALL: Quota = Quota { total: 10, per_user: 5, reserved: 4, reserved_below: 2 };
 
-    /// As many as somebody gets who takes all.
-    fn all_of(limits: &StreamLimits, asker: Asker) -> (Vec<StreamPermit>, Full) {
-        let mut taken = Vec::new();
+    /// Takes permits until a limit is reached.
+    fn exhaust(limits: &StreamLimits, requester: Requester) -> (Vec<StreamPermit>, LimitReached) {
+        let mut permits = Vec::new();
         loop {
-            match limits.take(asker) {
-                Ok(permit) => taken.push(permit),
-                Err(full) => return (taken, full),
+            match limits.take(requester) {
+                Ok(permit) => permits.push(permit),
+                Err(limit) => return (permits, limit),
             }
         }
     }
 
     #[test]
-    fn whoever_takes_all_leaves_some_to_others() {
-        let limits = StreamLimits::new(FEW);
-        let (first, full) = all_of(&limits, Some(1));
-        assert_eq!((first.len(), full), (5, Full::User(5)));
-        let (second, full) = all_of(&limits, Some(2));
-        assert_eq!((second.len(), full), (2, Full::All(7, 2)), "the last ones are kept");
-        let (third, _) = all_of(&limits, Some(3));
+    fn a_greedy_user_leaves_permits_for_others() {
+        let limits = StreamLimits::new(SMALL);
+        let (first, limit) = exhaust(&limits, Some(1));
+        assert_eq!((first.len(), limit), (5, LimitReached::User(5)));
+        let (second, limit) = exhaust(&limits, Some(2));
+        assert_eq!((second.len(), limit), (2, LimitReached::Total(7, 2)), "the rest are reserved");
+        let (third, _) = exhaust(&limits, Some(3));
         assert_eq!(third.len(), 2);
         assert!(limits.take(Some(1)).is_err());
         drop(first);
-        assert_eq!(all_of(&limits, Some(3)).0.len(), 2, "{:?}", limits.lock());
+        assert_eq!(exhaust(&limits, Some(3)).0.len(), 2, "{:?}", limits.lock());
     }
 
     #[test]
-    fn whoever_does_not_say_who_asks_has_no_share_and_leaves_the_last_places() {
-        let limits = StreamLimits::new(FEW);
-        let (unknown, full) = all_of(&limits, None);
-        assert_eq!((unknown.len(), full), (6, Full::All(6, 2)));
+    fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
+        let limits = StreamLimits::new(SMALL);
+        let (unknown, limit) = exhaust(&limits, None);
+        assert_eq!((unknown.len(), limit), (6, LimitReached::Total(6, 2)));
         drop((limits.take(Some(1)).unwrap(), unknown));
         assert!(limits.lock().is_empty());
     }

@@ -1,7 +1,7 @@
 //! Outputs and logs of which the coordinators have no copy: reports which of them exist on this
 //! node, and sends them again on request.
 
-use super::{Answers, Cut, Said, blocking};
+use super::{Reply, ReplySender, ServeError, blocking};
 use crate::session::Shared;
 use crate::staging::copy_again;
 use std::sync::Arc;
@@ -14,27 +14,31 @@ use yard_proto::internal::{UncopiedItem, UncopiedPresent, UncopiedWant};
 
 pub(super) async fn answer(
     shared: &Arc<Shared>,
-    want: UncopiedWant,
-    answers: &Answers,
-) -> Result<(), Cut> {
+    request: UncopiedWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
     let shared = Arc::clone(shared);
     let check_all = move || {
-        let all = (0u32..).zip(&want.items);
-        let present = all.filter(|(_, item)| check(&shared, item, want.copy_again));
+        let items = (0u32..).zip(&request.items);
+        let present = items.filter(|(_, item)| check(&shared, item, request.copy_again));
         Ok(present.map(|(position, _)| position).collect::<Vec<u32>>())
     };
     let positions = blocking(check_all).await?;
-    Ok(answers.send(Said::Uncopied(UncopiedPresent { positions })).await?)
+    Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions })).await?)
 }
 
-/// Whether an item has files. If so, `copies` queues it for copying. Blocks.
-fn check(shared: &Shared, item: &UncopiedItem, copies: bool) -> bool {
-    let (job, task, attempt) = (JobId(item.job_id), item.task_index, AttemptNumber(item.attempt));
+/// Whether an item has files on this node. If so, `should_copy` queues it for copying. Blocks.
+fn check(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
+    let job = JobId(item.job_id);
+    let task = item.task_index;
+    let attempt = AttemptNumber(item.attempt);
     let paths = &shared.paths;
     if item.name == EVACUATED_LOGS {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
-        let exists = streams.iter().any(|it| matches!(it.writer, Writer::Rank(_)) && it.size > 0);
-        if exists && copies {
+        let exists = streams
+            .iter()
+            .any(|stream| matches!(stream.writer, Writer::Rank(_)) && stream.size > 0);
+        if exists && should_copy {
             shared.lost_logs.add(job, task, attempt);
         }
         return exists;
@@ -44,7 +48,7 @@ fn check(shared: &Shared, item: &UncopiedItem, copies: bool) -> bool {
     let exists = record.output(&item.name).is_some()
         && !is_empty(&paths.outputs(job, task, attempt).join(&item.name));
     if exists
-        && copies
+        && should_copy
         && let Err(error) = copy_again(paths, (job, task, attempt), record, &item.name)
     {
         tracing::warn!(%job, %error, "cannot queue an output for a new copy");

@@ -1,11 +1,12 @@
-//! Volumes that people look at who run nothing there, and files for attempts that run: both by a
-//! process of the user, which may wait for a server for ever, and then is given up.
+//! File access to volumes outside of any job, and uploads to running attempts. Both use a helper
+//! process of the user, which is killed if it hangs on a file server.
 //!
-//! A volume stays mounted for a little while, for the next question. Its use has a name that is no
-//! assignment: whatever becomes of this agent, the next one lets go of it.
+//! A volume stays mounted for a while, for the next request. Such a temporary mount (a *visit*) is
+//! registered under a name that belongs to no assignment, so the next agent releases it if this one
+//! crashes.
 
-use super::file_access::{Order, Place, Task, frame};
-use super::{Answers, Cut, DataError, Said, blocking};
+use super::file_access::{BaseDir, FileRequest, Operation, frame};
+use super::{DataError, Reply, ReplySender, ServeError, blocking};
 use crate::session::Shared;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -25,43 +26,43 @@ use yard_agent_volumes::mounts::{flush, kind_of, let_go, refusals};
 use yard_agent_volumes::visits::{VolumeSource, volume_for};
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
-use yard_proto::internal::member_data::What as Want;
+use yard_proto::internal::member_data::What as Request;
 use yard_proto::internal::{AgentData, MemberData, VolumeVisit};
 use yard_proto::v1::WriteFilesResponse;
 use yard_proto::v1::write_files_request::What as Input;
 use yard_proto::v1::write_files_response::What as Written;
 
-/// How long a volume stays mounted after the last question.
+/// How long a volume stays mounted after the last request.
 const LINGER: Duration = Duration::from_secs(60);
-/// How long a process may take to answer.
-const ANSWER: Duration = Duration::from_secs(30);
-/// How long it may take until a server has all of a file.
-const STORED: Duration = Duration::from_secs(600);
-/// Between two looks at that.
-const LOOK: Duration = Duration::from_secs(1);
+/// How long the helper process may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a file server may take to store a complete file.
+const STORE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often to check for timeouts and upload errors.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this node says of the accounts that volumes are looked at as, and which are open.
+/// The temporary volume mounts of this node, and the settings for creating them.
 #[derive(Debug)]
 pub(crate) struct Visits {
     pub(crate) policy: AccountPolicy,
     pub(crate) cgroups: Support,
-    /// Programs that mount what a custom volume is, by their names.
+    /// The mount programs for custom volumes, by name.
     pub(crate) programs: Vec<(String, String)>,
     open: Mutex<BTreeMap<String, Visit>>,
 }
 
-/// The use of one volume.
+/// The temporary mount of one volume.
 #[derive(Clone, Debug)]
 struct Visit {
-    /// What it is called beside the mount.
+    /// The name under which this use of the mount is registered.
     name: String,
-    /// Questions that are being answered.
-    questions: usize,
-    left: Instant,
+    /// The number of requests in progress.
+    requests: usize,
+    last_used: Instant,
 }
 
-/// One question to a volume.
-struct Question {
+/// Keeps a volume mounted during one request. Dropping it schedules the release.
+struct MountGuard {
     shared: Arc<Shared>,
     directory: String,
 }
@@ -79,34 +80,35 @@ impl Visits {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a question. Returns the name of the use.
+    /// Counts a new request. Returns the name under which the mount is registered.
     fn enter(&self, directory: &str) -> String {
         let mut open = self.open();
         let visit = open.entry(directory.to_string()).or_insert_with(|| {
             let name = format!("visit-{:08x}", rand::random::<u32>());
-            Visit { name, questions: 0, left: Instant::now() }
+            Visit { name, requests: 0, last_used: Instant::now() }
         });
-        visit.questions += 1;
+        visit.requests += 1;
         visit.name.clone()
     }
 
-    /// The name of a use that nobody has asked about for long. It is none from then on.
+    /// Removes a mount's entry and returns its name, if it has been idle for `LINGER`.
     fn expire(&self, directory: &str) -> Option<String> {
         let mut open = self.open();
         let visit = open.get(directory)?;
-        let is_over = visit.questions == 0 && visit.left.elapsed() >= LINGER;
-        is_over.then(|| open.remove(directory)).flatten().map(|visit| visit.name)
+        let is_expired = visit.requests == 0 && visit.last_used.elapsed() >= LINGER;
+        is_expired.then(|| open.remove(directory)).flatten().map(|visit| visit.name)
     }
 }
 
-impl Drop for Question {
+impl Drop for MountGuard {
     fn drop(&mut self) {
         if let Some(visit) = self.shared.visits.open().get_mut(&self.directory) {
-            visit.questions -= 1;
-            visit.left = Instant::now();
+            visit.requests -= 1;
+            visit.last_used = Instant::now();
         }
-        let (shared, directory) = (Arc::clone(&self.shared), std::mem::take(&mut self.directory));
-        // An agent that ends leaves it to the next one.
+        let shared = Arc::clone(&self.shared);
+        let directory = std::mem::take(&mut self.directory);
+        // If the agent is exiting, the next one releases the mount.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(LINGER).await;
@@ -118,18 +120,18 @@ impl Drop for Question {
     }
 }
 
-/// Mounts a volume for somebody, and does something there.
+/// Mounts a volume for a user, and runs a file operation on it.
 pub(super) async fn visit(
     shared: &Arc<Shared>,
     visit: VolumeVisit,
-    task: Task,
-    answers: &Answers,
+    operation: Operation,
+    replies: &ReplySender,
     inputs: Option<&mut Streaming<MemberData>>,
-) -> Result<(), Cut> {
+) -> Result<(), ServeError> {
     let spec: MountSpec = minicbor::decode(&visit.spec).map_err(|_| {
         DataError::not_allowed("the volume needs a newer agent version: upgrade the agent")
     })?;
-    if spec.read_only && matches!(task, Task::Write(_)) {
+    if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
     let policy = shared.visits.policy.clone();
@@ -137,7 +139,7 @@ pub(super) async fn visit(
     if let (Some(accounts), Some(login)) = (&shared.accounts, &login) {
         accounts.ensure(login).await.map_err(DataError::not_allowed)?;
     }
-    // The name service may take its time.
+    // The user lookup (NSS) may block.
     let account = move || {
         let account = account_of(login.as_deref(), &policy);
         account.map_err(|error| DataError::not_allowed(error.to_string()))
@@ -151,54 +153,59 @@ pub(super) async fn visit(
     let Visits { cgroups, programs, .. } = &shared.visits;
     let source = volume_for(&shared.paths, cgroups, programs, &spec, owner, credentials);
     let uploads_late = kind_of(&spec.kind).is_ok_and(|kind| kind.uploads_late(&spec));
-    let (place, question) = match source.map_err(DataError::not_allowed)? {
+    let (base, guard) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {
             let checked = shared.file_server.check(&path, shared.paths.root()).await;
             checked.map_err(DataError::io)?;
-            (Place::Local(path), None)
+            (BaseDir::Local(path), None)
         }
         VolumeSource::Mounted(mut order) => {
             let directory = order.directory.clone();
             order.user = shared.visits.enter(&directory);
-            let question = Question { shared: Arc::clone(shared), directory };
+            let guard = MountGuard { shared: Arc::clone(shared), directory };
             let mounted = shared.volumes.mount(&shared.program, &order).await;
-            mounted.map_err(|failure| match failure.is_of_job {
-                true => DataError::not_allowed(failure.why),
-                false => DataError::io(failure.why),
+            mounted.map_err(|failure| {
+                if failure.is_of_job {
+                    DataError::not_allowed(failure.why)
+                } else {
+                    DataError::io(failure.why)
+                }
             })?;
-            let at = Path::new(&order.directory).join("at").to_string_lossy().into_owned();
-            (Place::Volume(at), Some(question))
+            let mount_point = Path::new(&order.directory).join("at").to_string_lossy().into_owned();
+            (BaseDir::Volume(mount_point), Some(guard))
         }
     };
-    let identity = account.identity.map(|one| (one.uid, one.gid, one.groups));
-    let late = question.as_ref().filter(|_| uploads_late).map(|question| &*question.directory);
-    run(&shared.program, &Order { place, identity, task }, late, answers, inputs).await
+    let identity = account.identity.map(|identity| (identity.uid, identity.gid, identity.groups));
+    let flush_dir = guard.as_ref().filter(|_| uploads_late).map(|guard| &*guard.directory);
+    run(&shared.program, &FileRequest { base, identity, operation }, flush_dir, replies, inputs)
+        .await
 }
 
-/// Waits until the server of a volume has what was written there. What it lacks when the volume is
-/// let go of is lost.
-async fn reach_server(program: &Path, directory: &str) -> Result<(), DataError> {
-    let before = refusals(directory).len();
+/// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
+async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataError> {
+    let known_refusals = refusals(directory).len();
     let refused = async {
         loop {
-            sleep(LOOK).await;
-            if let Some(why) = refusals(directory).into_iter().nth(before) {
+            sleep(POLL_INTERVAL).await;
+            if let Some(why) = refusals(directory).into_iter().nth(known_refusals) {
                 break why;
             }
         }
     };
-    let late = |_| Err(format!("the flush timed out after {} s", STORED.as_secs()));
-    let reached = tokio::select! {
-        flushed = timeout(STORED, flush(program, directory)) => flushed.unwrap_or_else(late),
+    let timed_out = |_| Err(format!("the flush timed out after {} s", STORE_TIMEOUT.as_secs()));
+    let result = tokio::select! {
+        flushed = timeout(STORE_TIMEOUT, flush(program, directory)) => {
+            flushed.unwrap_or_else(timed_out)
+        }
         why = refused => Err(why),
     };
-    reached.map_err(|why| {
+    result.map_err(|why| {
         DataError::io(format!("cannot flush the data to the volume's server: {why}"))
     })
 }
 
-/// Since when the process has something to do, and how long that may take; none: it waits for its
-/// next message.
+/// When the helper process started its current work, and the timeout for it; `None` while it waits
+/// for input.
 struct Busy(Mutex<Option<(Instant, Duration)>>);
 
 impl Busy {
@@ -211,49 +218,54 @@ impl Busy {
     }
 }
 
-/// Runs the process, and hands on what it says and what is for it. `late`: the directory of a
-/// volume whose server gets files only after they were closed.
+/// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is the
+/// directory of a volume that uploads files only after they are closed.
 pub(super) async fn run(
     program: &Path,
-    order: &Order,
-    late: Option<&str>,
-    answers: &Answers,
+    request: &FileRequest,
+    flush_dir: Option<&str>,
+    replies: &ReplySender,
     inputs: Option<&mut Streaming<MemberData>>,
-) -> Result<(), Cut> {
+) -> Result<(), ServeError> {
     let mut command = Command::new(program);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let failed =
         |error: io::Error| DataError::io(format!("cannot start the file access process: {error}"));
     let mut child: Child = command.spawn().map_err(failed)?;
-    let (Some(mut to), Some(from)) = (child.stdin.take(), child.stdout.take()) else {
+    let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
         return Err(DataError::io("the file access process has no pipes").into());
     };
-    let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
-    to.write_all(&frame(&bytes)).await.map_err(failed)?;
-    let busy = Busy(Mutex::new(Some((Instant::now(), ANSWER))));
-    let said = hear(from, answers, &busy, late.map(|directory| (program, directory)));
-    let Some(inputs) = inputs else { return said.await };
+    let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
+    stdin.write_all(&frame(&bytes)).await.map_err(failed)?;
+    let busy = Busy(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
+    let forwarding =
+        forward_replies(stdout, replies, &busy, flush_dir.map(|directory| (program, directory)));
+    let Some(inputs) = inputs else { return forwarding.await };
     tokio::select! {
-        said = said => said,
-        broken = tell(to, inputs, &busy) => Err(broken.into()),
+        result = forwarding => result,
+        error = forward_input(stdin, inputs, &busy) => Err(error.into()),
     }
 }
 
-/// Hands on what the process says, until it has ended.
-async fn hear(
-    mut from: ChildStdout,
-    answers: &Answers,
+/// Forwards the replies of the helper process until it exits.
+async fn forward_replies(
+    mut stdout: ChildStdout,
+    replies: &ReplySender,
     busy: &Busy,
-    late: Option<(&Path, &str)>,
-) -> Result<(), Cut> {
+    flush_target: Option<(&Path, &str)>,
+) -> Result<(), ServeError> {
     loop {
         let bytes = {
-            let mut next = pin!(read_frame(&mut from));
+            let mut next = pin!(read_frame(&mut stdout));
             loop {
-                match timeout(LOOK, &mut next).await {
+                match timeout(POLL_INTERVAL, &mut next).await {
                     Ok(read) => break read.map_err(|error| DataError::io(error.to_string()))?,
-                    Err(_) if busy.get().is_some_and(|(since, most)| since.elapsed() > most) => {
+                    Err(_)
+                        if busy
+                            .get()
+                            .is_some_and(|(since, time_limit)| since.elapsed() > time_limit) =>
+                    {
                         return Err(DataError::io("the volume's server does not respond").into());
                     }
                     Err(_) => {}
@@ -261,37 +273,38 @@ async fn hear(
             }
         };
         let Some(bytes) = bytes else { return Ok(()) };
-        if let Some((_, most)) = busy.get() {
-            // An answer to what was sent is the last one, until more is sent.
-            busy.set((most == ANSWER).then(|| (Instant::now(), ANSWER)));
+        if let Some((_, time_limit)) = busy.get() {
+            // A read restarts its timeout. After a reply to an upload, the process is idle.
+            busy.set((time_limit == RESPONSE_TIMEOUT).then(|| (Instant::now(), RESPONSE_TIMEOUT)));
         }
         if bytes.is_empty() {
-            // It lives.
+            // An empty frame is a heartbeat.
             continue;
         }
-        let strange = |_| DataError::io("invalid message from the file access process");
-        match AgentData::decode(&*bytes).map_err(strange)?.what {
-            Some(Said::Error(error)) => {
-                let (kind, message) = (error.kind(), error.message);
+        let invalid = |_| DataError::io("invalid message from the file access process");
+        match AgentData::decode(&*bytes).map_err(invalid)?.what {
+            Some(Reply::Error(error)) => {
+                let kind = error.kind();
+                let message = error.message;
                 return Err(DataError { kind, message }.into());
             }
             Some(what) => {
-                if let Some((program, directory)) = late.filter(|_| is_stored(&what)) {
-                    reach_server(program, directory).await?;
+                if let Some((program, directory)) = flush_target.filter(|_| is_stored(&what)) {
+                    flush_to_server(program, directory).await?;
                 }
-                answers.send(what).await?;
+                replies.send(what).await?;
             }
             None => {}
         }
     }
 }
 
-fn is_stored(what: &Said) -> bool {
-    matches!(what, Said::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
+fn is_stored(what: &Reply) -> bool {
+    matches!(what, Reply::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
 }
 
-async fn read_frame(from: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
-    let len = match from.read_u32_le().await {
+async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
+    let len = match stdout.read_u32_le().await {
         Ok(len) => len as usize,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
@@ -300,25 +313,30 @@ async fn read_frame(from: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut bytes = vec![0; len];
-    from.read_exact(&mut bytes).await?;
+    stdout.read_exact(&mut bytes).await?;
     Ok(Some(bytes))
 }
 
-/// Hands the client's messages to the process. When there are no more, it ends by itself.
-async fn tell(mut to: ChildStdin, inputs: &mut Streaming<MemberData>, busy: &Busy) -> DataError {
+/// Forwards the client's messages to the helper process, which exits when its stdin closes. Returns
+/// only if a write times out.
+async fn forward_input(
+    mut stdin: ChildStdin,
+    inputs: &mut Streaming<MemberData>,
+    busy: &Busy,
+) -> DataError {
     busy.set(None);
     while let Ok(Some(data)) = inputs.message().await {
-        let Some(Want::FileInput(input)) = data.what else { continue };
+        let Some(Request::FileInput(input)) = data.what else { continue };
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
-            busy.set(Some((Instant::now(), STORED)));
+            busy.set(Some((Instant::now(), STORE_TIMEOUT)));
         }
-        match timeout(ANSWER, to.write_all(&frame(&input.encode_to_vec()))).await {
+        match timeout(RESPONSE_TIMEOUT, stdin.write_all(&frame(&input.encode_to_vec()))).await {
             Ok(Ok(())) => {}
-            // It says why.
+            // The process has exited, and its last reply has the reason.
             Ok(Err(_)) => break,
             Err(_) => return DataError::io("the volume's server stopped accepting data"),
         }
     }
-    drop(to);
+    drop(stdin);
     std::future::pending().await
 }

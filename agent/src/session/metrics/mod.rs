@@ -30,11 +30,11 @@ use yard_proto::internal::{MetricBatch, PutMetricsRequest};
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long files are collected for one upload, unless a task waits for it.
-const GATHER: Duration = Duration::from_millis(200);
-const RETRY: Duration = Duration::from_secs(1);
-const IDLE: Duration = Duration::from_secs(60);
-/// How long a refused file is offered again: a coordinator may be behind the log.
-const REFUSED_AGE: Duration = Duration::from_secs(60);
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a refused file is retried: a coordinator may lag behind the Raft log.
+const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// One round of samples.
 pub(crate) struct Sampled {
@@ -42,16 +42,17 @@ pub(crate) struct Sampled {
     pub(crate) wall_ms: u64,
 }
 
-/// Creates the spool, and the `yard` and `yardwork` with which jobs report.
+/// Creates the spool, and installs the `yard` link and the `yardwork` package with which jobs
+/// report metrics.
 pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.programs(), 0o755)] {
         fs::create_dir_all(&directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
     }
-    let new = paths.programs().join(".yard");
-    let _ = fs::remove_file(&new);
-    symlink(program, &new)?;
-    fs::rename(new, paths.programs().join("yard"))?;
+    let temp_link = paths.programs().join(".yard");
+    let _ = fs::remove_file(&temp_link);
+    symlink(program, &temp_link)?;
+    fs::rename(temp_link, paths.programs().join("yard"))?;
     yard_agent_base::python_package::install(&paths.programs())
 }
 
@@ -62,23 +63,27 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let watch = watch(&shared.paths.metric_spool()).ok();
-    let (mut uploader, mut system) = (Uploader::default(), SystemSeries::default());
-    let (mut due, mut problem) = (Instant::now(), None);
+    let mut uploader = Uploader::default();
+    let mut system = SystemSeries::default();
+    let mut due = Instant::now();
+    let mut problem = None;
     let work = async {
         loop {
             let pause = tokio::select! {
                 Some(sampled) = samples.recv() => {
                     system.add(&sampled.reports, sampled.wall_ms);
-                    if sampled.reports.is_empty() { IDLE } else { sample_delay(&shared.cluster) }
+                    let is_idle = sampled.reports.is_empty();
+                    if is_idle { IDLE_INTERVAL } else { sample_delay(&shared.cluster) }
                 }
                 pause = next_file(watch.as_ref()), if problem.is_none() => pause,
                 () = sleep_until(due) => {
-                    let outcome = round(&shared, &mut uploader, &mut system).await;
+                    let outcome = upload_once(&shared, &mut uploader, &mut system).await;
                     if let Some(error) = outcome.as_ref().err().filter(|_| problem.is_none()) {
                         tracing::warn!(error, "cannot upload metrics; retrying");
                     }
-                    (due, problem) = (Instant::now() + IDLE, outcome.clone().err());
-                    outcome.unwrap_or(RETRY)
+                    due = Instant::now() + IDLE_INTERVAL;
+                    problem = outcome.clone().err();
+                    outcome.unwrap_or(RETRY_DELAY)
                 }
             };
             due = due.min(Instant::now() + pause);
@@ -89,7 +94,7 @@ pub(crate) async fn run(
 
 /// How long resource samples wait for their upload. A large fleet sends several at a time.
 pub(crate) fn sample_delay(cluster: &Cluster) -> Duration {
-    GATHER + 16 * cluster.connections.stagger()
+    BATCH_DELAY + 16 * cluster.connections.stagger()
 }
 
 fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
@@ -104,21 +109,21 @@ async fn next_file(watch: Option<&AsyncFd<fs::File>>) -> Duration {
         && let Ok(mut ready) = watch.readable().await
     {
         let mut buffer = [MaybeUninit::uninit(); 4_096];
-        let (mut events, mut is_awaited) =
-            (inotify::Reader::new(watch.get_ref(), &mut buffer), false);
+        let mut events = inotify::Reader::new(watch.get_ref(), &mut buffer);
+        let mut is_awaited = false;
         while let Ok(event) = events.next() {
             let file = event.file_name().and_then(|name| SpoolFile::parse(name.to_str().ok()?));
             is_awaited |= file.is_some_and(|file| file.is_last);
         }
         ready.clear_ready();
-        return if is_awaited { Duration::ZERO } else { GATHER };
+        return if is_awaited { Duration::ZERO } else { BATCH_DELAY };
     }
-    sleep(GATHER).await;
+    sleep(BATCH_DELAY).await;
     Duration::ZERO
 }
 
 /// Uploads one request. Returns the time until the next is due.
-async fn round(
+async fn upload_once(
     shared: &Shared,
     uploader: &mut Uploader,
     system: &mut SystemSeries,
@@ -130,28 +135,28 @@ async fn round(
         read.map_err(|error| format!("cannot read the spool: {error}"))?;
     system.add_to(&mut request);
     if request.batches.is_empty() {
-        return Ok(IDLE);
+        return Ok(IDLE_INTERVAL);
     }
     let refused = uploader.send(&shared.cluster, &request).await?;
     system.mark_sent();
     let pause = match (refused.is_empty(), has_more) {
-        (false, _) => RETRY,
+        (false, _) => RETRY_DELAY,
         (true, true) => Duration::ZERO,
-        (true, false) => IDLE,
+        (true, false) => IDLE_INTERVAL,
     };
     let delete = move || {
         for (position, path) in (0..).zip(files) {
             if refused.contains(&position) {
                 let age = fs::metadata(&path)
-                    .and_then(|it| it.modified())
+                    .and_then(|metadata| metadata.modified())
                     .ok()
-                    .and_then(|at| at.elapsed().ok());
-                if age.is_some_and(|age| age < REFUSED_AGE) {
+                    .and_then(|modified| modified.elapsed().ok());
+                if age.is_some_and(|age| age < REFUSED_AGE_MAX) {
                     continue;
                 }
                 tracing::warn!(file = %path.display(), "dropping metrics of an unknown attempt");
             }
-            // The shim may have replaced it by a newer one.
+            // The file may be gone: the shim may have replaced it with a newer one.
             let _ = fs::remove_file(path);
         }
     };
@@ -167,9 +172,10 @@ struct Upload {
 }
 
 fn read_spool(spool: &Path) -> io::Result<Upload> {
-    let (mut upload, mut bytes) = (Upload::default(), 0);
+    let mut upload = Upload::default();
+    let mut bytes = 0;
     let mut files = SpoolFile::list(spool)?;
-    // Jobs that report a lot must not keep the others waiting.
+    // Start at a random file, so that jobs with many metrics do not starve the others.
     let first = rand::random_range(0..=files.len());
     files.rotate_left(first);
     for file in files {

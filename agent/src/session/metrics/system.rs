@@ -38,7 +38,7 @@ impl SystemSeries {
     /// Adds one round of samples. A task is recorded from its second sample on, so short tasks
     /// cost nothing.
     pub(crate) fn add(&mut self, samples: &[UsageReport], wall_ms: u64) {
-        let mut earlier = std::mem::take(&mut self.running);
+        let mut previous_round = std::mem::take(&mut self.running);
         for sample in samples {
             let key = Key {
                 job_id: sample.job.0,
@@ -47,33 +47,34 @@ impl SystemSeries {
                 rank: sample.first_rank,
             };
             let fits = self.unsent.len() < SYSTEM_RECORDINGS_MAX || self.unsent.contains_key(&key);
-            let before = earlier.remove(&key).filter(|it| fits && it.sampled_ms < wall_ms);
-            let idle = before.and_then(|before| self.record(key, sample, before, wall_ms));
+            let previous =
+                previous_round.remove(&key).filter(|running| fits && running.sampled_ms < wall_ms);
+            let idle = previous.and_then(|previous| self.record(key, sample, previous, wall_ms));
             self.running.insert(key, Running { sampled_ms: wall_ms, idle });
         }
     }
 
-    /// Returns the idle time of the day so far.
+    /// Records one sample. Returns the task's idle GPU time of the current day.
     fn record(
         &mut self,
         key: Key,
         sample: &UsageReport,
-        before: Running,
+        previous: Running,
         wall_ms: u64,
     ) -> Option<GpuIdleTime> {
         let Key { job_id, task, attempt, rank } = key;
         let recording = self.unsent.entry(key).or_default();
-        // Times take the place of numbers, which would start again with the agent.
-        recording.add_batches(Some(before.sampled_ms..wall_ms));
+        // Batches are identified by time, since sequence numbers would restart with the agent.
+        recording.add_batches(Some(previous.sampled_ms..wall_ms));
         for (name, value) in [
-            ("cpus", sample.rates.map(|it| it.cpu_milli as f64 / 1e3)),
-            ("memory_bytes", sample.usage.memory_bytes.map(|it| it as f64)),
-            ("gpu_percent", sample.gpu.and_then(|it| it.busy_percent).map(f64::from)),
-            ("gpu_memory_bytes", sample.gpu.map(|it| it.used_bytes as f64)),
+            ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
+            ("memory_bytes", sample.usage.memory_bytes.map(|bytes| bytes as f64)),
+            ("gpu_percent", sample.gpu.and_then(|gpu| gpu.busy_percent).map(f64::from)),
+            ("gpu_memory_bytes", sample.gpu.map(|gpu| gpu.used_bytes as f64)),
         ] {
             let Some(value) = value else { continue };
-            let (key, seconds) =
-                (SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank }, wall_ms / 1_000);
+            let key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
+            let seconds = wall_ms / 1_000;
             recording.series.entry(key).or_default().points.push(Point {
                 index: seconds,
                 step: seconds,
@@ -83,7 +84,7 @@ impl SystemSeries {
         }
         recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
 
-        let today = before.idle.filter(|it| it.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
+        let today = previous.idle.filter(|idle| idle.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
         let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return today };
         let mut idle = today.unwrap_or(GpuIdleTime {
             job_id,
@@ -95,7 +96,7 @@ impl SystemSeries {
             gpu_uuid,
         });
         idle.idle_ms +=
-            (wall_ms - before.sampled_ms).min(SAMPLE_GAP_MS) * sample.idle_gpus.len() as u64;
+            (wall_ms - previous.sampled_ms).min(SAMPLE_GAP_MS) * sample.idle_gpus.len() as u64;
         self.unsent_idle.insert((key, idle.since_wall_ms), idle.clone());
         Some(idle)
     }

@@ -12,7 +12,7 @@ use yard_proto::internal::PutMetricsRequest;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the other coordinators have once the first has answered. One that misses an upload
 /// copies it from its peers.
-const STRAGGLERS: Duration = Duration::from_millis(500);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Larger uploads have connections of their own, so that they do not delay lease renewals.
 const SMALL_BYTES: usize = 16 << 10;
 
@@ -32,15 +32,15 @@ impl Uploader {
         let is_small = prost::Message::encoded_len(request) <= SMALL_BYTES;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
-        for member in members.into_iter().filter(|it| !cluster.connections.pacing.is_paused(&it.1))
-        {
-            let client = match is_small {
-                true => cluster.connections.to(&member.1),
-                // It is put back only if it answers.
-                false => self
-                    .clients
+        let is_paused = |address: &str| cluster.connections.pacing.is_paused(address);
+        for member in members.into_iter().filter(|(_, address)| !is_paused(address)) {
+            let client = if is_small {
+                cluster.connections.to(&member.1)
+            } else {
+                // The client returns to the cache only if the coordinator responds.
+                self.clients
                     .remove(&member)
-                    .map_or_else(|| link::client_by(None, member.0, &member.1, &cluster.tls), Ok),
+                    .map_or_else(|| link::client_by(None, member.0, &member.1, &cluster.tls), Ok)
             };
             let Ok(mut client) = client else { continue };
             calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });
@@ -52,7 +52,7 @@ impl Uploader {
                 Ok(answer) => {
                     let refused: BTreeSet<u32> = answer.into_inner().refused.into_iter().collect();
                     outcome = Ok(outcome.map(|earlier| &earlier & &refused).unwrap_or(refused));
-                    deadline = deadline.min(Instant::now() + STRAGGLERS);
+                    deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
                     self.clients.extend((!is_small).then_some((member, client)));
                 }
                 Err(status) => outcome = outcome.map_err(|_| link::describe_status(&status)),

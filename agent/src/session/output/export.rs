@@ -1,10 +1,10 @@
-//! Log exports to directories of users: one worker for each directory and user, so that one that
-//! stands still is in nobody else's way.
+//! Exports logs to users' directories. Each directory and user has its own worker, so that a hung
+//! file system blocks no other export.
 //!
-//! What is to be delivered is noted beside the output until it is. So an agent that starts anew
-//! finds what an earlier one left.
+//! A pending export is recorded next to the logs until it completes, so that a restarted agent
+//! resumes it.
 
-use super::Done;
+use super::WorkResult;
 use super::export_worker::{ExportRound, ExportWorker, Item};
 use super::limits::Attempt;
 use super::progress::Progress;
@@ -20,33 +20,32 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
 use yard_agent_shim::log_export::{LogExport, Target};
 
-/// Pause of a worker after something went wrong.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The delay before a worker's next round after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// All log exports of the node.
 pub(super) struct LogExporter {
     paths: Paths,
     program: PathBuf,
     progress: Progress,
-    workers: BTreeMap<Target, State>,
-    /// Attempts that have ended, and are not delivered whole.
-    ending: BTreeMap<Attempt, LogExport>,
-    /// There was no room for some of them.
-    is_overfull: bool,
-    /// Attempts of which people were told that something is wrong.
-    told: BTreeSet<Attempt>,
-    /// What is wrong now.
+    workers: BTreeMap<Target, WorkerSlot>,
+    /// Finished attempts whose export is incomplete.
+    finishing: BTreeMap<Attempt, LogExport>,
+    /// Whether attempts were left out of `finishing` because it was full.
+    has_overflowed: bool,
+    /// Attempts whose logs already have a warning about their export.
+    warned: BTreeSet<Attempt>,
+    /// The current problem of each stalled or failing export.
     late: BTreeMap<Attempt, String>,
 }
 
-/// A worker, and when it works.
-struct State {
-    /// None: it is on its round.
+/// A worker and its schedule.
+struct WorkerSlot {
+    /// `None` while the worker runs a round.
     worker: Option<ExportWorker>,
-    /// When the round began.
-    since: Instant,
-    /// The next round begins no sooner.
-    next: Instant,
+    round_start: Instant,
+    /// The earliest start of the next round.
+    next_round: Instant,
 }
 
 impl LogExporter {
@@ -56,97 +55,102 @@ impl LogExporter {
             program,
             progress,
             workers: BTreeMap::new(),
-            ending: BTreeMap::new(),
-            is_overfull: false,
-            told: BTreeSet::new(),
+            finishing: BTreeMap::new(),
+            has_overflowed: false,
+            warned: BTreeSet::new(),
             late: BTreeMap::new(),
         }
     }
 
-    /// Attempts whose output is late, and why.
+    /// Attempts whose export is stalled or failing, with the reason.
     pub(super) fn late(&self) -> &BTreeMap<Attempt, String> {
         &self.late
     }
 
-    /// Attempts that an earlier agent left, or that there was no room for.
-    pub(super) fn found(&mut self, left: Vec<(Attempt, LogExport)>) {
-        for (attempt, export) in left {
-            self.ends(attempt, export);
+    /// Resumes exports that an earlier agent left, or that did not fit into `finishing`.
+    pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
+        for (attempt, export) in pending {
+            self.add_finished(attempt, export);
         }
     }
 
-    fn ends(&mut self, attempt: Attempt, export: LogExport) {
-        match self.ending.len() < LOG_EXPORT_ENDING_MAX {
-            true => drop(self.ending.insert(attempt, export)),
-            false => self.is_overfull = true,
+    fn add_finished(&mut self, attempt: Attempt, export: LogExport) {
+        if self.finishing.len() < LOG_EXPORT_ENDING_MAX {
+            self.finishing.insert(attempt, export);
+        } else {
+            self.has_overflowed = true;
         }
     }
 
-    /// Whether those are to be looked for that there was no room for, as there is some now.
-    pub(super) fn has_room_again(&mut self) -> bool {
-        let has = self.is_overfull && self.ending.len() < LOG_EXPORT_ENDING_MAX / 2;
-        self.is_overfull &= !has;
-        has
+    /// Whether to scan for the exports that were left out, now that there is capacity. Returns true
+    /// once per overflow.
+    pub(super) fn should_rescan(&mut self) -> bool {
+        let should_rescan = self.has_overflowed && self.finishing.len() < LOG_EXPORT_ENDING_MAX / 2;
+        self.has_overflowed &= !should_rescan;
+        should_rescan
     }
 
-    /// Begins a round of each worker that has something to do. Returns attempts about which people
-    /// are to be told.
-    pub(super) fn go_on(
+    /// Starts a round of each idle worker that has work. Returns the new problems to warn about.
+    pub(super) fn start_rounds(
         &mut self,
-        looked: Vec<(Attempt, LogExport, bool)>,
-        work: &mut JoinSet<Done>,
+        scanned: Vec<(Attempt, LogExport, bool)>,
+        work: &mut JoinSet<WorkResult>,
     ) -> Vec<(Attempt, String)> {
         let now = Instant::now();
         let mut items: BTreeMap<Target, Vec<Item>> = BTreeMap::new();
-        let mut push = |attempt, export: &LogExport, over| {
-            let item = Item { attempt, export: export.clone(), over };
+        let mut push = |attempt, export: &LogExport, is_finished| {
+            let item = Item { attempt, export: export.clone(), is_finished };
             items.entry(export.target.clone()).or_default().push(item);
         };
-        for (attempt, export, over) in looked {
-            match over {
-                true => self.ends(attempt, export),
-                false => push(attempt, &export, false),
+        for (attempt, export, is_finished) in scanned {
+            if is_finished {
+                self.add_finished(attempt, export);
+            } else {
+                push(attempt, &export, false);
             }
         }
-        for (attempt, export) in &self.ending {
+        for (attempt, export) in &self.finishing {
             push(*attempt, export, true);
         }
-        let delivered: BTreeSet<Attempt> =
+        let exporting: BTreeSet<Attempt> =
             items.values().flatten().map(|item| item.attempt).collect();
-        let news = self.standing_still(&items);
-        // One that has nothing to do ends its process.
+        let problems = self.stalled_attempts(&items);
+        // Dropping a worker without work stops its process.
         self.workers.retain(|target, state| state.worker.is_none() || items.contains_key(target));
         for (target, items) in items {
-            let state = self.workers.entry(target).or_insert_with_key(|target| State {
+            let state = self.workers.entry(target).or_insert_with_key(|target| WorkerSlot {
                 worker: Some(ExportWorker::new(
                     target,
                     self.program.clone(),
                     &self.paths,
                     &self.progress,
                 )),
-                since: now,
-                next: now,
+                round_start: now,
+                next_round: now,
             });
-            if state.next > now {
+            if state.next_round > now {
                 continue;
             }
             if let Some(worker) = state.worker.take() {
-                state.since = now;
-                work.spawn(async move { Done::Delivered(Box::new(worker.round(items).await)) });
+                state.round_start = now;
+                work.spawn(
+                    async move { WorkResult::Exported(Box::new(worker.round(items).await)) },
+                );
             }
         }
-        self.late.extend(news.iter().cloned());
-        self.late.retain(|attempt, _| delivered.contains(attempt));
-        self.news(news)
+        self.late.extend(problems.iter().cloned());
+        self.late.retain(|attempt, _| exporting.contains(attempt));
+        self.unwarned(problems)
     }
 
-    /// Attempts that wait for a worker which does not move, whenever they came.
-    fn standing_still(&self, items: &BTreeMap<Target, Vec<Item>>) -> Vec<(Attempt, String)> {
-        let is_still = |state: &State| {
-            state.worker.is_none() && state.since.elapsed().as_millis() > LOG_EXPORT_STILL_MS.into()
+    /// All attempts whose worker is stalled, including those added after its round began.
+    fn stalled_attempts(&self, items: &BTreeMap<Target, Vec<Item>>) -> Vec<(Attempt, String)> {
+        let is_stalled = |state: &WorkerSlot| {
+            state.worker.is_none()
+                && state.round_start.elapsed().as_millis() > LOG_EXPORT_STILL_MS.into()
         };
-        let still = self.workers.iter().filter(|(_, state)| is_still(state));
-        let waiting = still.flat_map(|(target, _)| {
+        let stalled = self.workers.iter().filter(|(_, state)| is_stalled(state));
+        let waiting = stalled.flat_map(|(target, _)| {
             let why = format!("{}: the file system does not respond", target.dir);
             let items = items.get(target).into_iter().flatten();
             items.map(move |item| (item.attempt, why.clone()))
@@ -154,54 +158,54 @@ impl LogExporter {
         waiting.collect()
     }
 
-    /// A round is over. Returns attempts about which people are to be told.
-    pub(super) fn back(&mut self, rounded: ExportRound) -> Vec<(Attempt, String)> {
-        let ExportRound { worker, moved, whole, failed } = rounded;
-        for attempt in moved {
+    /// Takes back a worker after its round. Returns the new problems to warn about.
+    pub(super) fn on_round_finished(&mut self, round: ExportRound) -> Vec<(Attempt, String)> {
+        let ExportRound { worker, progressed, complete, failed } = round;
+        for attempt in progressed {
             self.late.remove(&attempt);
         }
-        for attempt in whole {
-            self.ending.remove(&attempt);
-            self.told.remove(&attempt);
+        for attempt in complete {
+            self.finishing.remove(&attempt);
+            self.warned.remove(&attempt);
         }
         self.late.extend(failed.iter().cloned());
         if let Some(state) = self.workers.get_mut(worker.target()) {
             if !failed.is_empty() {
-                state.next = Instant::now() + PAUSE;
+                state.next_round = Instant::now() + RETRY_DELAY;
             }
             state.worker = Some(worker);
         }
-        self.news(failed)
+        self.unwarned(failed)
     }
 
-    /// Rounds were cut off: their workers begin anew.
-    pub(super) fn cut_off(&mut self) {
+    /// Forgets the workers that are in a round, after a task was interrupted. They are re-created.
+    pub(super) fn drop_interrupted_workers(&mut self) {
         self.workers.retain(|_, state| state.worker.is_some());
     }
 
-    /// Attempts about which nothing was said before.
-    fn news(&mut self, failed: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
-        if self.told.len() > 2 * LOG_EXPORT_ENDING_MAX {
-            self.told.clear();
+    /// Keeps the problems of attempts that have no warning yet, and marks those as warned.
+    fn unwarned(&mut self, failed: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
+        if self.warned.len() > 2 * LOG_EXPORT_ENDING_MAX {
+            self.warned.clear();
         }
-        failed.into_iter().filter(|(attempt, _)| self.told.insert(*attempt)).collect()
+        failed.into_iter().filter(|(attempt, _)| self.warned.insert(*attempt)).collect()
     }
 }
 
-/// Attempts with output that is not delivered, of jobs that hold nothing here any more.
-pub(super) fn left(paths: &Paths) -> Vec<(Attempt, LogExport)> {
+/// The pending exports of jobs that have no assignment on this node any more.
+pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
     let attempts = Retention::new(paths).ended_attempts().unwrap_or_default();
     let noted = attempts.into_iter().filter_map(|(job, task, attempt)| {
         let attempt = Attempt { job, task, attempt };
         Some((attempt, attempt.export(paths)?))
     });
-    // One more than there is room for says that there are more.
+    // One extra entry signals the overflow.
     noted.take(LOG_EXPORT_ENDING_MAX + 1).collect()
 }
 
-/// Says in the output of attempts that it is not delivered.
-pub(super) fn tell(paths: &Paths, news: Vec<(Attempt, String)>) {
-    for (attempt, why) in news {
+/// Writes a warning about each failing export into the attempt's preparation log.
+pub(super) fn write_warnings(paths: &Paths, problems: Vec<(Attempt, String)>) {
+    for (attempt, why) in problems {
         let Attempt { job, task, .. } = attempt;
         tracing::warn!(%job, task, why, "cannot write logs to the job's logs.dir");
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
@@ -210,7 +214,7 @@ pub(super) fn tell(paths: &Paths, news: Vec<(Attempt, String)>) {
             "logs.dir: cannot write logs to {why}; they stay on the node, and are copied \
              when the directory is writable\n"
         );
-        // Without it, it is in the agent's log.
+        // If this fails, the agent's log still has the warning.
         let _ = file.and_then(|mut file| file.write_all(text.as_bytes()));
     }
 }

@@ -1,9 +1,9 @@
-//! The export worker of one directory and user, and the process that writes there: what has grown
-//! goes there, piece by piece.
+//! The export worker for one directory and user. It sends new log data in pieces to a writer
+//! process, which runs as that user.
 //!
-//! **Invariants:** a piece goes where the size of the file says, so that a process that was cut off
-//! and one that goes on write the same. Whatever is missing is said by a line of its own. A round
-//! may stand still for as long as the directory does; nobody waits for it.
+//! **Invariants:** the size of the destination file determines where a piece is written, so an
+//! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
+//! A round may hang as long as the directory does; no other task waits for it.
 
 use super::limits::Attempt;
 use super::progress::{Progress, StreamId};
@@ -24,64 +24,64 @@ use yard_common::limits::{
     LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_EXPORT_PIECE_BYTES_MAX, LOG_READ_BYTES_MAX,
 };
 
-/// How long one round goes on while there is more.
-const ROUND: Duration = Duration::from_secs(2);
-/// Pieces of one stream in a row; then the next one has its turn.
-const PIECES: usize = 4;
+/// How long a round continues while there is more data.
+const ROUND_DURATION: Duration = Duration::from_secs(2);
+/// The number of consecutive pieces of one stream before the next stream's turn.
+const PIECES_PER_TURN: usize = 4;
 
-/// An attempt whose output is delivered.
+/// An attempt whose logs are exported.
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub(super) attempt: Attempt,
     pub(super) export: LogExport,
-    /// Nothing more is written.
-    pub(super) over: bool,
+    /// Whether the attempt has finished, so that its logs no longer grow.
+    pub(super) is_finished: bool,
 }
 
 /// The worker of one target.
 pub(super) struct ExportWorker {
     target: Target,
-    /// Our own program.
+    /// The path of the agent's own executable.
     program: PathBuf,
     paths: Paths,
     progress: Progress,
-    writer: Option<Writing>,
-    /// Streams whose place is known.
-    known: BTreeMap<StreamId, StreamPosition>,
+    writer: Option<WriterProcess>,
+    /// The streams whose position in the destination is known.
+    positions: BTreeMap<StreamId, StreamPosition>,
 }
 
-/// Where a stream is in its file.
+/// The position of a stream in its destination file.
 struct StreamPosition {
     path: String,
     sent: ExportOffset,
-    /// The size of the file there.
+    /// The size of the destination file.
     len: u64,
-    /// Something went wrong since: more may be in the file that is not whole.
-    is_doubtful: bool,
+    /// Set after an error: the file may end with a partial write beyond `len`.
+    needs_reopen: bool,
 }
 
-/// What came of a round.
+/// The result of a round.
 pub(super) struct ExportRound {
     pub(super) worker: ExportWorker,
-    /// Attempts of which all that there was is delivered, or some.
-    pub(super) moved: Vec<Attempt>,
-    /// Attempts of which everything is delivered.
-    pub(super) whole: Vec<Attempt>,
-    /// Attempts of which something could not be, and why.
+    /// Attempts that had no error in this round.
+    pub(super) progressed: Vec<Attempt>,
+    /// Finished attempts whose logs are completely exported.
+    pub(super) complete: Vec<Attempt>,
+    /// Attempts whose export failed, with the reason.
     pub(super) failed: Vec<(Attempt, String)>,
 }
 
-/// Why a piece is not delivered.
-enum Trouble {
-    /// The system's answer, there, and for which file.
+/// Why a piece could not be exported.
+enum ExportError {
+    /// An error from the destination's file system, with the path of the file.
     Refused(Errno, String),
-    /// Of the process that writes, or of the node's own disk.
-    Here(io::Error),
+    /// An error of the writer process or of the node's own disk.
+    Local(io::Error),
 }
 
-impl From<io::Error> for Trouble {
-    fn from(error: io::Error) -> Trouble {
-        Trouble::Here(error)
+impl From<io::Error> for ExportError {
+    fn from(error: io::Error) -> ExportError {
+        ExportError::Local(error)
     }
 }
 
@@ -98,102 +98,106 @@ impl ExportWorker {
             paths: paths.clone(),
             progress: progress.clone(),
             writer: None,
-            known: BTreeMap::new(),
+            positions: BTreeMap::new(),
         }
     }
 
-    /// Where it leads.
+    /// The directory and user of this worker.
     pub(super) fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Delivers what there is.
+    /// Exports new data until none remains or `ROUND_DURATION` has passed.
     pub(super) async fn round(mut self, items: Vec<Item>) -> ExportRound {
-        let end = Instant::now() + ROUND;
+        let deadline = Instant::now() + ROUND_DURATION;
         let mut failed: BTreeMap<Attempt, String> = BTreeMap::new();
-        let mut moving: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
-        while !moving.is_empty() && Instant::now() < end {
+        let mut active: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
+        while !active.is_empty() && Instant::now() < deadline {
             for item in &items {
-                if !moving.contains(&item.attempt) {
+                if !active.contains(&item.attempt) {
                     continue;
                 }
                 match self.export_some(item).await {
                     Ok(true) => {}
-                    Ok(false) => drop(moving.remove(&item.attempt)),
-                    Err(trouble) => {
-                        moving.remove(&item.attempt);
-                        failed.insert(item.attempt, self.describe(&trouble));
+                    Ok(false) => drop(active.remove(&item.attempt)),
+                    Err(error) => {
+                        active.remove(&item.attempt);
+                        failed.insert(item.attempt, self.describe(&error));
                     }
                 }
             }
         }
-        let mut whole = Vec::new();
-        let done = |item: &&Item| {
-            item.over && !moving.contains(&item.attempt) && !failed.contains_key(&item.attempt)
+        let mut complete = Vec::new();
+        let is_drained = |item: &&Item| {
+            item.is_finished
+                && !active.contains(&item.attempt)
+                && !failed.contains_key(&item.attempt)
         };
-        let ended: Vec<&Item> = items.iter().filter(done).collect();
-        for item in ended {
+        let finished: Vec<&Item> = items.iter().filter(is_drained).collect();
+        for item in finished {
             match self.finish(item).await {
-                Ok(()) => whole.push(item.attempt),
-                Err(trouble) => drop(failed.insert(item.attempt, self.describe(&trouble))),
+                Ok(()) => complete.push(item.attempt),
+                Err(error) => drop(failed.insert(item.attempt, self.describe(&error))),
             }
         }
-        let moved = items.iter().map(|item| item.attempt);
-        let moved = moved.filter(|attempt| !failed.contains_key(attempt)).collect();
-        ExportRound { worker: self, moved, whole, failed: failed.into_iter().collect() }
+        let progressed = items.iter().map(|item| item.attempt);
+        let progressed = progressed.filter(|attempt| !failed.contains_key(attempt)).collect();
+        ExportRound { worker: self, progressed, complete, failed: failed.into_iter().collect() }
     }
 
-    /// Delivers some of an attempt. Returns whether there was anything.
-    async fn export_some(&mut self, item: &Item) -> Result<bool, Trouble> {
-        let of = item.attempt;
-        let logs = AttemptLogs::new(&self.paths, of.job, of.task, of.attempt);
+    /// Exports a few pieces of each stream of an attempt. Returns whether there was new data.
+    async fn export_some(&mut self, item: &Item) -> Result<bool, ExportError> {
+        let attempt = item.attempt;
+        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let list = logs.clone();
         let streams = blocking(move || Ok(list.streams().unwrap_or_default())).await?;
-        let (mut moved, mut refused) = (false, None);
+        let mut sent_data = false;
+        let mut refused = None;
         for stream in streams {
-            let id = (of, stream.writer, stream.kind);
+            let id = (attempt, stream.writer, stream.kind);
             if stream.size == 0 {
                 continue;
             }
-            for _ in 0..PIECES {
-                match self.piece(item, id, &logs, stream).await {
-                    Ok(true) => moved = true,
+            for _ in 0..PIECES_PER_TURN {
+                match self.export_piece(item, id, &logs, stream).await {
+                    Ok(true) => sent_data = true,
                     Ok(false) => break,
-                    // Others may have a file that takes something.
-                    Err(trouble @ Trouble::Refused(..)) => {
-                        refused.get_or_insert(trouble);
+                    // The files of other streams may still be writable.
+                    Err(error @ ExportError::Refused(..)) => {
+                        refused.get_or_insert(error);
                         break;
                     }
-                    Err(trouble) => return Err(trouble),
+                    Err(error) => return Err(error),
                 }
             }
         }
-        refused.map_or(Ok(moved), Err)
+        refused.map_or(Ok(sent_data), Err)
     }
 
-    /// Delivers the next piece of a stream. Returns whether there was one.
-    async fn piece(
+    /// Exports the next piece of a stream. Returns whether there was one.
+    async fn export_piece(
         &mut self,
         item: &Item,
         id: StreamId,
         logs: &AttemptLogs,
         stream: Stream,
-    ) -> Result<bool, Trouble> {
-        let local = logs.path(stream.writer, stream.kind);
-        let known = self.known.get(&id);
-        if known.is_none_or(|known| known.is_doubtful) {
-            let len_max = known.map(|known| known.len);
+    ) -> Result<bool, ExportError> {
+        let local_path = logs.path(stream.writer, stream.kind);
+        let position = self.positions.get(&id);
+        if position.is_none_or(|position| position.needs_reopen) {
+            let len_max = position.map(|position| position.len);
             let path = item.export.path(stream.writer, stream.kind);
-            let known = self.open(path, len_max, local.clone()).await?;
-            self.known.insert(id, known);
+            let position = self.open(path, len_max, local_path.clone()).await?;
+            self.positions.insert(id, position);
         }
-        let Some(known) = self.known.get(&id) else { return Ok(false) };
-        let Some(from) = known.sent.next(known.len) else { return Ok(false) };
+        let Some(position) = self.positions.get(&id) else { return Ok(false) };
+        let Some(from) = position.sent.next(position.len) else { return Ok(false) };
         self.progress.set(id, from);
         if from >= stream.size {
             return Ok(false);
         }
-        let (path, offset) = (known.path.clone(), known.len);
+        let path = position.path.clone();
+        let offset = position.len;
         let logs = logs.clone();
         let read = blocking(move || next_piece(&logs, stream, from)).await?;
         let (sent, data) = match read {
@@ -203,149 +207,152 @@ impl ExportWorker {
                 let marker = marker(upto - from, why);
                 let target_at = offset + marker.len() as u64;
                 let sent = ExportOffset { stream_at: upto, target_at, marker: marker.clone() };
-                // Noted first: whoever goes on after us knows what the line stands for.
+                // Record the offset first, so that a restarted agent can account for the marker.
                 let noted = sent.clone();
-                blocking(move || noted.note(&local)).await?;
+                blocking(move || noted.note(&local_path)).await?;
                 (Some(sent), marker.into_bytes())
             }
         };
         let len = data.len() as u64;
-        let answer = self.ask(&ToWriter::Write { path, offset, data }).await;
-        let Some(known) = self.known.get_mut(&id) else { return answer.map(|_| false) };
+        let answer = self.request(&ToWriter::Write { path, offset, data }).await;
+        let Some(position) = self.positions.get_mut(&id) else { return answer.map(|_| false) };
         match answer {
             Ok(_) => {
-                known.len = offset + len;
-                known.sent = sent.unwrap_or_else(|| known.sent.clone());
-                if let Some(next) = known.sent.next(known.len) {
+                position.len = offset + len;
+                position.sent = sent.unwrap_or_else(|| position.sent.clone());
+                if let Some(next) = position.sent.next(position.len) {
                     self.progress.set(id, next);
                 }
                 Ok(true)
             }
-            Err(trouble) => {
-                known.is_doubtful = true;
-                Err(trouble)
+            Err(error) => {
+                position.needs_reopen = true;
+                Err(error)
             }
         }
     }
 
-    /// Finds out where a stream is in its file, of which no more is whole than is given.
+    /// Opens a destination file and recovers the stream's position. Bytes beyond `len_max` are not
+    /// trusted.
     async fn open(
         &mut self,
         path: String,
         len_max: Option<u64>,
-        local: PathBuf,
-    ) -> Result<StreamPosition, Trouble> {
+        local_path: PathBuf,
+    ) -> Result<StreamPosition, ExportError> {
         let open = ToWriter::Open { path: path.clone(), len_max };
-        let Answer::Size(len) = self.ask(&open).await? else {
-            return Err(Trouble::Refused(Errno::EPROTO, path));
+        let Answer::Size(len) = self.request(&open).await? else {
+            return Err(ExportError::Refused(Errno::EPROTO, path));
         };
-        let is_doubtful = false;
-        let at = local.clone();
-        let noted = blocking(move || Ok(ExportOffset::read(&at))).await?;
+        let needs_reopen = false;
+        let offset_path = local_path.clone();
+        let noted = blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
         if let Some(sent) = noted {
             if sent.next(len).is_some() {
-                return Ok(StreamPosition { path, sent, len, is_doubtful });
+                return Ok(StreamPosition { path, sent, len, needs_reopen });
             }
             let begin = sent.target_at - (sent.marker.len() as u64).min(sent.target_at);
             if len >= begin && !sent.marker.is_empty() {
-                // The line itself was cut off.
-                let (data, offset) = (sent.marker.clone().into_bytes(), begin);
-                self.ask(&ToWriter::Write { path: path.clone(), offset, data }).await?;
-                return Ok(StreamPosition { path, len: sent.target_at, sent, is_doubtful });
+                // The marker line was written only in part.
+                let data = sent.marker.clone().into_bytes();
+                let offset = begin;
+                self.request(&ToWriter::Write { path: path.clone(), offset, data }).await?;
+                return Ok(StreamPosition { path, len: sent.target_at, sent, needs_reopen });
             }
-            // Somebody removed the file: it begins anew.
+            // The file was removed or truncated: export the stream from its start.
         }
-        // What somebody else has written there stays.
+        // Append, to preserve existing content of the file.
         let sent = ExportOffset { stream_at: 0, target_at: len, marker: String::new() };
         let noted = sent.clone();
-        blocking(move || noted.note(&local)).await?;
-        Ok(StreamPosition { path, sent, len, is_doubtful })
+        blocking(move || noted.note(&local_path)).await?;
+        Ok(StreamPosition { path, sent, len, needs_reopen })
     }
 
-    /// All of an attempt is there: makes it safe, and forgets it.
-    async fn finish(&mut self, item: &Item) -> Result<(), Trouble> {
-        let is = |id: &StreamId| id.0 == item.attempt;
+    /// Closes the files of a completely exported attempt, and removes its pending record.
+    async fn finish(&mut self, item: &Item) -> Result<(), ExportError> {
+        let belongs_to_attempt = |id: &StreamId| id.0 == item.attempt;
         let paths: Vec<String> = self
-            .known
+            .positions
             .iter()
-            .filter(|(id, _)| is(id))
-            .map(|(_, known)| known.path.clone())
+            .filter(|(id, _)| belongs_to_attempt(id))
+            .map(|(_, position)| position.path.clone())
             .collect();
         for path in paths {
-            self.ask(&ToWriter::Close(path)).await?;
+            self.request(&ToWriter::Close(path)).await?;
         }
-        self.known.retain(|id, _| !is(id));
+        self.positions.retain(|id, _| !belongs_to_attempt(id));
         self.progress.forget(item.attempt);
-        let (of, bytes_max) = (item.attempt, item.export.bytes_max);
-        let directory = of.directory(&self.paths);
-        let logs = AttemptLogs::new(&self.paths, of.job, of.task, of.attempt);
+        let attempt = item.attempt;
+        let bytes_max = item.export.bytes_max;
+        let directory = attempt.directory(&self.paths);
+        let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let work = move || {
-            // What waited to be delivered was left by those who keep bounds.
+            // The size limit spared unexported data until now.
             bound_all(&logs, bytes_max);
             LogExport::over(&directory)
         };
         Ok(blocking(work).await?)
     }
 
-    async fn ask(&mut self, message: &ToWriter) -> Result<Answer, Trouble> {
+    async fn request(&mut self, message: &ToWriter) -> Result<Answer, ExportError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => {
-                self.known.values_mut().for_each(|known| known.is_doubtful = true);
-                Writing::start(&self.program, &self.target).await?
+                self.positions.values_mut().for_each(|position| position.needs_reopen = true);
+                WriterProcess::start(&self.program, &self.target).await?
             }
         };
-        let answer = writer.ask(message).await?;
+        let answer = writer.request(message).await?;
         self.writer = Some(writer);
         match answer {
             Answer::Failed(errno) => {
-                Err(Trouble::Refused(Errno::from_raw(errno), message.path().to_string()))
+                Err(ExportError::Refused(Errno::from_raw(errno), message.path().to_string()))
             }
             answer @ (Answer::Size(_) | Answer::Done) => Ok(answer),
         }
     }
 
-    /// What is wrong, for people.
-    fn describe(&self, trouble: &Trouble) -> String {
+    /// Describes an error for users.
+    fn describe(&self, error: &ExportError) -> String {
         let dir = &self.target.dir;
-        match trouble {
-            // What the system says of links and pipes helps nobody.
-            Trouble::Refused(
+        match error {
+            // The system's messages for symlinks and FIFOs would be confusing.
+            ExportError::Refused(
                 Errno::ELOOP | Errno::EINVAL | Errno::EISDIR | Errno::ENOTDIR | Errno::ENXIO,
                 path,
             ) => format!(
                 "{dir}/{path}: the file or its directory was replaced by another type of file"
             ),
-            Trouble::Refused(errno, _) => format!("{dir}: {}", errno.desc()),
-            Trouble::Here(error) => format!("{dir}: {error}"),
+            ExportError::Refused(errno, _) => format!("{dir}: {}", errno.desc()),
+            ExportError::Local(error) => format!("{dir}: {error}"),
         }
     }
 }
 
-/// The process that writes. It ends with its input.
-struct Writing {
+/// The process that writes to the destination. It exits when its stdin closes.
+struct WriterProcess {
     _child: Child,
     input: ChildStdin,
     output: ChildStdout,
 }
 
-impl Writing {
-    async fn start(program: &PathBuf, target: &Target) -> io::Result<Writing> {
+impl WriterProcess {
+    async fn start(program: &PathBuf, target: &Target) -> io::Result<WriterProcess> {
         let mut command = Command::new(program);
         command.arg("deliver").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn()?;
-        let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-        let input = child.stdin.take().ok_or_else(gone)?;
-        let output = child.stdout.take().ok_or_else(gone)?;
-        let mut writing = Writing { _child: child, input, output };
+        let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
+        let input = child.stdin.take().ok_or_else(broken_pipe)?;
+        let output = child.stdout.take().ok_or_else(broken_pipe)?;
+        let mut process = WriterProcess { _child: child, input, output };
         let mut frame = Vec::new();
         write_frame(&mut frame, target)?;
-        writing.input.write_all(&frame).await?;
-        Ok(writing)
+        process.input.write_all(&frame).await?;
+        Ok(process)
     }
 
-    async fn ask(&mut self, message: &ToWriter) -> io::Result<Answer> {
+    async fn request(&mut self, message: &ToWriter) -> io::Result<Answer> {
         let mut frame = Vec::new();
         write_frame(&mut frame, message)?;
         self.input.write_all(&frame).await?;
@@ -362,13 +369,13 @@ impl Writing {
     }
 }
 
-/// What comes next in a stream, as much as is written at a time.
+/// Reads the next gap of a stream, or as many bytes as fit into one write.
 fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece> {
     let reader = logs.open(stream.writer, stream.kind).map_err(io::Error::other)?;
     let mut data = Vec::new();
     while data.len() + LOG_READ_BYTES_MAX <= LOG_EXPORT_PIECE_BYTES_MAX {
-        let at = from.saturating_add(data.len() as u64);
-        match reader.read(at, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
+        let offset = from.saturating_add(data.len() as u64);
+        match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             Piece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
             Piece::Gap { upto, why } if data.is_empty() => return Ok(Piece::Gap { upto, why }),
             Piece::Bytes(_) | Piece::Gap { .. } => break,
@@ -377,7 +384,7 @@ fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece
     Ok(Piece::Bytes(data))
 }
 
-/// The line that stands where bytes are missing.
+/// The line that replaces missing bytes.
 fn marker(bytes: u64, why: &str) -> String {
     let why = match why {
         BOUNDED => "the job wrote them faster than this directory accepted them",
@@ -389,7 +396,7 @@ fn marker(bytes: u64, why: &str) -> String {
     }
 }
 
-/// Runs what may wait for the node's own disk where nobody else waits.
+/// Runs disk I/O on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,4 +1,4 @@
-//! Size limits and timestamps of the output of all attempts that run.
+//! Enforces the size limits on the logs of running attempts, and records their timestamps.
 
 use super::progress::Progress;
 use crate::driver::{AssignmentStatus, Released};
@@ -17,7 +17,7 @@ use yard_common::spec::storage::Logs;
 use yard_core::agent::{AssignmentId, Chain};
 use yard_runtime::files;
 
-/// One attempt of a task with output here.
+/// One attempt of a task that has logs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Attempt {
     pub(super) job: JobId,
@@ -26,55 +26,55 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// The directory of its output.
+    /// The directory of the attempt's logs.
     pub(super) fn directory(self, paths: &Paths) -> std::path::PathBuf {
         paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
-    /// Where its output is delivered to; none: nowhere, or all of it has been.
+    /// The attempt's pending log export; `None` if it has no export, or that is complete.
     pub(super) fn export(self, paths: &Paths) -> Option<LogExport> {
         LogExport::noted(&self.directory(paths))
     }
 }
 
-/// What there was to look at.
+/// The result of one scan.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LogScan {
-    /// Attempts that run.
+    /// Attempts that are running.
     pub(super) running: Vec<Attempt>,
-    /// Attempts that have ended since the last look.
+    /// Attempts that have finished since the last scan.
     pub(super) ended: Vec<Attempt>,
-    /// Those of both whose output is delivered to a directory, and whether they have ended.
-    pub(super) delivered: Vec<(Attempt, LogExport, bool)>,
+    /// The attempts of both lists that have a pending export, and whether each has finished.
+    pub(super) exported: Vec<(Attempt, LogExport, bool)>,
 }
 
-/// Looks at files again and again.
+/// Scans the log files of this node's assignments.
 #[derive(Debug)]
 pub(super) struct OutputMonitor {
     paths: Paths,
     retention: Retention,
     assigned: BTreeMap<AssignmentId, Assigned>,
-    /// Streams of attempts that run.
-    known: BTreeMap<(Attempt, Writer, Kind), StreamState>,
-    /// Whether the disk makes no holes; told once.
-    unbounded: bool,
-    /// What was delivered.
+    /// The streams of running attempts.
+    streams: BTreeMap<(Attempt, Writer, Kind), StreamState>,
+    /// Set, with one warning, if the file system does not support hole punching.
+    cannot_punch_holes: bool,
+    /// How far each stream has been exported.
     progress: Progress,
 }
 
-/// An assignment that is held.
+/// The log settings and progress of an assignment on this node.
 #[derive(Debug)]
 struct Assigned {
     job: JobId,
     chain: Chain,
     bytes_max: u64,
-    /// Whether the output goes to a directory of the user's as well.
-    is_delivered: bool,
-    /// Tasks of the chain that had ended at the last look.
+    /// Whether the logs are also exported to a user's directory.
+    is_exported: bool,
+    /// The number of the chain's tasks that had finished at the last scan.
     ended: u32,
 }
 
-/// What is known of a stream.
+/// The last observed size of a stream, and its timestamps.
 #[derive(Debug, Default)]
 struct StreamState {
     size: u64,
@@ -87,78 +87,82 @@ impl OutputMonitor {
             paths: paths.clone(),
             retention: Retention::new(paths),
             assigned: BTreeMap::new(),
-            known: BTreeMap::new(),
-            unbounded: false,
+            streams: BTreeMap::new(),
+            cannot_punch_holes: false,
             progress,
         }
     }
 
-    /// Looks at what runs, and for the last time at what has ended.
-    pub(super) fn look(
+    /// Checks the logs of running attempts, and those of finished attempts one last time.
+    pub(super) fn scan(
         &mut self,
-        shares: &[AssignmentStatus],
+        statuses: &[AssignmentStatus],
         released: Vec<Released>,
         wall_ms: u64,
     ) -> LogScan {
-        let mut looked = LogScan::default();
-        for share in shares.iter().filter(|share| share.started > 0) {
-            let Some(assigned) = self.assigned(share.id) else { continue };
-            let (job, bytes_max, is_delivered) =
-                (assigned.job, assigned.bytes_max, assigned.is_delivered);
-            let from = std::mem::replace(&mut assigned.ended, share.ended);
-            let tasks: Vec<_> = assigned.chain.slice(from, share.started).tasks().collect();
-            for (position, (task, attempt)) in (from..).zip(tasks) {
+        let mut scan = LogScan::default();
+        for status in statuses.iter().filter(|status| status.started > 0) {
+            let Some(assigned) = self.assigned(status.id) else { continue };
+            let job = assigned.job;
+            let bytes_max = assigned.bytes_max;
+            let is_exported = assigned.is_exported;
+            let first_unfinished = std::mem::replace(&mut assigned.ended, status.ended);
+            let tasks: Vec<_> =
+                assigned.chain.slice(first_unfinished, status.started).tasks().collect();
+            for (position, (task, attempt)) in (first_unfinished..).zip(tasks) {
                 let attempt = Attempt { job, task, attempt };
-                let over = position < share.ended;
-                let delivered = is_delivered && self.find_export(attempt, over, &mut looked);
-                self.look_at(attempt, bytes_max, wall_ms, (over, delivered));
-                match over {
-                    true => self.over(attempt, &mut looked),
-                    false => looked.running.push(attempt),
+                let is_finished = position < status.ended;
+                let exported = is_exported && self.find_export(attempt, is_finished, &mut scan);
+                self.check_streams(attempt, bytes_max, wall_ms, (is_finished, exported));
+                if is_finished {
+                    self.mark_finished(attempt, &mut scan);
+                } else {
+                    scan.running.push(attempt);
                 }
             }
         }
         for Released { id, job, chain } in released {
             let assigned = self.assigned.remove(&id);
-            // Of an assignment that was never looked at, nothing is known.
-            let is_delivered = assigned.as_ref().is_none_or(|assigned| assigned.is_delivered);
-            let from = assigned.as_ref().map_or(0, |assigned| assigned.ended);
+            // An assignment that was never scanned may have an export.
+            let is_exported = assigned.as_ref().is_none_or(|assigned| assigned.is_exported);
+            let first_unfinished = assigned.as_ref().map_or(0, |assigned| assigned.ended);
             let bytes_max =
                 assigned.map_or(Logs::DEFAULT.max_per_rank.0, |assigned| assigned.bytes_max);
-            let tasks: Vec<_> = chain.slice(from, chain.len()).tasks().collect();
+            let tasks: Vec<_> = chain.slice(first_unfinished, chain.len()).tasks().collect();
             for (task, attempt) in tasks {
                 let attempt = Attempt { job, task, attempt };
-                let delivered = is_delivered && self.find_export(attempt, true, &mut looked);
-                self.look_at(attempt, bytes_max, wall_ms, (true, delivered));
-                self.over(attempt, &mut looked);
+                let exported = is_exported && self.find_export(attempt, true, &mut scan);
+                self.check_streams(attempt, bytes_max, wall_ms, (true, exported));
+                self.mark_finished(attempt, &mut scan);
             }
         }
-        let held: BTreeSet<AssignmentId> = shares.iter().map(|share| share.id).collect();
+        let held: BTreeSet<AssignmentId> = statuses.iter().map(|status| status.id).collect();
         self.assigned.retain(|id, _| held.contains(id));
-        looked
+        scan
     }
 
-    /// Whether the output of an attempt is delivered; if so, that is among what was found.
-    fn find_export(&self, attempt: Attempt, over: bool, looked: &mut LogScan) -> bool {
+    /// Adds an attempt's pending export to the scan. Returns whether it has one.
+    fn find_export(&self, attempt: Attempt, is_finished: bool, scan: &mut LogScan) -> bool {
         let Some(export) = attempt.export(&self.paths) else { return false };
-        looked.delivered.push((attempt, export, over));
+        scan.exported.push((attempt, export, is_finished));
         true
     }
 
-    fn over(&mut self, attempt: Attempt, looked: &mut LogScan) {
-        self.known.retain(|(of, ..), _| *of != attempt);
-        looked.ended.push(attempt);
+    fn mark_finished(&mut self, attempt: Attempt, scan: &mut LogScan) {
+        self.streams.retain(|(owner, ..), _| *owner != attempt);
+        scan.ended.push(attempt);
     }
 
-    /// What is known of an assignment; none: its orders cannot be read.
+    /// The state of an assignment, loaded on first use; `None` if its orders cannot be read.
     fn assigned(&mut self, id: AssignmentId) -> Option<&mut Assigned> {
         if !self.assigned.contains_key(&id) {
             let path = self.paths.shim(id).join(DETAIL);
             let orders =
                 Orders::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()?;
-            let (job, chain) = (orders.assignment.job, orders.chain);
+            let job = orders.assignment.job;
+            let chain = orders.chain;
             let output = orders.assignment.launch().ok()?.output;
-            // Without the note it is kept as by default.
+            // If this fails, the default retention applies.
             if let Err(error) = self.retention.note(job, output.keep_ms) {
                 tracing::warn!(
                     %job,
@@ -166,38 +170,44 @@ impl OutputMonitor {
                     "cannot record a job's log retention period; using the default"
                 );
             }
-            let (bytes_max, is_delivered) = (output.bytes_max, output.dir.is_some());
-            self.assigned.insert(id, Assigned { job, chain, bytes_max, is_delivered, ended: 0 });
+            let bytes_max = output.bytes_max;
+            let is_exported = output.dir.is_some();
+            self.assigned.insert(id, Assigned { job, chain, bytes_max, is_exported, ended: 0 });
         }
         self.assigned.get_mut(&id)
     }
 
-    fn look_at(
+    fn check_streams(
         &mut self,
         attempt: Attempt,
         bytes_max: u64,
         wall_ms: u64,
-        (over, is_delivered): (bool, bool),
+        (is_finished, is_exported): (bool, bool),
     ) {
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
-        // One that never wrote has no directory.
+        // An attempt that never wrote logs has no directory.
         let Ok(streams) = logs.streams() else { return };
-        for (at, stream) in streams.iter().enumerate() {
-            // Of what came and went between two looks the file itself says when that was.
-            let is_new = !self.known.contains_key(&(attempt, stream.writer, stream.kind));
-            let noted = match over && is_new {
-                true => Ok(()),
-                false => self.note(&logs, attempt, *stream, wall_ms),
+        for (index, stream) in streams.iter().enumerate() {
+            // For an attempt that ran entirely between two scans, the file's mtime is the
+            // timestamp.
+            let is_new = !self.streams.contains_key(&(attempt, stream.writer, stream.kind));
+            let noted = if is_finished && is_new {
+                Ok(())
+            } else {
+                self.record_size(&logs, attempt, *stream, wall_ms)
             };
-            let own_max = share_of(&streams, at, bytes_max);
-            let bounded = noted.and_then(|()| match stream.size > own_max && !self.unbounded {
-                true => self.bound(&logs, attempt, stream, own_max, is_delivered),
-                false => Ok(()),
+            let stream_max = share_of(&streams, index, bytes_max);
+            let bounded = noted.and_then(|()| {
+                if stream.size > stream_max && !self.cannot_punch_holes {
+                    self.enforce_limit(&logs, attempt, stream, stream_max, is_exported)
+                } else {
+                    Ok(())
+                }
             });
             match bounded {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                    self.unbounded = true;
+                    self.cannot_punch_holes = true;
                     tracing::warn!(
                         "cannot enforce logs.max_per_rank: the file system of the agent's \
                          directory does not support hole punching"
@@ -217,26 +227,25 @@ impl OutputMonitor {
         }
     }
 
-    fn bound(
+    fn enforce_limit(
         &self,
         logs: &AttemptLogs,
         attempt: Attempt,
         stream: &Stream,
         bytes_max: u64,
-        is_delivered: bool,
+        is_exported: bool,
     ) -> io::Result<()> {
         let path = logs.path(stream.writer, stream.kind);
-        match is_delivered {
-            true => {
-                let delivered = self.progress.of((attempt, stream.writer, stream.kind));
-                bound_behind(&path, bytes_max, delivered).map(drop)
-            }
-            false => bound(&path, bytes_max).map(drop),
+        if is_exported {
+            let exported = self.progress.of((attempt, stream.writer, stream.kind));
+            bound_behind(&path, bytes_max, exported).map(drop)
+        } else {
+            bound(&path, bytes_max).map(drop)
         }
     }
 
-    /// Notes that a stream has grown, or that the job cut it off.
-    fn note(
+    /// Records that a stream has grown, or that the job truncated it.
+    fn record_size(
         &mut self,
         logs: &AttemptLogs,
         attempt: Attempt,
@@ -247,18 +256,18 @@ impl OutputMonitor {
             return Ok(());
         }
         let path = logs.path(stream.writer, stream.kind);
-        let known = self
-            .known
+        let state = self
+            .streams
             .entry((attempt, stream.writer, stream.kind))
             .or_insert_with(|| StreamState { size: 0, times: Times::read(&path) });
-        if stream.size < known.size {
-            return logs.rebase(stream, known.size);
+        if stream.size < state.size {
+            return logs.rebase(stream, state.size);
         }
-        if stream.size == known.size {
+        if stream.size == state.size {
             return Ok(());
         }
-        known.size = stream.size;
-        known.times.note(&path, stream.size, wall_ms)
+        state.size = stream.size;
+        state.times.note(&path, stream.size, wall_ms)
     }
 }
 
@@ -286,7 +295,7 @@ mod tests {
     }
 
     fn assigned(chain: Chain) -> Assigned {
-        Assigned { job: JOB, chain, bytes_max: MAX, is_delivered: true, ended: 0 }
+        Assigned { job: JOB, chain, bytes_max: MAX, is_exported: true, ended: 0 }
     }
 
     /// A node that holds a chain of three tasks.
@@ -302,16 +311,16 @@ mod tests {
 
     impl Node {
         fn write(&self, task: TaskIndex, name: &str, bytes: &[u8]) {
-            let at = self.paths.attempt_logs(JOB, task, AttemptNumber(1));
-            std::fs::create_dir_all(&at).unwrap();
+            let log_dir = self.paths.attempt_logs(JOB, task, AttemptNumber(1));
+            std::fs::create_dir_all(&log_dir).unwrap();
             let mut options = std::fs::OpenOptions::new();
-            let mut file = options.append(true).create(true).open(at.join(name)).unwrap();
+            let mut file = options.append(true).create(true).open(log_dir.join(name)).unwrap();
             io::Write::write_all(&mut file, bytes).unwrap();
         }
 
-        fn look(&mut self, started: u32, ended: u32, wall_ms: u64) -> LogScan {
+        fn scan(&mut self, started: u32, ended: u32, wall_ms: u64) -> LogScan {
             let state = AssignmentState::Running;
-            let share = AssignmentStatus {
+            let status = AssignmentStatus {
                 id: id(),
                 job: JOB,
                 state,
@@ -323,7 +332,7 @@ mod tests {
                 stuck: None,
                 preparing: None,
             };
-            self.monitor.look(&[share], Vec::new(), wall_ms)
+            self.monitor.scan(&[status], Vec::new(), wall_ms)
         }
 
         fn logs(&self, task: TaskIndex) -> AttemptLogs {
@@ -332,35 +341,35 @@ mod tests {
     }
 
     #[test]
-    fn each_task_of_a_chain_is_looked_at_until_it_has_ended() {
+    fn each_task_of_a_chain_is_scanned_until_it_finishes() {
         let mut node = node();
-        assert_eq!(node.look(0, 0, 1), LogScan::default());
+        assert_eq!(node.scan(0, 0, 1), LogScan::default());
         let running = |task| LogScan { running: vec![attempt(task)], ..LogScan::default() };
-        assert_eq!(node.look(1, 0, 2), running(0));
+        assert_eq!(node.scan(1, 0, 2), running(0));
         let both =
             LogScan { running: vec![attempt(1)], ended: vec![attempt(0)], ..LogScan::default() };
-        assert_eq!(node.look(2, 1, 3), both);
-        assert_eq!(node.look(2, 1, 4), running(1));
-        // Let go before anybody looked again.
+        assert_eq!(node.scan(2, 1, 3), both);
+        assert_eq!(node.scan(2, 1, 4), running(1));
+        // The assignment is released before the next scan.
         let chain = node.monitor.assigned[&id()].chain.clone();
         let released = Released { id: id(), job: JOB, chain };
-        let looked = node.monitor.look(&[], vec![released.clone()], 5);
+        let scan = node.monitor.scan(&[], vec![released.clone()], 5);
         let ended = vec![attempt(1), attempt(2)];
-        assert_eq!(looked, LogScan { ended, ..LogScan::default() });
-        // And one that nobody ever saw.
-        let looked = node.monitor.look(&[], vec![released], 6);
-        assert_eq!(looked.ended, [attempt(0), attempt(1), attempt(2)]);
-        assert!(node.monitor.known.is_empty());
+        assert_eq!(scan, LogScan { ended, ..LogScan::default() });
+        // An assignment that was never scanned.
+        let scan = node.monitor.scan(&[], vec![released], 6);
+        assert_eq!(scan.ended, [attempt(0), attempt(1), attempt(2)]);
+        assert!(node.monitor.streams.is_empty());
     }
 
     #[test]
     fn growth_is_noted_with_its_time() {
         let mut node = node();
         node.write(0, "0.out", b"abc");
-        node.look(1, 0, 1_000);
-        node.look(1, 0, 2_000);
+        node.scan(1, 0, 1_000);
+        node.scan(1, 0, 2_000);
         node.write(0, "0.out", b"de");
-        node.look(1, 0, 3_000);
+        node.scan(1, 0, 3_000);
         let reader = node.logs(0).open(Writer::Rank(0), Kind::Out).unwrap();
         let times = reader.times();
         assert_eq!(times.of(2).map(|mark| mark.wall_ms), Some(1_000));
@@ -368,26 +377,26 @@ mod tests {
     }
 
     #[test]
-    fn both_streams_of_a_rank_share_one_bound() {
+    fn both_streams_of_a_rank_share_one_limit() {
         use std::os::unix::fs::MetadataExt;
         let mut node = node();
         for name in ["0.out", "0.err", "1.out"] {
             node.write(0, name, &vec![b'x'; 4 * MAX as usize]);
         }
-        node.look(1, 0, 1_000);
-        let held = |writer, kind| {
-            let found = std::fs::metadata(node.logs(0).path(writer, kind)).unwrap();
-            assert_eq!(found.len(), 4 * MAX);
-            found.blocks() * 512
+        node.scan(1, 0, 1_000);
+        let disk_bytes = |writer, kind| {
+            let metadata = std::fs::metadata(node.logs(0).path(writer, kind)).unwrap();
+            assert_eq!(metadata.len(), 4 * MAX);
+            metadata.blocks() * 512
         };
-        let both = held(Writer::Rank(0), Kind::Out) + held(Writer::Rank(0), Kind::Err);
+        let both = disk_bytes(Writer::Rank(0), Kind::Out) + disk_bytes(Writer::Rank(0), Kind::Err);
         assert!(both <= MAX, "{both}");
-        let alone = held(Writer::Rank(1), Kind::Out);
+        let alone = disk_bytes(Writer::Rank(1), Kind::Out);
         assert!(alone <= MAX && alone > MAX / 2, "{alone}");
     }
 
     #[test]
-    fn what_is_not_delivered_stays_on_the_node() {
+    fn unexported_logs_stay_on_the_node() {
         use std::os::unix::fs::MetadataExt;
         let mut node = node();
         let export = LogExport {
@@ -397,30 +406,30 @@ mod tests {
             bytes_max: MAX,
         };
         node.write(0, "0.out", &vec![b'x'; 4 * MAX as usize]);
-        let at = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
-        export.note(&at).unwrap();
-        let looked = node.look(1, 0, 1_000);
-        assert_eq!(looked.delivered, [(attempt(0), export.clone(), false)]);
-        let held = || std::fs::metadata(at.join("0.out")).unwrap().blocks() * 512;
-        assert!(held() >= 4 * MAX);
+        let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
+        export.note(&log_dir).unwrap();
+        let scan = node.scan(1, 0, 1_000);
+        assert_eq!(scan.exported, [(attempt(0), export.clone(), false)]);
+        let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;
+        assert!(disk_bytes() >= 4 * MAX);
         let stream = (attempt(0), Writer::Rank(0), Kind::Out);
         node.monitor.progress.set(stream, 4 * MAX);
-        node.look(1, 0, 2_000);
-        assert!(held() <= MAX, "{}", held());
-        // What has ended is told of until all is delivered.
-        assert_eq!(node.look(1, 1, 3_000).delivered, [(attempt(0), export, true)]);
+        node.scan(1, 0, 2_000);
+        assert!(disk_bytes() <= MAX, "{}", disk_bytes());
+        // The scan also lists the pending export of an attempt that has just finished.
+        assert_eq!(node.scan(1, 1, 3_000).exported, [(attempt(0), export, true)]);
     }
 
     #[test]
-    fn output_that_became_shorter_goes_on_behind_what_was_seen() {
+    fn a_truncated_log_continues_after_its_previous_size() {
         let mut node = node();
         node.write(0, "0.out", b"0123456789");
-        node.look(1, 0, 1_000);
+        node.scan(1, 0, 1_000);
         let path = node.logs(0).path(Writer::Rank(0), Kind::Out);
         std::fs::OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
-        node.look(1, 0, 2_000);
+        node.scan(1, 0, 2_000);
         node.write(0, "0.out", b"new");
-        node.look(1, 0, 3_000);
+        node.scan(1, 0, 3_000);
         assert_eq!(node.logs(0).streams().unwrap()[0].size, 13);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 
-/// It is kept in memory only.
+/// Attempts whose logs must be replicated again. The queue is kept in memory only.
 #[derive(Debug, Default)]
 pub(crate) struct LostLogs(Mutex<BTreeSet<Attempt>>);
 

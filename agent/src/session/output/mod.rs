@@ -1,9 +1,9 @@
-//! Background work on output: its files are kept within their limits, when they grow is noted,
-//! members get replicas for when this machine is gone, directories of users get all of it, and what
-//! is old goes. Before a machine is deleted, all of it is copied to the coordinators.
+//! Background work on logs: enforces their size limits, records timestamps, sends replicas to the
+//! coordinators, exports them to users' directories, and removes old ones. Before a machine is
+//! deleted, all logs and outputs are copied to the coordinators.
 //!
-//! Ranks write to files by themselves and notice nothing of it. All of it may be late, and none of
-//! it ends the agent.
+//! Ranks write directly to their log files, and are unaffected by this work. Any of it may be
+//! delayed, and no I/O error in it stops the agent.
 
 mod evacuate;
 mod export;
@@ -35,28 +35,28 @@ use yard_agent_sys::wall_ms;
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How often sizes are looked at: so exact it is known when something was written.
-const LOOK: Duration = Duration::from_secs(1);
-/// How often copies are sent.
-const COPY: Duration = Duration::from_secs(2);
+/// How often log sizes are checked, which is the resolution of log timestamps.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// How often replicas are sent.
+const REPLICATION_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stopping agent may take to replicate the logs of the last attempts.
-const FLUSH: Duration = Duration::from_secs(2);
-/// How often old output is removed.
-const REMOVE: Duration = Duration::from_secs(600);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often old logs are removed.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Looks after output until it is stopped.
+/// Maintains the logs until it is stopped.
 ///
 /// # Errors
-/// If the driver has ended.
+/// If the driver has exited.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
     let mut work = JoinSet::new();
     let flush_timeout = async {
         stop.cancelled().await;
-        sleep(FLUSH).await;
+        sleep(FLUSH_TIMEOUT).await;
     };
     let result = tokio::select! {
         () = flush_timeout => Ok(()),
-        result = look_after(&shared, &mut work, &stop) => result,
+        result = maintain_logs(&shared, &mut work, &stop) => result,
         never = evacuate::run(&shared) => match never {},
     };
     work.abort_all();
@@ -64,73 +64,78 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
     result
 }
 
-/// Work that goes on beside the looks.
-enum Done {
-    Copied(LogReplicator),
-    Delivered(Box<ExportRound>),
-    /// Old output went; so much of what is left is to be delivered.
+/// The result of a background task that runs concurrently with the scans.
+enum WorkResult {
+    Replicated(LogReplicator),
+    Exported(Box<ExportRound>),
+    /// Old logs were removed. Holds the pending exports among the remaining ones.
     Removed(Vec<(Attempt, LogExport)>),
-    Told,
+    Warned,
 }
 
-async fn look_after(
+async fn maintain_logs(
     shared: &Arc<Shared>,
-    work: &mut JoinSet<Done>,
+    work: &mut JoinSet<WorkResult>,
     stop: &CancellationToken,
 ) -> Result<(), Fatal> {
     let progress = Progress::default();
     let mut monitor = OutputMonitor::new(&shared.paths, progress.clone());
     let mut exporter = LogExporter::new(&shared.paths, shared.program.clone(), progress);
     let mut replicator = Some(LogReplicator::new(shared));
-    // Attempts that ended since the last round of copies.
+    // Attempts that finished since the last round of replication.
     let mut ended: BTreeSet<Attempt> = BTreeSet::new();
     let mut running: Vec<Attempt> = Vec::new();
-    let (mut looks, mut copies, mut removals) = (every(LOOK), every(COPY), every(REMOVE));
-    let mut removes = false;
+    let mut scans = every(SCAN_INTERVAL);
+    let mut replications = every(REPLICATION_INTERVAL);
+    let mut removals = every(RETENTION_INTERVAL);
+    let mut is_removing = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            _ = looks.tick() => {
-                let looked;
-                (monitor, looked) = scan(shared, monitor).await?;
-                running = looked.running;
-                let room = LOG_REPLICA_ENDING_MAX.saturating_sub(ended.len());
-                ended.extend(looked.ended.into_iter().take(room));
-                let news = exporter.go_on(looked.delivered, work);
-                tell(shared, news, work);
-                tell_late(shared, &exporter);
-                if !removes && exporter.has_room_again() {
+            _ = scans.tick() => {
+                let log_scan;
+                (monitor, log_scan) = scan(shared, monitor).await?;
+                running = log_scan.running;
+                let capacity = LOG_REPLICA_ENDING_MAX.saturating_sub(ended.len());
+                ended.extend(log_scan.ended.into_iter().take(capacity));
+                let problems = exporter.start_rounds(log_scan.exported, work);
+                warn_users(shared, problems, work);
+                publish_late_exports(shared, &exporter);
+                if !is_removing && exporter.should_rescan() {
                     removals.reset_immediately();
                 }
             }
-            _ = copies.tick(), if replicator.is_some() => {
+            _ = replications.tick(), if replicator.is_some() => {
                 if let Some(replicator) = replicator.take() {
                     ended.extend(shared.lost_logs.take(replicator.backlog() + ended.len()));
-                    let (running, ended) = (running.clone(), std::mem::take(&mut ended));
-                    work.spawn(async move { Done::Copied(replicator.round(running, ended).await) });
+                    let running = running.clone();
+                    let ended = std::mem::take(&mut ended);
+                    work.spawn(async move {
+                        WorkResult::Replicated(replicator.round(running, ended).await)
+                    });
                 }
             }
-            _ = removals.tick(), if !removes => {
-                removes = true;
+            _ = removals.tick(), if !is_removing => {
+                is_removing = true;
                 begin_removal(shared, work);
             }
             Some(done) = work.join_next(), if !work.is_empty() => match done {
-                Ok(Done::Copied(back)) => replicator = Some(back),
-                Ok(Done::Delivered(rounded)) => {
-                    let news = exporter.back(*rounded);
-                    tell(shared, news, work);
-                    tell_late(shared, &exporter);
+                Ok(WorkResult::Replicated(returned)) => replicator = Some(returned),
+                Ok(WorkResult::Exported(round)) => {
+                    let problems = exporter.on_round_finished(*round);
+                    warn_users(shared, problems, work);
+                    publish_late_exports(shared, &exporter);
                 }
-                Ok(Done::Removed(left)) => {
-                    removes = false;
-                    exporter.found(left);
+                Ok(WorkResult::Removed(pending)) => {
+                    is_removing = false;
+                    exporter.resume(pending);
                 }
-                Ok(Done::Told) => {}
+                Ok(WorkResult::Warned) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(shared));
-                    exporter.cut_off();
-                    removes = false;
+                    exporter.drop_interrupted_workers();
+                    is_removing = false;
                 }
             },
         }
@@ -150,63 +155,67 @@ async fn scan(
     shared: &Shared,
     mut monitor: OutputMonitor,
 ) -> Result<(OutputMonitor, LogScan), Fatal> {
-    let (_, shares) = shared.driver.shares().await.map_err(|_| Fatal::Driver)?;
+    let (_, statuses) = shared.driver.shares().await.map_err(|_| Fatal::Driver)?;
     let released = shared.driver.released().await.map_err(|_| Fatal::Driver)?;
     let scan = move || {
-        let scan = monitor.look(&shares, released, wall_ms());
+        let scan = monitor.scan(&statuses, released, wall_ms());
         (monitor, scan)
     };
     spawn_blocking(scan).await.map_err(|_| Fatal::Driver)
 }
 
 /// Waits for the round of replication that is in progress.
-async fn finish_round(work: &mut JoinSet<Done>) -> Option<LogReplicator> {
+async fn finish_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
     loop {
-        if let Done::Copied(replicator) = work.join_next().await?.ok()? {
+        if let WorkResult::Replicated(replicator) = work.join_next().await?.ok()? {
             return Some(replicator);
         }
     }
 }
 
-/// Removes old output, and looks what of the rest is to be delivered.
-fn begin_removal(shared: &Arc<Shared>, work: &mut JoinSet<Done>) {
+/// Spawns a task that removes old logs, and finds the pending exports among the rest.
+fn begin_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
     let paths = shared.paths.clone();
     work.spawn(async move {
-        // What it could not do, it does the next time.
+        // A failed removal is retried at the next interval.
         let removed = spawn_blocking(move || {
             remove(&Retention::new(&paths));
-            export::left(&paths)
+            export::find_pending(&paths)
         });
-        Done::Removed(removed.await.unwrap_or_default())
+        WorkResult::Removed(removed.await.unwrap_or_default())
     });
 }
 
-/// Tells people of deliveries that do not work.
-fn tell(shared: &Arc<Shared>, news: Vec<(Attempt, String)>, work: &mut JoinSet<Done>) {
-    if !news.is_empty() {
+/// Writes warnings about failing exports into the logs of their attempts.
+fn warn_users(
+    shared: &Arc<Shared>,
+    problems: Vec<(Attempt, String)>,
+    work: &mut JoinSet<WorkResult>,
+) {
+    if !problems.is_empty() {
         let paths = shared.paths.clone();
         work.spawn(async move {
-            // It is in the agent's log in any case.
-            let _ = spawn_blocking(move || export::tell(&paths, news)).await;
-            Done::Told
+            // Ignore a failure: the warning is only informational.
+            let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
+            WorkResult::Warned
         });
     }
 }
 
-/// Shows with the node, and with the job, whose output does not arrive.
-fn tell_late(shared: &Shared, exporter: &LogExporter) {
-    let told = |(attempt, why): (&Attempt, &String)| v1::LateOutput {
+/// Publishes the stalled and failing exports, which are shown with the node and with the job.
+fn publish_late_exports(shared: &Shared, exporter: &LogExporter) {
+    let to_proto = |(attempt, why): (&Attempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
         attempt: attempt.attempt.0,
         text: why.clone(),
         node: shared.name.clone(),
     };
-    let late: Vec<_> = exporter.late().iter().map(told).take(LATE_TOLD_MAX).collect();
+    let late: Vec<_> = exporter.late().iter().map(to_proto).take(LATE_TOLD_MAX).collect();
     shared.late_output.send_if_modified(|old| {
-        let is_news = *old != late;
+        let has_changed = *old != late;
         *old = late;
-        is_news
+        has_changed
     });
 }
 
@@ -214,7 +223,8 @@ fn remove(retention: &Retention) {
     for freed in [retention.by_age(SystemTime::now()), retention.by_share()] {
         match freed {
             Ok(freed) if freed.attempts > 0 => {
-                let (attempts, bytes) = (freed.attempts, freed.bytes);
+                let attempts = freed.attempts;
+                let bytes = freed.bytes;
                 tracing::info!(attempts, bytes, "removed old logs of finished jobs");
             }
             Ok(_) => {}

@@ -1,4 +1,5 @@
-//! How far streams have been exported: known to the exporter, and to whoever makes holes.
+//! How far each stream has been exported. The exporter writes this, and the size limit reads it
+//! before it punches holes.
 
 use super::limits::Attempt;
 use std::collections::BTreeMap;
@@ -8,24 +9,24 @@ use yard_agent_base::logs::{Kind, Writer};
 /// A stream of an attempt on this node.
 pub(super) type StreamId = (Attempt, Writer, Kind);
 
-/// The first byte of each stream that has not been delivered. Clones are the same one.
+/// The offset of each stream's first unexported byte. Clones share the same map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
 impl Progress {
-    /// Of a stream that nobody knows, nothing has been.
+    /// Returns 0 for an unknown stream.
     pub(super) fn of(&self, stream: StreamId) -> u64 {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(&stream).copied().unwrap_or(0)
+        let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offsets.get(&stream).copied().unwrap_or(0)
     }
 
     pub(super) fn set(&self, stream: StreamId, upto: u64) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, upto);
     }
 
-    /// All of an attempt is delivered, or nothing more will be.
+    /// Removes an attempt whose export is complete or abandoned.
     pub(super) fn forget(&self, attempt: Attempt) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|(of, ..), _| *of != attempt);
+        let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offsets.retain(|(owner, ..), _| *owner != attempt);
     }
 }

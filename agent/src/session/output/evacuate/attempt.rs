@@ -29,7 +29,7 @@ use yard_runtime::digest::{Hash, Sha256};
 struct Plan {
     outputs: Vec<Item>,
     logs: Item,
-    /// What `yard show` prints about the outputs. It is stored with the logs.
+    /// The listing of the outputs that `yard show` prints. It is stored with the logs.
     listing: OutputSizes,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Contents {
 }
 
 impl Plan {
-    /// None: the job wrote nothing.
+    /// Returns `None` if the job wrote nothing.
     fn contents(&self) -> Option<Contents> {
         let items = || self.outputs.iter().chain([&self.logs]);
         let mut versions: Vec<&[u8]> = items().map(|item| &item.version[..]).collect();
@@ -51,9 +51,9 @@ impl Plan {
     }
 }
 
-/// None: the attempt has no files, or they have expired.
-pub(super) fn contents(paths: &Paths, at: Attempt) -> io::Result<Option<Contents>> {
-    Ok(plan(paths, at, wall_ms())?.and_then(|plan| plan.contents()))
+/// Summarizes an attempt's files; `None` if it has none, or they have expired.
+pub(super) fn contents(paths: &Paths, key: Attempt) -> io::Result<Option<Contents>> {
+    Ok(plan(paths, key, wall_ms())?.and_then(|plan| plan.contents()))
 }
 
 /// All attempts that have a directory, sorted.
@@ -72,7 +72,7 @@ pub(super) fn list(paths: &Paths) -> io::Result<Vec<Attempt>> {
     Ok(attempts)
 }
 
-/// The names in a directory; one that does not exist is empty.
+/// The names in a directory. A missing directory counts as empty.
 pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -81,23 +81,25 @@ pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether an attempt has an output that is too large for the usual copies. None: it may still run.
-pub(super) fn has_large_output(paths: &Paths, at: Attempt) -> Option<bool> {
-    let Some(record) = Record::read(&at.directory(paths)) else {
-        let is_held = yard_agent_base::logs::Retention::new(paths).holds(at.job);
+/// Whether an attempt has an output that exceeds the limits of the regular output copies; `None` if
+/// the attempt may still be running.
+pub(super) fn has_large_output(paths: &Paths, key: Attempt) -> Option<bool> {
+    let Some(record) = Record::read(&key.directory(paths)) else {
+        let is_held = yard_agent_base::logs::Retention::new(paths).holds(key.job);
         return (!is_held).then_some(false);
     };
-    let root = paths.outputs(at.job, at.task, at.attempt);
+    let root = paths.outputs(key.job, key.task, key.attempt);
     let mut sizes = record.outputs.iter().map(|output| size_of(&root.join(&output.name)));
     (!paths.shim(record.assignment).exists()).then(|| {
         sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.files as usize > CODE_FILES_MAX)
     })
 }
 
-/// Copies the files of an attempt, and returns what is still unsaved.
-pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) -> Vec<Problem> {
-    let (paths, job) = (shared.paths.clone(), at.job);
-    let plan = match blocking(move || plan(&paths, at, wall_ms())).await {
+/// Copies the files of an attempt, and returns the problems that left data unsaved.
+pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, key: Attempt) -> Vec<Problem> {
+    let paths = shared.paths.clone();
+    let job = key.job;
+    let plan = match blocking(move || plan(&paths, key, wall_ms())).await {
         Ok(Some(plan)) => plan,
         Ok(None) => return Vec::new(),
         Err(error) => {
@@ -107,16 +109,17 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) 
     };
     let contents = plan.contents();
     let Plan { outputs, mut logs, mut listing } = plan;
-    let problem = |what: &str, item: &Item, cause: Problem| Problem {
+    let problem = |subject: &str, item: &Item, cause: Problem| Problem {
         job: Some(job),
         bytes: item.size_bytes,
-        why: format!("cannot copy {what} of job {job}: {}", cause.why),
+        why: format!("cannot copy {subject} of job {job}: {}", cause.why),
         ..cause
     };
     let mut problems = Vec::new();
     for item in outputs {
-        let Err(cause) = uploader.store(at, &item, None).await else { continue };
-        // If the machine is lost or deleted by force, users learn from this what is missing.
+        let Err(cause) = uploader.store(key, &item, None).await else { continue };
+        // If the machine is lost or deleted by force, this note shows users which output is
+        // missing.
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
         for row in rows.filter(|row| row.name == item.name) {
             row.copy_problem =
@@ -127,13 +130,13 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) 
     let missing = listing.outputs.iter().chain(&listing.undeclared);
     let missing: Vec<u8> = missing.map(|row| u8::from(!row.copy_problem.is_empty())).collect();
     logs.version = digest(&[&logs.version, &missing]);
-    let stored = uploader.store(at, &logs, Some(listing)).await;
+    let stored = uploader.store(key, &logs, Some(listing)).await;
     problems.extend(stored.err().map(|cause| problem("the logs", &logs, cause)));
     if let Some(contents) =
         contents.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
     {
         let paths = shared.paths.clone();
-        let saved = blocking(move || only_copies::save_receipt(&paths, at, &contents.version));
+        let saved = blocking(move || only_copies::save_receipt(&paths, key, &contents.version));
         if let Err(error) = saved.await {
             tracing::warn!(%job, %error, "cannot record that a job's results were copied");
         }
@@ -141,17 +144,18 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) 
     problems
 }
 
-/// None: the attempt's files have expired, or were removed.
-fn plan(paths: &Paths, at: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
-    let directory = at.directory(paths);
-    let mut listing = list_outputs(paths, at.job, (at.task, at.attempt));
+/// Lists the copies that an attempt needs; `None` if its files have expired or were removed.
+fn plan(paths: &Paths, key: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
+    let directory = key.directory(paths);
+    let mut listing = list_outputs(paths, key.job, (key.task, key.attempt));
     let until_wall_ms = listing.until_wall_ms;
     if !fs::exists(&directory)? || until_wall_ms < now_ms {
         return Ok(None);
     }
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
-    let (record, root) = (Record::read(&directory), paths.outputs(at.job, at.task, at.attempt));
+    let record = Record::read(&directory);
+    let root = paths.outputs(key.job, key.task, key.attempt);
     let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let mut outputs = Vec::new();
     for name in names_in(&root)? {
@@ -167,13 +171,14 @@ fn plan(paths: &Paths, at: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
         };
         let version = digest(&[&fingerprint(&path)?, &until_wall_ms.to_le_bytes()]);
         let size = size_of(&path);
-        let (size_bytes, is_empty) = (size.bytes, size.bytes == 0 && size.files == 0);
+        let size_bytes = size.bytes;
+        let is_empty = size.bytes == 0 && size.files == 0;
         let source = Source::Directory { login, path };
         let item =
             Item { name, source, size_bytes, until_wall_ms, version, allocation_id, is_empty };
         outputs.push(item);
     }
-    let logs = AttemptLogs::new(paths, at.job, at.task, at.attempt);
+    let logs = AttemptLogs::new(paths, key.job, key.task, key.attempt);
     let streams = logs.streams().map_err(io::Error::other)?;
     let sizes: Vec<u8> = streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
     // A stream's size includes its gaps, which take no space.
@@ -181,13 +186,16 @@ fn plan(paths: &Paths, at: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
     let stored = |file: fs::Metadata| file.len().min(file.blocks().saturating_mul(512));
     let size_bytes = files.filter_map(|file| file.symlink_metadata().ok()).map(stored).sum();
     let version = digest(&[&sizes, &listing.encode_to_vec()]);
-    let (name, source) = (EVACUATED_LOGS.into(), Source::Logs(logs));
-    let is_empty = streams.iter().all(|one| one.size == 0 || one.writer == Writer::Prepare);
+    let name = EVACUATED_LOGS.into();
+    let source = Source::Logs(logs);
+    let is_empty =
+        streams.iter().all(|stream| stream.size == 0 || stream.writer == Writer::Prepare);
     let logs = Item { name, source, size_bytes, until_wall_ms, version, allocation_id, is_empty };
     Ok(Some(Plan { outputs, logs, listing }))
 }
 
-/// The login that reads an output whose record could not be written; empty: the agent's own.
+/// The login that reads an output whose record could not be written; empty for the agent's own
+/// account.
 fn owner_of(path: &Path) -> io::Result<String> {
     let uid = Uid::from_raw(path.symlink_metadata()?.uid());
     if uid == Uid::effective() {
@@ -199,15 +207,16 @@ fn owner_of(path: &Path) -> io::Result<String> {
 
 /// A hash that changes whenever a file below a directory changes. No file is read.
 fn fingerprint(path: &Path) -> io::Result<Hash> {
-    let (root, mut hash) = (Root::of(path)?.entry().enter()?, Sha256::default());
+    let root = Root::of(path)?.entry().enter()?;
+    let mut hash = Sha256::default();
     let _ = walk(root, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
         hash.update(name.to_bytes_with_nul());
         if event == WalkEvent::Other
-            && let Ok(found) = stat_at(above, name, StatxFlags::SIZE | StatxFlags::CTIME)
+            && let Ok(stat) = stat_at(above, name, StatxFlags::SIZE | StatxFlags::CTIME)
         {
-            hash.update(&found.stx_size.to_le_bytes());
-            hash.update(&found.stx_ctime.tv_sec.to_le_bytes());
-            hash.update(&found.stx_ctime.tv_nsec.to_le_bytes());
+            hash.update(&stat.stx_size.to_le_bytes());
+            hash.update(&stat.stx_ctime.tv_sec.to_le_bytes());
+            hash.update(&stat.stx_ctime.tv_nsec.to_le_bytes());
         }
         ControlFlow::Continue(())
     });
@@ -227,20 +236,21 @@ mod tests {
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
-    const AT: Attempt = Attempt { job: JobId(8), task: 3, attempt: AttemptNumber(2) };
+    const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 3, attempt: AttemptNumber(2) };
 
     /// A node with one attempt that expires at 2,000 ms; its undeclared files expire at 1,000 ms.
     fn node() -> (tempfile::TempDir, Paths) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         for name in ["model", "workdir"] {
-            let output = paths.outputs(AT.job, AT.task, AT.attempt).join(name);
+            let output = paths.outputs(ATTEMPT.job, ATTEMPT.task, ATTEMPT.attempt).join(name);
             fs::create_dir_all(&output).unwrap();
             fs::write(output.join("w"), name).unwrap();
         }
-        fs::write(AT.directory(&paths).join("0.out"), "epoch 1\n").unwrap();
+        fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\n").unwrap();
         fs::write(paths.logs().join("8/57-0.first"), "0").unwrap();
-        let (name, note) = ("workdir".into(), String::new());
+        let name = "workdir".into();
+        let note = String::new();
         let record = Record {
             until_wall_ms: 2_000,
             assignment: AssignmentId { allocation: AllocationId(57), group: 0 },
@@ -248,16 +258,16 @@ mod tests {
             outputs: Vec::new(),
             undeclared: Some(Undeclared { name, note, until_wall_ms: 1_000 }),
         };
-        Record::update(&AT.directory(&paths), |_| record).unwrap();
+        Record::update(&ATTEMPT.directory(&paths), |_| record).unwrap();
         (directory, paths)
     }
 
     #[test]
     fn everything_is_copied_until_it_expires() {
         let (_directory, paths) = node();
-        assert_eq!(list(&paths).unwrap(), [AT]);
+        assert_eq!(list(&paths).unwrap(), [ATTEMPT]);
         let copies = |now_ms| {
-            let Plan { outputs, logs, .. } = plan(&paths, AT, now_ms).unwrap()?;
+            let Plan { outputs, logs, .. } = plan(&paths, ATTEMPT, now_ms).unwrap()?;
             let describe = |item: &Item| format!("{} {}", item.name, item.until_wall_ms);
             let mut copies: Vec<String> = outputs.iter().chain([&logs]).map(describe).collect();
             copies.sort();
@@ -272,15 +282,15 @@ mod tests {
     fn a_version_changes_with_its_files_only() {
         let (_directory, paths) = node();
         let versions = || {
-            let plan = plan(&paths, AT, 1_500).unwrap().unwrap();
+            let plan = plan(&paths, ATTEMPT, 1_500).unwrap().unwrap();
             (plan.outputs[0].version, plan.logs.version)
         };
         let first = versions();
         assert_eq!(versions(), first);
-        fs::write(AT.directory(&paths).join("0.out"), "epoch 1\nepoch 2\n").unwrap();
+        fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\nepoch 2\n").unwrap();
         let second = versions();
         assert!(second.0 == first.0 && second.1 != first.1);
-        fs::write(AT.directory(&paths).join("outputs/model/w"), "other weights").unwrap();
+        fs::write(ATTEMPT.directory(&paths).join("outputs/model/w"), "other weights").unwrap();
         assert_ne!(versions().0, first.0);
     }
 }

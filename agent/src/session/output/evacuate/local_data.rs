@@ -40,9 +40,9 @@ pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) 
 
 /// Whether a path on a local file system is a file, or a directory that is not empty.
 pub(super) fn has_local_files(path: &Path) -> bool {
-    let Some(found) = open_local(path) else { return false };
+    let Some(opened) = open_local(path) else { return false };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let entries = rustix::fs::openat(found, ".", flags, Mode::empty()).and_then(Dir::new);
+    let entries = rustix::fs::openat(opened, ".", flags, Mode::empty()).and_then(Dir::new);
     // An empty directory has the entries `.` and `..`.
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
@@ -51,16 +51,17 @@ fn is_on_local_disk(path: &Path) -> bool {
     open_local(path).is_some()
 }
 
-/// Opens a path that exists on a local file system. The path is a job's, so no symlink is followed,
-/// no file is read, and no network file system is accessed.
+/// Opens a path if it exists on a local file system. A job chose the path, so no symlink is
+/// followed, no file is read, and no network file system is accessed.
 fn open_local(path: &Path) -> Option<OwnedFd> {
-    let mount = path.ancestors().find_map(|at| Some((at, table::find(at).ok()??)));
+    let mount =
+        path.ancestors().find_map(|ancestor| Some((ancestor, table::find(ancestor).ok()??)));
     let (root, _) = mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))?;
-    let below = Path::new(".").join(path.strip_prefix(root).unwrap_or(path));
+    let relative = Path::new(".").join(path.strip_prefix(root).unwrap_or(path));
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV | ResolveFlags::BENEATH;
     let root = open(root, flags, Mode::empty());
-    root.and_then(|root| openat2(root, &below, flags, Mode::empty(), resolve)).ok()
+    root.and_then(|root| openat2(root, &relative, flags, Mode::empty(), resolve)).ok()
 }
 
 #[cfg(test)]

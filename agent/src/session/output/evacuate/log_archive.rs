@@ -22,7 +22,8 @@ pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
         readers.push((name, logs.open(stream.writer, stream.kind).map_err(io::Error::other)?));
     }
     readers.extend(logs.findings().map(|reader| (FINDINGS.to_string(), reader)));
-    let (mut index, mut entries) = (LogIndex::default(), Vec::new());
+    let mut index = LogIndex::default();
+    let mut entries = Vec::new();
     let mut sources: HashMap<Content, &Reader> = HashMap::new();
     for (name, reader) in &readers {
         let mut hasher = Hasher::default();
@@ -31,10 +32,12 @@ pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
         entries.push(file(name, content));
         sources.insert(content, reader);
         let modified_wall_ms = reader.modified_wall_ms().unwrap_or(0);
-        let (name, marks) = (name.clone(), marks(reader));
+        let name = name.clone();
+        let marks = marks(reader);
         index.logs.push(IndexedLog { name, size_bytes, gaps, marks, modified_wall_ms });
     }
-    let (index, mut hasher) = (index.encode_to_vec(), Hasher::default());
+    let index = index.encode_to_vec();
+    let mut hasher = Hasher::default();
     hasher.write_all(&index)?;
     entries.push(file(EVACUATED_LOG_INDEX, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
@@ -50,7 +53,8 @@ pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
 
 /// Writes the bytes of a stream. Returns its size and its gaps.
 fn copy(reader: &Reader, to: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
-    let (mut offset, mut gaps) = (0, Vec::new());
+    let mut offset = 0;
+    let mut gaps = Vec::new();
     loop {
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             Piece::Bytes(bytes) if !bytes.is_empty() => {
@@ -58,7 +62,8 @@ fn copy(reader: &Reader, to: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
                 offset += bytes.len() as u64;
             }
             Piece::Gap { upto, why } if upto > offset => {
-                let (len, reason) = (upto - offset, why.into());
+                let len = upto - offset;
+                let reason = why.into();
                 gaps.push(LogGap { offset, len, reason, ..LogGap::default() });
                 offset = upto;
             }
@@ -79,7 +84,7 @@ fn file(name: &str, content: Content) -> Entry {
     Entry { path: name.into(), kind: Kind::File { content, executable: false } }
 }
 
-/// Computes the [`Content`] of what is written to it.
+/// Computes the [`Content`] of the bytes that are written to it.
 #[derive(Default)]
 struct Hasher {
     hash: Sha256,
@@ -114,7 +119,8 @@ mod tests {
 
     #[test]
     fn the_archive_has_all_bytes_and_the_index_has_the_gaps() {
-        let (node, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let node = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let logs = AttemptLogs::new(&Paths::new(node.path()), JobId(8), 0, AttemptNumber(1));
         let path = logs.path(Writer::Rank(0), logs::Kind::Out);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -134,7 +140,8 @@ mod tests {
         assert_eq!((log.name.as_str(), log.size_bytes), ("0.out", text.len() as u64));
         assert_eq!(log.marks, [LogMark { size_bytes: 10, wall_ms: 1_000 }]);
         let [gap] = &log.gaps[..] else { panic!("{:?}", log.gaps) };
-        let (from, upto) = (gap.offset as usize, (gap.offset + gap.len) as usize);
+        let from = gap.offset as usize;
+        let upto = (gap.offset + gap.len) as usize;
         assert!(read("0.out") == [&text[..from], &text[upto..]].concat());
         assert_eq!([read("1.out"), read("prepare.err")], [b"the same\n"; 2]);
     }

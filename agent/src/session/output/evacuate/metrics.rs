@@ -1,5 +1,5 @@
-//! Metrics that no coordinator has stored. They keep a machine only for a limited time, and their
-//! loss is noted in the preparation log of their attempt.
+//! Metrics that no coordinator has stored. They delay the deletion of a machine only for a limited
+//! time, and their loss is noted in the preparation log of their attempt.
 
 use super::Attempt;
 use super::unsaved::Problem;
@@ -22,39 +22,39 @@ pub(super) fn unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>>
         // The file may have been uploaded meanwhile.
         let Ok(metadata) = spool.join(file.to_string()).metadata() else { continue };
         let written = metadata.modified()?;
-        let at = Attempt { job: file.job, task: file.task, attempt: file.attempt };
-        let last = attempts.entry(at).or_insert(written);
+        let attempt = Attempt { job: file.job, task: file.task, attempt: file.attempt };
+        let last = attempts.entry(attempt).or_insert(written);
         *last = written.max(*last);
     }
     Ok(attempts)
 }
 
-/// Whether metrics no longer keep the machine. A time in the future means that the clock was set
-/// back, and must not extend the limit.
+/// Whether unsent metrics no longer delay the machine's deletion. A time in the future means that
+/// the clock was set back, and must not extend the limit.
 pub(super) fn are_overdue(written: SystemTime, now: SystemTime) -> bool {
     let age = now.duration_since(written).unwrap_or_else(|error| error.duration());
     age >= Duration::from_millis(UNSENT_METRICS_MS)
 }
 
 /// The reason to keep the machine for an attempt's metrics.
-pub(super) fn problem(at: Attempt) -> Problem {
+pub(super) fn problem(attempt: Attempt) -> Problem {
     let why = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} minutes after the job",
-        at.job,
+        attempt.job,
         UNSENT_METRICS_MS / 60_000
     );
-    Problem::temporary(Some(at.job), 0, why)
+    Problem::temporary(Some(attempt.job), 0, why)
 }
 
-/// Reports the loss of an attempt's metrics, unless it is in `noted`. Returns whether its logs have
-/// changed.
-pub(super) fn note_loss(paths: &Paths, at: Attempt, noted: &mut BTreeSet<Attempt>) -> bool {
-    if !noted.insert(at) {
+/// Reports the loss of an attempt's metrics, unless the attempt is in `noted`. Returns whether its
+/// logs have changed.
+pub(super) fn note_loss(paths: &Paths, attempt: Attempt, noted: &mut BTreeSet<Attempt>) -> bool {
+    if !noted.insert(attempt) {
         return false;
     }
-    tracing::warn!(job = %at.job, "abandoning metrics that no coordinator has stored");
-    let log = open_stream(&at.directory(paths).join("prepare.err"));
+    tracing::warn!(job = %attempt.job, "abandoning metrics that no coordinator has stored");
+    let log = open_stream(&attempt.directory(paths).join("prepare.err"));
     log.and_then(|mut log| log.write_all(NOTE.as_bytes())).is_ok()
 }
 

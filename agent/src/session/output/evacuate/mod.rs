@@ -1,15 +1,15 @@
 //! Evacuation: copies all outputs and logs to the coordinators before the machine is deleted
 //! (docs/adr/0064).
 //!
-//! - `attempt`: finds the attempts on this node, and what each of them has to copy
+//! - `attempt`: finds the attempts on this node, and the copies that each of them needs
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
-//! - `unsaved`: what could not be copied, as the leader receives it
+//! - `unsaved`: summarizes the data that could not be copied, for the leader
 //! - `local_data`: data that cannot be copied at all
 //! - `metrics`: metrics that no coordinator has stored
-//! - `only_copies`: what a node without coordinators would lose if it powered off
+//! - `only_copies`: data that a node without coordinators would lose if it powered off
 //!
-//! **Invariants.** An answer belongs to one request, and is dropped with it. Whatever cannot be
+//! **Invariants.** An answer belongs to one request, and is dropped with it. Data that cannot be
 //! listed, read or stored counts as unsaved. An answer relies on no record on the node: the
 //! coordinators report which copies they already have.
 
@@ -50,11 +50,11 @@ const ROUNDS_BEFORE_ANSWER: u32 = 3;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long log exports may take while they report no error.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The interval between checks of both.
-const POLL: Duration = Duration::from_millis(50);
-/// How often a machine that copies early checks for attempts that have finished.
-const SCAN: Duration = Duration::from_secs(2);
-/// The pause after which it retries a copy.
+/// How often to check for released assignments and finished log exports.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a node that copies before a drain checks for finished attempts.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay before such an early copy is retried.
 const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
@@ -80,10 +80,10 @@ impl Evacuations {
 /// Serves requests until it is dropped.
 pub(super) async fn run(shared: &Shared) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
-    // For each attempt that was checked, when to retry its early copy; none: never.
-    let mut early: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
-    // The same for the copies of an idle node.
-    let mut idle = BTreeMap::new();
+    // For each attempt that was checked, when to retry its early copy; `None` means never.
+    let mut early_retries: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
+    // Likewise for the copies that an idle node makes.
+    let mut idle_retries = BTreeMap::new();
     let mut lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
@@ -97,27 +97,30 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
             }
         } else if request.after_each_attempt || shared.evacuation.may_power_off {
             if request.after_each_attempt {
-                copy_early(shared, &mut early, &requests).await;
+                copy_early(shared, &mut early_retries, &requests).await;
             }
             if shared.evacuation.may_power_off {
-                only_copies::copy_while_idle(shared, &mut idle, &requests).await;
+                only_copies::copy_while_idle(shared, &mut idle_retries, &requests).await;
             }
-            let _ = timeout(SCAN, requests.changed()).await;
+            let _ = timeout(SCAN_INTERVAL, requests.changed()).await;
         } else {
             let _ = requests.changed().await;
         }
     }
 }
 
-/// Copies everything and answers. While something is unsaved, it retries and updates the answer.
+/// Copies all data and answers the request. While data is unsaved, it retries and updates the
+/// answer.
 async fn evacuate(
     shared: &Shared,
     drain: u32,
     checkpoints: &[NeededCheckpoint],
     lost_metrics: &mut BTreeSet<Attempt>,
 ) -> Infallible {
-    let (started, mut pause) = (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
-    let (mut remaining, mut rounds) = (None, 0u32);
+    let started = Instant::now();
+    let mut backoff = Backoff::new(RETRY_MS.0, RETRY_MS.1);
+    let mut remaining = None;
+    let mut rounds = 0u32;
     loop {
         rounds = rounds.saturating_add(1);
         let round = copy_remaining(shared, &mut remaining).await;
@@ -125,13 +128,13 @@ async fn evacuate(
         problems.extend(local_data::problems(shared, checkpoints).await);
         let paths = shared.paths.clone();
         let unsent = blocking(move || metrics::unsent(&paths)).await.unwrap_or_default();
-        // Old metrics get a few rounds too: the coordinators may have just returned.
+        // Overdue metrics also get a few rounds: the coordinators may have just become reachable.
         let is_lost = |written: &SystemTime| {
             rounds >= ROUNDS_BEFORE_ANSWER && metrics::are_overdue(*written, SystemTime::now())
         };
         if problems.is_empty() && unsent.values().all(is_lost) {
             let mut changed: Vec<Attempt> = unsent.into_keys().collect();
-            changed.retain(|at| metrics::note_loss(&shared.paths, *at, lost_metrics));
+            changed.retain(|attempt| metrics::note_loss(&shared.paths, *attempt, lost_metrics));
             if !changed.is_empty() {
                 remaining = Some(changed);
                 continue;
@@ -145,7 +148,9 @@ async fn evacuate(
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started.elapsed().as_millis();
                 match answer.unsaved {
-                    Some(it) => tracing::warn!(drain, why = &*it.why, "cannot evacuate the node"),
+                    Some(unsaved) => {
+                        tracing::warn!(drain, why = &*unsaved.why, "cannot evacuate the node");
+                    }
                     None => tracing::info!(drain, elapsed_ms, "evacuated all outputs and logs"),
                 }
             }
@@ -153,11 +158,11 @@ async fn evacuate(
         if problems.is_empty() {
             return pending().await;
         }
-        sleep(pause.next(rand::random())).await;
+        sleep(backoff.next(rand::random())).await;
     }
 }
 
-/// One round over the attempts that are not saved yet; `remaining` is none before they are listed.
+/// One round over the attempts that are not saved yet. `remaining` is `None` until they are listed.
 async fn copy_remaining(
     shared: &Shared,
     remaining: &mut Option<Vec<Attempt>>,
@@ -169,9 +174,10 @@ async fn copy_remaining(
             list_attempts(&shared.paths).await?
         }
     };
-    let (uploader, deadline) = (&Uploader::new(shared), Instant::now() + EXPORT_TIMEOUT);
+    let uploader = &Uploader::new(shared);
+    let deadline = Instant::now() + EXPORT_TIMEOUT;
     let copies = stream::iter(attempts).map(|attempt| async move {
-        // First: the logs can change until they are exported.
+        // Wait for the export first: the logs can change until it finishes.
         let export = wait_for_export(shared, attempt, deadline).await;
         let mut problems = attempt::copy(shared, uploader, attempt).await;
         problems.extend(export.err().map(|why| Problem::temporary(Some(attempt.job), 0, why)));
@@ -193,11 +199,11 @@ async fn copy_early(
 ) {
     let Ok(mut attempts) = list_attempts(&shared.paths).await else { return };
     checked.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
-    let is_due = |retry: &Option<Instant>| retry.is_some_and(|at| at <= Instant::now());
+    let is_due = |retry: &Option<Instant>| retry.is_some_and(|time| time <= Instant::now());
     attempts.retain(|attempt| checked.get(attempt).is_none_or(is_due));
     let paths = shared.paths.clone();
     let measure = move || {
-        let is_large = |one| Some((one, attempt::has_large_output(&paths, one)?));
+        let is_large = |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
         attempts.into_iter().filter_map(is_large).collect::<Vec<_>>()
     };
     let uploader = Uploader::new(shared);
@@ -233,22 +239,30 @@ async fn wait_for_release(paths: &Paths) -> Result<(), String> {
             Some(name) if Instant::now() > deadline => {
                 return Err(format!("assignment {name} is still saving its files or volumes"));
             }
-            Some(_) => sleep(POLL).await,
+            Some(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Waits until an attempt's logs are in its `logs.dir`, unless the export fails.
-async fn wait_for_export(shared: &Shared, at: Attempt, deadline: Instant) -> Result<(), String> {
-    while at.export(&shared.paths).is_some() {
-        let late = shared.late_output.borrow().iter().find(|one| one.job_id == at.job.0).cloned();
+async fn wait_for_export(
+    shared: &Shared,
+    attempt: Attempt,
+    deadline: Instant,
+) -> Result<(), String> {
+    while attempt.export(&shared.paths).is_some() {
+        let late =
+            shared.late_output.borrow().iter().find(|late| late.job_id == attempt.job.0).cloned();
         if let Some(late) = late {
-            return Err(format!("cannot write job {}'s logs.dir: {}", at.job, late.text));
+            return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, late.text));
         }
         if Instant::now() > deadline {
-            return Err(format!("the logs of job {} are still being written to logs.dir", at.job));
+            return Err(format!(
+                "the logs of job {} are still being written to logs.dir",
+                attempt.job
+            ));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! The data that a node would lose if it powered off while no coordinator is reachable
 //! (docs/adr/0085).
 //!
-//! Such a node cannot evacuate, nor ask which copies exist. So it copies small results while it is
-//! idle, and keeps a **receipt** for each attempt that was copied in full.
+//! Such a node can neither evacuate nor ask which copies exist. So it copies small results while it
+//! is idle, and keeps a **receipt** for each attempt that was copied in full.
 //!
 //! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
-//! change. A lost or damaged receipt only keeps the node on.
+//! change. A lost or damaged receipt only keeps the node powered on.
 
 use super::upload::Uploader;
 use super::{Attempt, EARLY_RETRY, attempt, blocking, list_attempts, local_data};
@@ -21,34 +21,34 @@ use yard_agent_base::result_paths;
 use yard_proto::internal::Evacuate;
 use yard_runtime::digest::Hash;
 
-/// Describes data that exists only on this node; none: there is none.
+/// Describes data that exists only on this node, if there is any.
 pub(crate) async fn only_copy(shared: &Shared) -> Option<String> {
     if shared.file_server.may_have_data(&shared.paths) {
         return Some("the volumes that it serves".into());
     }
     let paths = shared.paths.clone();
-    let found = blocking(move || find(&paths)).await;
-    found.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
+    let description = blocking(move || find_uncopied(&paths)).await;
+    description.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
 }
 
-fn find(paths: &Paths) -> io::Result<Option<String>> {
+fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
     if has_assignments(paths)? || !attempt::names_in(&paths.volume_caches())?.is_empty() {
         return Ok(Some("files that a job is still saving".into()));
     }
-    for at in attempt::list(paths)? {
-        if at.export(paths).is_some() || uncopied_bytes(paths, at)?.is_some() {
-            return Ok(Some(format!("outputs or logs of job {}", at.job)));
+    for key in attempt::list(paths)? {
+        if key.export(paths).is_some() || uncopied_bytes(paths, key)?.is_some() {
+            return Ok(Some(format!("outputs or logs of job {}", key.job)));
         }
-        let results = result_paths::read(&at.directory(paths))?;
+        let results = result_paths::read(&key.directory(paths))?;
         if let Some(path) = results.iter().find(|path| local_data::has_local_files(path)) {
-            return Ok(Some(format!("the files of job {} in {}", at.job, path.display())));
+            return Ok(Some(format!("the files of job {} in {}", key.job, path.display())));
         }
     }
     Ok(None)
 }
 
 /// Copies the attempts whose results are small, while the node is idle. `checked` has the time of
-/// each attempt's next try; none: never.
+/// each attempt's next try; `None` means never.
 pub(super) async fn copy_while_idle(
     shared: &Shared,
     checked: &mut BTreeMap<Attempt, Option<Instant>>,
@@ -64,49 +64,50 @@ pub(super) async fn copy_while_idle(
     }
     let Ok(attempts) = list_attempts(&shared.paths).await else { return };
     let count = checked.len();
-    checked.retain(|at, _| attempts.binary_search(at).is_ok());
+    checked.retain(|key, _| attempts.binary_search(key).is_ok());
     if checked.len() < count {
-        let (paths, attempts) = (shared.paths.clone(), attempts.clone());
+        let paths = shared.paths.clone();
+        let attempts = attempts.clone();
         let _ = blocking(move || remove_other_receipts(&paths, &attempts)).await;
     }
     let uploader = Uploader::new(shared);
-    for at in attempts {
+    for key in attempts {
         let is_due = |retry: &Option<Instant>| retry.is_some_and(|time| time <= Instant::now());
         // The logs can change until they are exported.
-        if !checked.get(&at).is_none_or(is_due) || at.export(&shared.paths).is_some() {
+        if !checked.get(&key).is_none_or(is_due) || key.export(&shared.paths).is_some() {
             continue;
         }
         if !may_copy() {
             return;
         }
         let paths = shared.paths.clone();
-        let uncopied = blocking(move || uncopied_bytes(&paths, at)).await;
+        let uncopied = blocking(move || uncopied_bytes(&paths, key)).await;
         let mut retry = None;
         if uncopied.is_ok_and(|bytes| bytes.is_some_and(|bytes| bytes <= CODE_BYTES_MAX))
-            && let Some(problem) = attempt::copy(shared, &uploader, at).await.first()
+            && let Some(problem) = attempt::copy(shared, &uploader, key).await.first()
         {
-            tracing::warn!(job = %at.job, why = problem.why, "cannot copy a job's results");
+            tracing::warn!(job = %key.job, why = problem.why, "cannot copy a job's results");
             retry = Some(Instant::now() + EARLY_RETRY);
         }
-        checked.insert(at, retry);
+        checked.insert(key, retry);
     }
 }
 
 /// Records that the coordinators have this version of an attempt's files.
-pub(super) fn save_receipt(paths: &Paths, at: Attempt, version: &Hash) -> io::Result<()> {
+pub(super) fn save_receipt(paths: &Paths, key: Attempt, version: &Hash) -> io::Result<()> {
     fs::create_dir_all(paths.receipts())?;
-    fs::write(paths.receipts().join(receipt_name(at)), version)
+    fs::write(paths.receipts().join(receipt_name(key)), version)
 }
 
-/// The size of an attempt's outputs and logs; none: they are empty, or have a receipt.
-fn uncopied_bytes(paths: &Paths, at: Attempt) -> io::Result<Option<u64>> {
-    let Some(contents) = attempt::contents(paths, at)? else { return Ok(None) };
-    let receipt = fs::read(paths.receipts().join(receipt_name(at))).unwrap_or_default();
+/// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
+fn uncopied_bytes(paths: &Paths, key: Attempt) -> io::Result<Option<u64>> {
+    let Some(contents) = attempt::contents(paths, key)? else { return Ok(None) };
+    let receipt = fs::read(paths.receipts().join(receipt_name(key))).unwrap_or_default();
     Ok((receipt != contents.version).then_some(contents.bytes))
 }
 
-fn receipt_name(at: Attempt) -> String {
-    format!("{}.{}.{}", at.job, at.task, at.attempt)
+fn receipt_name(key: Attempt) -> String {
+    format!("{}.{}.{}", key.job, key.task, key.attempt)
 }
 
 fn remove_other_receipts(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
@@ -125,24 +126,24 @@ mod tests {
     use super::*;
     use yard_common::id::{AttemptNumber, JobId};
 
-    const AT: Attempt = Attempt { job: JobId(8), task: 0, attempt: AttemptNumber(1) };
+    const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 0, attempt: AttemptNumber(1) };
 
     #[test]
     fn logs_count_until_their_last_version_has_a_receipt() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::new(root.path());
-        fs::create_dir_all(AT.directory(&paths)).unwrap();
-        let log = AT.directory(&paths).join("0.out");
+        fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
+        let log = ATTEMPT.directory(&paths).join("0.out");
         fs::write(&log, "").unwrap();
-        assert_eq!(find(&paths).unwrap(), None);
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\n").unwrap();
-        assert_eq!(find(&paths).unwrap().unwrap(), "outputs or logs of job 8");
-        let copied = attempt::contents(&paths, AT).unwrap().unwrap();
-        save_receipt(&paths, AT, &copied.version).unwrap();
-        remove_other_receipts(&paths, &[AT]).unwrap();
-        assert_eq!(find(&paths).unwrap(), None);
+        assert_eq!(find_uncopied(&paths).unwrap().unwrap(), "outputs or logs of job 8");
+        let copied = attempt::contents(&paths, ATTEMPT).unwrap().unwrap();
+        save_receipt(&paths, ATTEMPT, &copied.version).unwrap();
+        remove_other_receipts(&paths, &[ATTEMPT]).unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\nepoch 2\n").unwrap();
-        assert!(find(&paths).unwrap().is_some());
+        assert!(find_uncopied(&paths).unwrap().is_some());
     }
 
     #[test]
@@ -150,12 +151,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::new(root.path().canonicalize().unwrap());
         let checkpoints = paths.root().join("ckpt");
-        fs::create_dir_all(AT.directory(&paths)).unwrap();
-        result_paths::add(&AT.directory(&paths), &checkpoints).unwrap();
-        assert_eq!(find(&paths).unwrap(), None);
+        fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
+        result_paths::add(&ATTEMPT.directory(&paths), &checkpoints).unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::create_dir(&checkpoints).unwrap();
-        assert_eq!(find(&paths).unwrap(), None);
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::write(checkpoints.join("step-5.pt"), "weights").unwrap();
-        assert!(find(&paths).unwrap().unwrap().starts_with("the files of job 8 in /"));
+        assert!(find_uncopied(&paths).unwrap().unwrap().starts_with("the files of job 8 in /"));
     }
 }

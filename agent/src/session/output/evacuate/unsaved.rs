@@ -5,7 +5,7 @@ use yard_common::id::JobId;
 use yard_core::limits::{REASON_BYTES_MAX, UNSAVED_JOBS_MAX};
 use yard_core::provision::Unsaved;
 
-/// One reason to keep the machine.
+/// One reason not to delete the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Problem {
     pub(super) job: Option<JobId>,
@@ -25,7 +25,8 @@ impl Problem {
     }
 }
 
-/// The largest problem explains the answer, and its job comes first. None: there is no problem.
+/// Summarizes the problems; `None` if there are none. The largest problem supplies the reason, and
+/// its job is listed first.
 pub(super) fn summarize(problems: &[Problem]) -> Option<Unsaved> {
     let mut sorted: Vec<&Problem> = problems.iter().collect();
     sorted.sort_by_key(|problem| std::cmp::Reverse(problem.bytes));

@@ -32,9 +32,9 @@ use yard_proto::internal::{
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a coordinator may take to accept a piece or to answer. The other one waits for it
-/// meanwhile, and gives up after 30 seconds.
-const STALL: Duration = Duration::from_secs(20);
+/// How long a coordinator may take to accept a piece or to answer. The other coordinator waits
+/// meanwhile, and times out after 30 seconds.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time allowed for hashing an output: five minutes, and one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
 /// Pieces that are queued for one coordinator.
@@ -48,7 +48,7 @@ pub(super) struct Item {
     pub(super) until_wall_ms: u64,
     /// Changes whenever its files change.
     pub(super) version: Hash,
-    /// The allocation of its attempt; 0: unknown.
+    /// The allocation of the attempt; 0 if unknown.
     pub(super) allocation_id: u64,
     /// Whether the job wrote nothing into it, as on a spare node.
     pub(super) is_empty: bool,
@@ -56,7 +56,7 @@ pub(super) struct Item {
 
 /// Where the files of a copy are.
 pub(super) enum Source {
-    /// A directory that a process of this login reads; empty: of the agent's account.
+    /// A directory that is read as this login, or as the agent's account if the login is empty.
     Directory {
         login: String,
         path: PathBuf,
@@ -78,6 +78,7 @@ struct Tally {
     stored: usize,
     /// Coordinators that have no record of the attempt. They accept no copy of its files.
     unaware: usize,
+    /// Whether a coordinator reported that the job was removed.
     is_forgotten: bool,
     problem: Option<Problem>,
 }
@@ -131,20 +132,21 @@ impl<'a> Uploader<'a> {
     /// Succeeds when enough coordinators have the copy on their disks, or its job was removed.
     pub(super) async fn store(
         &self,
-        at: Attempt,
+        key: Attempt,
         item: &Item,
         listing: Option<OutputSizes>,
     ) -> Result<(), Problem> {
         let members = self.shared.cluster.rosters.watch().borrow().members.clone();
-        let order = log_replica_members(at.job, members.iter().map(|(id, _)| *id));
-        let mut candidates = order.iter().filter_map(|id| members.iter().find(|one| one.0 == *id));
+        let order = log_replica_members(key.job, members.iter().map(|(id, _)| *id));
+        let mut candidates =
+            order.iter().filter_map(|id| members.iter().find(|member| member.0 == *id));
         let mut tally = Tally { coordinators: members.len(), ..Tally::default() };
         loop {
             let mut targets = Vec::new();
             while targets.len() < tally.missing() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.client(*id, address);
-                let answer = probe(client.clone(), head(at, item, None, true)).await;
+                let answer = probe(client.clone(), head(key, item, None, true)).await;
                 if let Err(status) = &answer
                     && is_unreachable(status)
                 {
@@ -172,7 +174,7 @@ impl<'a> Uploader<'a> {
             let (out, pieces) = mpsc::channel(QUEUED_PIECES);
             let (read, answers) = tokio::join!(
                 archive(self.shared, item, out),
-                send(targets, head(at, item, listing.clone(), false), pieces)
+                send(targets, head(key, item, listing.clone(), false), pieces)
             );
             read.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
             for (id, answer) in answers {
@@ -202,7 +204,7 @@ fn is_unreachable(status: &Status) -> bool {
 }
 
 fn head(
-    at: Attempt,
+    key: Attempt,
     item: &Item,
     listing: Option<OutputSizes>,
     is_probe: bool,
@@ -215,9 +217,13 @@ fn head(
         is_probe,
         listing,
     };
-    let (job_id, task_index, attempt) = (at.job.0, at.task, at.attempt.0);
-    let allocation_id = item.allocation_id;
-    let assignment = Some(AssignmentRef { allocation_id, group: 0, job_id, task_index, attempt });
+    let assignment = Some(AssignmentRef {
+        allocation_id: item.allocation_id,
+        group: 0,
+        job_id: key.job.0,
+        task_index: key.task,
+        attempt: key.attempt.0,
+    });
     let head = OutputHead { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
     PutOutputRequest { what: Some(What::Head(head)) }
 }
@@ -232,7 +238,7 @@ async fn probe(
     head: PutOutputRequest,
 ) -> Result<PutOutputResponse, Status> {
     let mut client = client?;
-    let answer = timeout(STALL, client.put_output(tokio_stream::once(head))).await;
+    let answer = timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(head))).await;
     Ok(answer.map_err(|_| timed_out())??.into_inner())
 }
 
@@ -242,23 +248,25 @@ async fn send(
     head: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Vec<(MemberId, Result<PutOutputResponse, Status>)> {
-    // The first piece is ready once all files are hashed. No coordinator would wait that long.
+    // Connect only once the first piece is ready: a coordinator would time out during the hashing.
     let Some(first) = pieces.recv().await else { return Vec::new() };
-    let (fed, mut queues, mut calls) = (&CancellationToken::new(), Vec::new(), Vec::new());
+    let all_sent = &CancellationToken::new();
+    let mut queues = Vec::new();
+    let mut calls = Vec::new();
     for (id, mut client) in targets {
         let (queue, requests) = mpsc::channel(QUEUED_PIECES);
         let _ = queue.try_send(head.clone());
         queues.push(queue);
         calls.push(async move {
-            let late = async {
-                fed.cancelled().await;
-                sleep(3 * STALL).await;
+            let timeout_after_send = async {
+                all_sent.cancelled().await;
+                sleep(3 * STALL_TIMEOUT).await;
             };
             tokio::select! {
                 answer = client.put_output(ReceiverStream::new(requests)) => {
                     (id, answer.map(tonic::Response::into_inner))
                 }
-                () = late => (id, Err(timed_out())),
+                () = timeout_after_send => (id, Err(timed_out())),
             }
         });
     }
@@ -267,7 +275,7 @@ async fn send(
         while let Some(data) = next.filter(|_| !queues.is_empty()) {
             for queue in std::mem::take(&mut queues) {
                 let request = PutOutputRequest { what: Some(What::Data(data.clone())) };
-                if queue.send_timeout(request, STALL).await.is_ok() {
+                if queue.send_timeout(request, STALL_TIMEOUT).await.is_ok() {
                     queues.push(queue);
                 }
             }
@@ -275,12 +283,12 @@ async fn send(
         }
         // This ends the uploads, and stops the reader if all of them have failed.
         drop((queues, pieces));
-        fed.cancel();
+        all_sent.cancel();
     };
     tokio::join!(feed, join_all(calls)).1
 }
 
-/// Writes the archive of an item to a channel. A closed channel is no error of the archive.
+/// Writes the archive of an item to a channel. A closed channel does not count as an error.
 async fn archive(shared: &Shared, item: &Item, out: mpsc::Sender<Bytes>) -> io::Result<()> {
     match &item.source {
         Source::Directory { login, path } => {
@@ -298,7 +306,8 @@ async fn archive(shared: &Shared, item: &Item, out: mpsc::Sender<Bytes>) -> io::
     }
 }
 
-/// Runs `yard pack`, which reads the directory as the job's user. It may pause for `limit`.
+/// Runs `yard pack`, which reads the directory as the job's user. Each read from it times out after
+/// `limit`.
 async fn pack(
     program: &Path,
     account: &str,
@@ -322,12 +331,12 @@ async fn pack(
             return Ok(());
         }
     }
-    let ended = child.wait_with_output().await?;
-    if ended.status.success() {
+    let output = child.wait_with_output().await?;
+    if output.status.success() {
         return Ok(());
     }
-    let cause = String::from_utf8_lossy(&ended.stderr);
-    Err(io::Error::other(format!("{} ({})", cause.trim(), ended.status)))
+    let cause = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{} ({})", cause.trim(), output.status)))
 }
 
 /// Writes to a channel from a blocking thread.
@@ -350,10 +359,11 @@ mod tests {
     use super::*;
 
     /// The copies that are missing after these answers, and the reason.
-    fn after(coordinators: usize, answers: &[&str]) -> (usize, String) {
+    fn missing_after(coordinators: usize, answers: &[&str]) -> (usize, String) {
         let mut tally = Tally { coordinators, ..Tally::default() };
         for (id, answer) in (1..).zip(answers) {
-            let (is_stored, is_forgotten) = (*answer == "stored", *answer == "forgotten");
+            let is_stored = *answer == "stored";
+            let is_forgotten = *answer == "forgotten";
             let answer = match *answer {
                 "down" => Err(Status::unavailable("refused")),
                 "full" => Err(Status::resource_exhausted("quota")),
@@ -367,19 +377,19 @@ mod tests {
 
     #[test]
     fn a_copy_is_safe_on_two_coordinators_or_on_the_only_one() {
-        assert_eq!(after(1, &["stored"]).0, 0);
-        assert_eq!(after(3, &["stored", "ready"]).0, 1);
-        assert_eq!(after(3, &["down", "stored", "stored"]).0, 0);
+        assert_eq!(missing_after(1, &["stored"]).0, 0);
+        assert_eq!(missing_after(3, &["stored", "ready"]).0, 1);
+        assert_eq!(missing_after(3, &["down", "stored", "stored"]).0, 0);
         let why = "coordinator 2 has no space: quota".to_string();
-        assert_eq!(after(3, &["stored", "full", "down"]), (1, why));
-        assert_eq!(after(0, &[]).0, 1, "an empty roster saves nothing");
+        assert_eq!(missing_after(3, &["stored", "full", "down"]), (1, why));
+        assert_eq!(missing_after(0, &[]).0, 1, "an empty roster saves nothing");
     }
 
     #[test]
-    fn files_are_given_up_only_if_their_job_was_removed() {
-        assert_eq!(after(3, &["down", "forgotten"]).0, 0);
-        assert_eq!(after(3, &["unaware", "unaware", "unaware"]).0, 1);
-        assert_eq!(after(3, &["unaware", "unaware", "stored"]).0, 0);
-        assert_eq!(after(3, &["unaware", "unaware", "down"]).0, 1);
+    fn files_are_abandoned_only_if_their_job_was_removed() {
+        assert_eq!(missing_after(3, &["down", "forgotten"]).0, 0);
+        assert_eq!(missing_after(3, &["unaware", "unaware", "unaware"]).0, 1);
+        assert_eq!(missing_after(3, &["unaware", "unaware", "stored"]).0, 0);
+        assert_eq!(missing_after(3, &["unaware", "unaware", "down"]).0, 1);
     }
 }
