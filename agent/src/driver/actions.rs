@@ -1,4 +1,4 @@
-//! Execution of the automaton's actions, and what comes back from shims.
+//! Executes the automaton's actions, and handles messages from shims.
 
 use super::admission::Refusal;
 use super::event_loop::EventLoop;
@@ -27,14 +27,14 @@ use yard_core::agent::{
 };
 
 impl EventLoop {
-    /// Does one thing. What cannot be done is told to the automaton, never an error: the storage
-    /// of the agent itself is all that ends it.
+    /// Executes one action. A failure is reported to the automaton instead of being returned: only
+    /// a failure of the agent's own storage stops the driver.
     pub(super) fn act(&mut self, action: Action) {
         match action {
-            // Taken out before.
+            // Already handled by `perform`.
             Action::Persist(_) | Action::Note(_) | Action::BeginAnew(_) => {}
             Action::Prepare(id) => self.prepare(id),
-            Action::Start { id, len } => self.with(id, |shim| shim.start(len)),
+            Action::Start { id, len } => self.with_live_shim(id, |shim| shim.start(len)),
             Action::Cut { id, len } => self.cut(id, len),
             Action::SignalStop(id) => self.signal_stop(id),
             Action::Kill(id) => self.kill(id),
@@ -42,7 +42,7 @@ impl EventLoop {
             Action::Send(report) => {
                 let sent = self.reports.as_ref().map(|reports| reports.try_send(report));
                 if matches!(sent, Some(Err(_))) {
-                    // The stream is over, or does not take what it asked for.
+                    // The control stream has closed, or its queue is full.
                     self.reports = None;
                 }
             }
@@ -52,17 +52,18 @@ impl EventLoop {
         }
     }
 
-    fn with(&mut self, id: AssignmentId, order: impl FnOnce(&mut Shim)) {
+    fn with_live_shim(&mut self, id: AssignmentId, order: impl FnOnce(&mut Shim)) {
         if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
             order(shim);
         }
     }
 
-    /// One that has no shim yet starts none of what is called back.
+    /// Shortens the assignment's chain to `len` tasks. If there is no shim process yet, the cut is
+    /// confirmed here, since none of the revoked tasks will start.
     fn cut(&mut self, id: AssignmentId, len: u32) {
-        self.with(id, |shim| shim.cut(len));
+        self.with_live_shim(id, |shim| shim.cut(len));
         if self.is_waiting(id) {
-            self.tell(id, ShimEvent::Cut(len));
+            self.on_shim_event(id, ShimEvent::Cut(len));
         }
     }
 
@@ -70,45 +71,44 @@ impl EventLoop {
         if self.shims.contains_key(&id) {
             return;
         }
-        // What is wrong with its details is told by its preparation.
+        // Unreadable orders are reported later, when the shim is started.
         let orders = self.orders(id);
-        let is_brought = orders.as_ref().is_some_and(|orders| self.ask_stages(id, orders));
-        if !is_brought && !self.ask_check(id, orders.as_ref()) {
-            self.make(id);
+        let is_staging = orders.as_ref().is_some_and(|orders| self.request_staging(id, orders));
+        if !is_staging && !self.request_preflight(id, orders.as_ref()) {
+            self.start_shim(id);
         }
     }
 
-    /// Makes the shim of an assignment, and tells it what it was to be told meanwhile.
-    pub(super) fn make(&mut self, id: AssignmentId) {
+    /// Starts the shim of an assignment, and sends it the orders that arrived while it waited.
+    pub(super) fn start_shim(&mut self, id: AssignmentId) {
         let waiting = self.shims.remove(&id);
         let directory = self.paths.shim(id);
-        match self.make_shim(id, &directory) {
+        match self.admit(id, &directory) {
             Ok(mut shim) => {
-                shim.follow(waiting);
+                shim.inherit_orders(waiting);
                 self.shims.insert(id, shim);
             }
             Err(refusal) => {
                 tracing::error!(assignment = %id, error = refusal.text, "cannot start the shim");
                 self.shims.insert(id, Shim::dead(directory));
-                self.tell(id, ShimEvent::Failed(ExitCause::PrepareFailed(refusal.step)));
+                self.on_shim_event(id, ShimEvent::Failed(ExitCause::PrepareFailed(refusal.step)));
             }
         }
     }
 
     fn signal_stop(&mut self, id: AssignmentId) {
-        match self.drop_waiting(id) {
-            // Nothing of it has started, and nothing will.
-            true => self.tell(id, ShimEvent::Cut(0)),
-            false => {
-                self.note_late(id);
-                self.with(id, Shim::signal_stop);
-            }
+        if self.cancel_wait(id) {
+            // No task has started, and none will.
+            self.on_shim_event(id, ShimEvent::Cut(0));
+        } else {
+            self.log_prepare_timeout(id);
+            self.with_live_shim(id, Shim::signal_stop);
         }
     }
 
     fn kill(&mut self, id: AssignmentId) {
-        if !self.drop_waiting(id) {
-            self.note_late(id);
+        if !self.cancel_wait(id) {
+            self.log_prepare_timeout(id);
         }
         match self.shims.get_mut(&id) {
             Some(shim) if !shim.is_dead => shim.kill(),
@@ -120,180 +120,187 @@ impl EventLoop {
         }
     }
 
-    /// What is known of those that do not end.
+    /// Describes the assignment's processes that were killed but have not exited.
     pub(super) fn stuck(&self, id: AssignmentId) -> Option<String> {
-        let told = self.shims.get(&id).and_then(|shim| shim.stuck.clone());
-        told.or_else(|| self.orphans.get(&id).and_then(Orphans::stuck))
+        let reported_by_shim = self.shims.get(&id).and_then(|shim| shim.stuck.clone());
+        reported_by_shim.or_else(|| self.orphans.get(&id).and_then(Orphans::stuck))
     }
 
-    /// The control group that an assignment was given with these orders. An agent that was set up
-    /// anew since may have others, or none.
+    /// The assignment's cgroup, as recorded in its orders. The agent may since have been
+    /// reconfigured with other cgroups, or with none.
     pub(super) fn group(&self, id: AssignmentId, orders: Option<&Orders>) -> Group {
-        let given = orders.map(|orders| orders.settings.cgroups());
-        given.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
+        let recorded = orders.map(|orders| orders.settings.cgroups());
+        recorded.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
     }
 
-    /// Kills what has no shim, and looks until nothing is left.
+    /// Kills the processes of an assignment that has no shim, and polls until all have exited.
     fn watch_orphans(&mut self, id: AssignmentId, history: History) {
         let orders = self.orders(id);
         let group = self.group(id, orders.as_ref());
         let mark = yard_agent_shim::launch::mark(&self.settings, &tag(id));
-        let this_boot = history.boot == Some(self.settings.boot);
-        let mains = if this_boot { history.processes } else { Vec::new() };
-        let mut orphans = Orphans::new(group, mark, mains);
+        let is_same_boot = history.boot == Some(self.settings.boot);
+        let main_processes = if is_same_boot { history.processes } else { Vec::new() };
+        let mut orphans = Orphans::new(group, mark, main_processes);
         if let Some(orders) = orders {
             orphans = orphans.with_scratch(&self.paths.scratch(orders.assignment.job, id));
         }
         if orphans.kill() {
-            self.tell(id, ShimEvent::Reaped);
+            self.on_shim_event(id, ShimEvent::Reaped);
         } else {
             self.orphans.insert(id, orphans);
         }
     }
 
-    /// Removes everything but the output of the ranks.
+    /// Removes everything of an assignment from the node, except its logs and outputs.
     pub(super) fn release(&mut self, id: AssignmentId) {
-        self.drop_waiting(id);
+        self.cancel_wait(id);
         self.refused.remove(&id);
         let child = self.shims.remove(&id).and_then(Shim::leave);
         self.cpus.forget(id);
         self.staged.forget(id);
         self.quota_monitor.forget(id);
         let orders = self.orders(id);
-        self.leaving.push((child, self.group(id, orders.as_ref())));
+        self.exiting_shims.push((child, self.group(id, orders.as_ref())));
         if let Some(orders) = &orders {
             let remove = |path: &Path| self.cleaner.remove(path);
             undo(&Finished { orders, paths: &self.paths, remove: &remove });
-            self.note_released(orders);
+            self.record_released(orders);
         }
-        // Last: while it is there, the next agent does all of this again.
-        if !self.ask_to_let_go(id, orders.as_ref()) {
+        // The shim directory is removed last: while it exists, the next agent repeats this cleanup.
+        if !self.request_stage_release(id, orders.as_ref()) {
             self.cleaner.remove(&self.paths.shim(id));
         }
     }
 
-    /// Remembers whose output nobody may have looked at since it ended.
-    fn note_released(&mut self, orders: &Orders) {
+    /// Records a released assignment, whose final logs may not have been processed yet.
+    fn record_released(&mut self, orders: &Orders) {
         if self.released.len() >= RELEASED_MAX {
             self.released.pop_front();
         }
-        let (id, job, chain) = (orders.id, orders.assignment.job, orders.chain.clone());
-        self.released.push_back(Released { id, job, chain });
+        self.released.push_back(Released {
+            id: orders.id,
+            job: orders.assignment.job,
+            chain: orders.chain.clone(),
+        });
     }
 
-    /// Takes in what shims say.
-    pub(super) fn hear_shims(&mut self) {
-        let mut said = Vec::new();
+    /// Handles all pending messages from shims.
+    pub(super) fn receive_from_shims(&mut self) {
+        let mut messages = Vec::new();
         for (id, shim) in &mut self.shims {
-            said.extend(shim.receive().into_iter().map(|message| (*id, message)));
+            messages.extend(shim.receive().into_iter().map(|message| (*id, message)));
         }
-        for (id, message) in said {
-            self.hear(id, message);
+        for (id, message) in messages {
+            self.on_shim_message(id, message);
         }
     }
 
-    fn hear(&mut self, id: AssignmentId, message: FromShim) {
+    fn on_shim_message(&mut self, id: AssignmentId, message: FromShim) {
         match message {
-            FromShim::State(state) => self.hear_state(id, state),
+            FromShim::State(state) => self.on_shim_state(id, state),
             FromShim::Prepared => {
-                self.note_step(id, None);
-                self.tell(id, ShimEvent::Prepared);
+                self.set_preparing_step(id, None);
+                self.on_shim_event(id, ShimEvent::Prepared);
             }
             FromShim::Failed(cause) => {
-                self.note_step(id, None);
-                self.tell(id, ShimEvent::Failed(cause));
+                self.set_preparing_step(id, None);
+                self.on_shim_event(id, ShimEvent::Failed(cause));
             }
-            FromShim::Preparing(step, since) => self.note_step(id, Some((step, since))),
-            FromShim::Started(count) => self.tell(id, ShimEvent::Started(count)),
+            FromShim::Preparing(step, since) => self.set_preparing_step(id, Some((step, since))),
+            FromShim::Started(count) => self.on_shim_event(id, ShimEvent::Started(count)),
             FromShim::Ended(first, ends) => {
                 let endings: Vec<Ending> = ends.into_iter().map(Ending::from).collect();
-                self.ask_check_after(id, &endings);
-                self.tell(id, ShimEvent::Ended { first, endings });
+                self.request_check_after_failure(id, &endings);
+                self.on_shim_event(id, ShimEvent::Ended { first, endings });
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
             FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
-            FromShim::Cut(len) => self.tell(id, ShimEvent::Cut(len)),
-            FromShim::Reaped => self.tell(id, ShimEvent::Reaped),
+            FromShim::Cut(len) => self.on_shim_event(id, ShimEvent::Cut(len)),
+            FromShim::Reaped => self.on_shim_event(id, ShimEvent::Reaped),
             FromShim::Stuck(text) => {
                 tracing::warn!(assignment = %id, text, "killed processes have not exited");
                 if let Some(shim) = self.shims.get_mut(&id) {
                     shim.stuck = Some(text);
                 }
             }
-            // It was told already what to do next.
+            // The shim has already been given its assignment.
             FromShim::Standby => {}
         }
     }
 
-    /// Notes which step of preparing takes its time.
-    pub(super) fn note_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
+    /// Records the slow prepare step in progress and its start time, or clears it.
+    pub(super) fn set_preparing_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
         if let Some(shim) = self.shims.get_mut(&id) {
             shim.preparing = step;
         }
     }
 
-    /// The whole state, in the order in which it came about.
-    fn hear_state(&mut self, id: AssignmentId, state: State) {
-        // A step that still takes its time is told behind the state.
-        self.note_step(id, None);
+    /// Replays a shim's full state as events, in the order in which they happened.
+    fn on_shim_state(&mut self, id: AssignmentId, state: State) {
+        // If a slow step is still in progress, the shim reports it again after its state.
+        self.set_preparing_step(id, None);
         if state.prepared {
-            self.tell(id, ShimEvent::Prepared);
+            self.on_shim_event(id, ShimEvent::Prepared);
         }
         if let Some(cause) = state.failed {
-            self.tell(id, ShimEvent::Failed(cause));
+            self.on_shim_event(id, ShimEvent::Failed(cause));
         }
         if state.started > 0 {
-            self.tell(id, ShimEvent::Started(state.started));
+            self.on_shim_event(id, ShimEvent::Started(state.started));
         }
         self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
         self.inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
         let endings: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
         if !endings.is_empty() {
-            self.tell(id, ShimEvent::Ended { first: 0, endings });
+            self.on_shim_event(id, ShimEvent::Ended { first: 0, endings });
         }
         if state.start_given {
-            self.tell(id, ShimEvent::Cut(state.len));
+            self.on_shim_event(id, ShimEvent::Cut(state.len));
         }
         if state.reaped {
-            self.tell(id, ShimEvent::Reaped);
+            self.on_shim_event(id, ShimEvent::Reaped);
         }
     }
 
-    /// Looks at what cannot be waited for.
-    pub(super) fn look(&mut self) -> Result<(), DriverError> {
+    /// Handles timers, and checks the things that have no file descriptor to wait on: standby and
+    /// exiting shims, orphans, and disconnected shims.
+    pub(super) fn poll_background_work(&mut self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
         if self.timers.first().is_some_and(|at_ms| *at_ms <= now_ms) {
             self.timers.retain(|at_ms| *at_ms > now_ms);
             self.inputs.push_back(Input::Tick);
         }
         self.standby.refill();
-        let lives = |child: &mut Child| matches!(child.try_wait(), Ok(None));
-        let ended = self.leaving.extract_if(.., |(child, _)| !child.as_mut().is_some_and(lives));
-        ended.for_each(|(_, group)| self.cleaner.remove_group(group));
-        let empty = self.orphans.extract_if(.., |_, orphans| orphans.kill());
-        for (id, _) in empty.collect::<Vec<_>>() {
-            self.tell(id, ShimEvent::Reaped);
+        let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
+        let exited =
+            self.exiting_shims.extract_if(.., |(child, _)| !child.as_mut().is_some_and(is_running));
+        exited.for_each(|(_, group)| self.cleaner.remove_group(group));
+        let reaped = self.orphans.extract_if(.., |_, orphans| orphans.kill());
+        for (id, _) in reaped.collect::<Vec<_>>() {
+            self.on_shim_event(id, ShimEvent::Reaped);
         }
-        let doubtful: Vec<AssignmentId> =
-            self.shims.iter().filter(|(_, shim)| shim.in_doubt).map(|(id, _)| *id).collect();
-        for id in doubtful {
-            self.resolve_doubt(id);
+        let disconnected: Vec<AssignmentId> =
+            self.shims.iter().filter(|(_, shim)| shim.is_disconnected).map(|(id, _)| *id).collect();
+        for id in disconnected {
+            self.reconnect_or_recover(id);
         }
         Ok(())
     }
 
-    /// A shim does not answer: it is dead if nobody holds its lock, and is connected to if not.
-    fn resolve_doubt(&mut self, id: AssignmentId) {
+    /// Reconnects to a disconnected shim if its lock is still held. Otherwise the shim is dead, and
+    /// its state is recovered from its record.
+    fn reconnect_or_recover(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get_mut(&id) else { return };
         if !shim.lock_is_free() {
-            // It may be on its way out, or in; the next look tells.
+            // The shim may be starting or exiting; the next poll tries again.
             let _ = shim.connect();
             return;
         }
         shim.reap();
-        (shim.in_doubt, shim.is_dead) = (false, true);
-        // What it leaves is looked at anew.
+        shim.is_disconnected = false;
+        shim.is_dead = true;
+        // Stuck processes are detected again, as orphans.
         shim.stuck = None;
         tracing::warn!(assignment = %id, "the shim died");
         let directory = shim.directory().to_path_buf();
@@ -301,7 +308,7 @@ impl EventLoop {
         let chain_len = self.chain_len(id);
         let history = match History::read(&record) {
             Ok(history) => history,
-            // It died before it wrote anything, and so before it started anything.
+            // The shim died before it wrote its record, so it has started nothing.
             Err(_) if !record.exists() && directory.exists() => History::default(),
             Err(_) => {
                 History { damaged: true, boot: Some(self.settings.boot), ..History::default() }
@@ -319,16 +326,14 @@ impl EventLoop {
             progress: read_progress(&directory),
             ..State::default()
         };
-        self.hear_state(id, state);
+        self.on_shim_state(id, state);
         if !history.reaped {
-            let started = match history.damaged {
-                true => chain_len,
-                false => history.starting.max(history.started),
-            };
-            self.tell(id, ShimEvent::Died { started });
-            let given = self.kept().records.get(&id).is_some_and(|record| record.killed);
-            if given {
-                // The kill was given to one that did not live to do it.
+            let started =
+                if history.damaged { chain_len } else { history.starting.max(history.started) };
+            self.on_shim_event(id, ShimEvent::Died { started });
+            let is_killed = self.kept().records.get(&id).is_some_and(|record| record.killed);
+            if is_killed {
+                // The shim died before it could complete the kill.
                 self.watch_orphans(id, history);
             }
         }
@@ -338,8 +343,8 @@ impl EventLoop {
         self.kept().records.get(&id).map_or(0, |record| record.assignment.chain.len())
     }
 
-    /// Puts the details of new assignments where their shims find them. Those whose details cannot
-    /// be written fail when they are prepared, and no other does. Returns which were new.
+    /// Writes the details of new assignments into their shim directories, and returns their ids. A
+    /// write error fails only the affected assignment, when it is prepared.
     pub(super) fn write_details(
         &mut self,
         desired: &Desired,
@@ -362,7 +367,7 @@ impl EventLoop {
             };
             let directory = self.paths.shim(wanted.id);
             if let Err(error) = write_orders(&directory, &orders) {
-                // Half of them must not pass for all.
+                // A partial file must not be mistaken for complete orders.
                 let _ = std::fs::remove_dir_all(&directory);
                 refused.push((wanted.id, Refusal::from(error)));
             }
@@ -372,7 +377,7 @@ impl EventLoop {
         written_ids
     }
 
-    /// Removes the details of assignments that the set did not bring to life.
+    /// Removes the details of assignments that the automaton did not accept.
     pub(super) fn drop_unused_details(&mut self, written: &[AssignmentId]) {
         for id in written {
             if !self.kept().records.contains_key(id) && !self.shims.contains_key(id) {
@@ -393,10 +398,10 @@ fn write_orders(directory: &Path, orders: &Orders) -> std::io::Result<()> {
         return Err(std::io::Error::other(text));
     }
     make_directory(directory)?;
-    write(&directory.join(DETAIL), &bytes)
+    write_private(&directory.join(DETAIL), &bytes)
 }
 
-fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     options.open(path)?.write_all(bytes)

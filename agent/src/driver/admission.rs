@@ -14,10 +14,10 @@ use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::agent::{AssignmentId, Input};
 use yard_runtime::reserved_space::is_full;
 
-/// Why an assignment gets no shim.
+/// Why an assignment is not admitted.
 pub(super) struct Refusal {
     pub(super) step: PrepareStep,
-    /// For people.
+    /// The human-readable reason.
     pub(super) text: String,
 }
 
@@ -29,37 +29,37 @@ impl From<io::Error> for Refusal {
 }
 
 impl EventLoop {
-    /// Makes the shim of an assignment.
-    pub(super) fn make_shim(&mut self, id: AssignmentId, at: &Path) -> Result<Shim, Refusal> {
+    /// Checks disk space, allocates CPUs, and starts the shim of an assignment.
+    pub(super) fn admit(&mut self, id: AssignmentId, directory: &Path) -> Result<Shim, Refusal> {
         if let Some(refusal) = self.refused.remove(&id) {
             return Err(refusal);
         }
-        let orders = match orders(at) {
+        let orders = match read_orders(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Those of a later version are refused: that is no fault of this machine.
+                // The agent drops details that are too new for it, which is not the node's fault.
                 let text = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
                 return Err(Refusal { step: PrepareStep::Code, text: text.into() });
             }
-            // What cannot be understood the shim tells of.
+            // The shim reports orders that cannot be decoded.
             orders => orders.ok(),
         };
         if let Some(orders) = &orders {
-            self.check_room(orders)?;
-            let milli = orders.assignment.amounts.cpu_milli;
-            if self.settings.cpus_bound && milli > 0 && self.options.cgroups.has_cpusets() {
-                self.cpus.choose(id, milli, at)?;
+            self.check_free_space(orders)?;
+            let cpu_milli = orders.assignment.amounts.cpu_milli;
+            if self.settings.cpus_bound && cpu_milli > 0 && self.options.cgroups.has_cpusets() {
+                self.cpus.choose(id, cpu_milli, directory)?;
             }
         }
-        let shim = Shim::make(at.to_path_buf(), id, &mut self.standby)?;
+        let shim = Shim::make(directory.to_path_buf(), id, &mut self.standby)?;
         if let Some(orders) = &orders {
-            self.measure(id, orders);
+            self.watch_disk_quota(id, orders);
         }
         Ok(shim)
     }
 
-    /// Whether the disk has room for something new.
-    fn check_room(&self, orders: &Orders) -> Result<(), Refusal> {
+    /// Refuses the assignment if the disk is low on free space.
+    fn check_free_space(&self, orders: &Orders) -> Result<(), Refusal> {
         let path = self.paths.root();
         let Some(shortage) = disk::shortage(path) else { return Ok(()) };
         let text = format!(
@@ -68,26 +68,26 @@ impl EventLoop {
             self.settings.node,
             path.display()
         );
-        self.explain(orders, &text);
+        self.log_refusal(orders, &text);
         Err(Refusal { step: PrepareStep::Disk, text })
     }
 
-    /// Goes on with what an earlier agent set apart.
-    pub(super) fn resume(&mut self) {
-        let found: Vec<_> =
+    /// Restores the CPU allocations, disk quotas and stage tracking of adopted assignments.
+    pub(super) fn restore_adopted(&mut self) {
+        let adopted: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
-        for (id, at) in found {
-            self.cpus.found(id, &at);
-            if let Ok(orders) = orders(&at) {
-                self.measure(id, &orders);
-                self.note_stages(id, &orders);
+        for (id, directory) in adopted {
+            self.cpus.restore(id, &directory);
+            if let Ok(orders) = read_orders(&directory) {
+                self.watch_disk_quota(id, &orders);
+                self.track_stages(id, &orders);
             }
         }
-        self.remove_strays();
+        self.remove_stale_scratch();
     }
 
-    /// Has the disk that it uses measured, if there is a bound.
-    fn measure(&self, id: AssignmentId, orders: &Orders) {
+    /// Starts monitoring the assignment's disk usage, if it has a quota.
+    fn watch_disk_quota(&self, id: AssignmentId, orders: &Orders) {
         let assignment = &orders.assignment;
         let bytes_max = assignment.amounts.disk_bytes;
         if bytes_max == 0 {
@@ -102,28 +102,28 @@ impl EventLoop {
         self.quota_monitor.watch(id, DiskQuota { directories, bytes_max });
     }
 
-    /// Ends those that use more of the disk than they may.
-    pub(super) fn hear_quota_monitor(&mut self) {
-        for id in self.quota_monitor.over() {
+    /// Kills the assignments that exceed their disk quota.
+    pub(super) fn enforce_disk_quotas(&mut self) {
+        for id in self.quota_monitor.take_exceeded() {
             if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
                 tracing::warn!(assignment = %id, "job exceeded its disk quota");
-                shim.tell_full();
-                // A shim that does not hear of it cannot tell why its ranks ended.
+                shim.send_quota_exceeded();
+                // An unresponsive shim cannot report why its ranks were killed.
                 self.inputs.push_back(Input::Full(id));
             }
         }
     }
 
-    /// Puts the reason where the output of the job's first task would be.
-    fn explain(&self, orders: &Orders, text: &str) {
+    /// Writes the reason for a refusal to the log directory of the assignment's first task.
+    fn log_refusal(&self, orders: &Orders, text: &str) {
         let Some((task, attempt)) = orders.chain.tasks().next() else { return };
         explain(&self.paths.attempt_logs(orders.assignment.job, task, attempt), text);
     }
 
-    /// Removes scratch directories of assignments that nobody knows any more: an agent that died
-    /// at the wrong moment left them.
-    fn remove_strays(&mut self) {
-        let list = |at: &Path| std::fs::read_dir(at).into_iter().flatten().flatten();
+    /// Removes the scratch directories of unknown assignments, which an agent crash can leave
+    /// behind.
+    fn remove_stale_scratch(&mut self) {
+        let list = |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
         for job in list(&self.paths.jobs()).map(|entry| entry.path()) {
             for scratch in list(&job) {
                 let id = scratch.file_name().to_str().and_then(yard_agent_base::paths::from_tag);
@@ -131,13 +131,13 @@ impl EventLoop {
                     self.cleaner.remove(&scratch.path());
                 }
             }
-            // One that holds something stays.
+            // Fails unless the job's directory is empty.
             let _ = std::fs::remove_dir(&job);
         }
     }
 }
 
-fn orders(at: &Path) -> io::Result<Orders> {
-    let bytes = std::fs::read(at.join(DETAIL))?;
+fn read_orders(directory: &Path) -> io::Result<Orders> {
+    let bytes = std::fs::read(directory.join(DETAIL))?;
     Orders::from_bytes(&bytes).map_err(io::Error::other)
 }

@@ -1,4 +1,4 @@
-//! Adoption of the shims that an agent finds when it starts, and of what they have done meanwhile.
+//! Adopts the shims that are found when the agent starts, and recovers what they did meanwhile.
 
 use super::shims::Shim;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -15,63 +15,63 @@ use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{AssignmentId, Found, Order, PersistentState, Record};
 
-/// How long a living shim may take to answer. One that does not is taken by its record, and
-/// connected to later.
-const ANSWER: Duration = Duration::from_secs(1);
+/// How long a live shim may take to respond. After that, its state is read from its record, and the
+/// driver connects later.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is there of earlier agents.
+/// The assignments that earlier agents left on the node.
 #[derive(Debug, Default)]
 pub(super) struct Adopted {
-    /// Shims, living and dead.
+    /// The shims, live and dead.
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
-    /// What the automaton is told of them.
+    /// Their state, for restoring the automaton.
     pub(super) found: Vec<Found>,
-    /// Assignments that are over and had no shim, but perhaps something from elsewhere.
-    pub(super) left: Vec<AssignmentId>,
+    /// Finished assignments that never had a shim, but may have staged data to release.
+    pub(super) to_release: Vec<AssignmentId>,
 }
 
-/// Looks at every directory of a shim.
-pub(super) fn look(
+/// Scans the shim directories, and connects to the live shims.
+pub(super) fn scan(
     paths: &Paths,
-    kept: &PersistentState,
+    state: &PersistentState,
     boot: BootId,
 ) -> std::io::Result<Adopted> {
     let mut adopted = Adopted::default();
     for entry in std::fs::read_dir(paths.shims())? {
         let entry = entry?;
         let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
-        let mut shim = Shim::found(entry.path());
+        let mut shim = Shim::adopted(entry.path());
         let mut latest = ShimState::default();
-        let alive = !shim.lock_is_free() && answers(&mut shim, &mut latest);
-        let record = entry.path().join(RECORD);
-        let record_of = kept.records.get(&id);
-        if !alive && !record.exists() {
-            // It never lived, so it never got an order.
-            if record_of.is_none_or(|record| record.state == AssignmentState::Reaped) {
-                adopted.left.push(id);
-            } else if kept.boot == boot && record_of.is_some_and(is_expected) {
-                // The agent died between writing and making it, or while it was checked for: it is
-                // told anew to prepare it, and whatever comes before that comes again. No lock and
-                // no record are the witnesses that nothing ran.
+        let alive = !shim.lock_is_free() && probe_shim(&mut shim, &mut latest);
+        let history_path = entry.path().join(RECORD);
+        let agent_record = state.records.get(&id);
+        if !alive && !history_path.exists() {
+            // The shim never started, so it received no order.
+            if agent_record.is_none_or(|record| record.state == AssignmentState::Reaped) {
+                adopted.to_release.push(id);
+            } else if state.boot == boot && agent_record.is_some_and(needs_shim) {
+                // The agent died after it persisted the order and before it started the shim,
+                // perhaps during the preflight check. The assignment is prepared again from the
+                // beginning. The free lock and the missing record prove that nothing ran.
                 adopted.found.push(History::default().found(id, true, boot, 0, None, 0));
             }
             continue;
         }
-        let chain_len = record_of.map_or(0, |record| record.assignment.chain.len());
-        let ordered =
-            record_of.filter(|record| record.order == Order::Start).map(|record| record.len);
-        let ended = record_of.map_or(0, |record| record.ended);
-        // An unreadable record tells nothing: everything may have started.
-        let history = History::read(&record).unwrap_or(History {
+        let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
+        let ordered_len =
+            agent_record.filter(|record| record.order == Order::Start).map(|record| record.len);
+        let ended = agent_record.map_or(0, |record| record.ended);
+        // If the record is unreadable, assume that every task may have started.
+        let history = History::read(&history_path).unwrap_or(History {
             damaged: true,
             boot: Some(boot),
             ..History::default()
         });
-        // After the record, so that no end is known without the checkpoint before it. On a full
-        // disk only the shim knows the last one.
-        let known = read_checkpoint(&entry.path()).into_iter().chain(latest.checkpoint);
-        let checkpoint = known.max_by_key(|report| report.number);
-        let found = history.found(id, alive, boot, chain_len, ordered, ended);
+        // Read after the record, so that no exit is reported without the checkpoint that preceded
+        // it. On a full disk, only the shim knows the latest checkpoint.
+        let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(latest.checkpoint);
+        let checkpoint = checkpoints.max_by_key(|report| report.number);
+        let found = history.found(id, alive, boot, chain_len, ordered_len, ended);
         let progress = read_progress(&entry.path()).or(latest.progress);
         adopted.found.push(Found { checkpoint, progress, ..found });
         if !alive {
@@ -83,8 +83,8 @@ pub(super) fn look(
 }
 
 /// The cgroups of assignments that the agent's directory has no trace of.
-pub(super) fn unrecorded(cgroups: &Support, paths: &Paths, kept: &PersistentState) -> Vec<Group> {
-    let is_unrecorded = |id| !kept.records.contains_key(&id) && !paths.shim(id).exists();
+pub(super) fn unrecorded(cgroups: &Support, paths: &Paths, state: &PersistentState) -> Vec<Group> {
+    let is_unrecorded = |id| !state.records.contains_key(&id) && !paths.shim(id).exists();
     let names = cgroups.names().filter(|name| from_tag(name).is_some_and(is_unrecorded));
     names.map(|name| cgroups.find(&name)).collect()
 }
@@ -94,21 +94,22 @@ pub(super) fn runs_job(group: &Group) -> bool {
     group.members().into_iter().any(|pid| !process::runs_as(pid, "shim"))
 }
 
-/// Whether the agent had ordered a shim that still has something to do.
-fn is_expected(record: &Record) -> bool {
+/// Whether the record calls for a shim: one was ordered, and the assignment is neither finished nor
+/// stopping.
+fn needs_shim(record: &Record) -> bool {
     record.order > Order::Nothing && record.is_live() && record.stop.is_none()
 }
 
-/// Whether the shim lives. Waits for its first word, which comes after it has heard all that an
-/// earlier agent said.
-fn answers(shim: &mut Shim, latest: &mut ShimState) -> bool {
-    let end = Instant::now() + ANSWER;
-    while Instant::now() < end {
+/// Returns whether the shim is alive, and stores its state in `latest`. The shim sends its state
+/// only after it has processed all orders of the previous agent.
+fn probe_shim(shim: &mut Shim, latest: &mut ShimState) -> bool {
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    while Instant::now() < deadline {
         if shim.lock_is_free() {
             return false;
         }
         if shim.wire().is_none() && shim.connect().is_err() {
-            // It may be about to listen.
+            // The shim may not be listening yet.
             std::thread::sleep(Duration::from_millis(1));
             continue;
         }
@@ -118,12 +119,15 @@ fn answers(shim: &mut Shim, latest: &mut ShimState) -> bool {
         let mut has_answered = false;
         for message in shim.receive() {
             match message {
-                FromShim::State(state) => (has_answered, *latest) = (true, state),
+                FromShim::State(state) => {
+                    has_answered = true;
+                    *latest = state;
+                }
                 FromShim::Checkpoint(report) => latest.checkpoint = Some(report),
                 FromShim::Progress(progress) => latest.progress = Some(progress),
                 FromShim::Stuck(text) => shim.stuck = Some(text),
                 FromShim::Preparing(step, since) => shim.preparing = Some((step, since)),
-                // What else it says is in its record too.
+                // These events are in the shim's record too.
                 FromShim::Prepared
                 | FromShim::Failed(_)
                 | FromShim::Started(_)

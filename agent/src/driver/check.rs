@@ -1,7 +1,7 @@
 //! Health checks before an assignment starts and after it failed, and faults of its GPUs.
 //!
-//! Somebody else checks, as that takes time. Meanwhile the assignment has no shim, only what the
-//! shim will be told; so a kill finds nothing to kill.
+//! Checks are slow, so another task runs them. Until the result arrives, the assignment has only a
+//! placeholder that buffers the shim's orders, and a kill has no process to signal.
 
 use super::event_loop::EventLoop;
 use super::shims::Shim;
@@ -17,32 +17,32 @@ use yard_common::cause::{Fault, PrepareStep};
 use yard_common::gpu::GPU_PARTS;
 use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
 
-/// Which assignments are checked, and by whom.
+/// Which assignments are checked, and where the requests are sent.
 #[derive(Clone, Debug)]
 pub struct Checks {
-    /// All of them; if not, those with GPUs.
+    /// Whether all assignments are checked, rather than only those with GPUs.
     pub all: bool,
-    /// Who checks. The answer to one before a job is `Handle::checked`.
+    /// The queue of the health task, which answers preflight checks with `Handle::checked`.
     pub queue: mpsc::Sender<Check>,
 }
 
-/// What is to be checked.
+/// A request for a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// Whether an assignment may be prepared, which waits for the answer.
+    /// A preflight check. The assignment is not prepared until the result arrives.
     Before(PreflightRequest),
-    /// Whether the machine is well, now that a task of this assignment has failed. Nobody waits.
+    /// A check of the node after a task of this assignment has failed. It has no reply.
     After(AssignmentId),
 }
 
-/// An assignment that is to be prepared.
+/// The subject of a preflight check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreflightRequest {
-    /// Which.
+    /// The assignment.
     pub id: AssignmentId,
     /// UUIDs of its GPUs.
     pub gpus: Vec<String>,
-    /// Whether it has them for itself.
+    /// Whether the assignment has exclusive use of these GPUs.
     pub whole: bool,
 }
 
@@ -51,7 +51,7 @@ pub struct PreflightRequest {
 pub struct PreflightFailure {
     /// The step that failed.
     pub step: PrepareStep,
-    /// For people.
+    /// The human-readable reason.
     pub why: String,
 }
 
@@ -61,16 +61,16 @@ impl EventLoop {
         Orders::from_bytes(&bytes).ok()
     }
 
-    /// Asks for the check before a job. Returns whether it is waited for.
-    pub(super) fn ask_check(&mut self, id: AssignmentId, orders: Option<&Orders>) -> bool {
+    /// Requests a preflight check, if one applies. Returns whether the assignment must wait for it.
+    pub(super) fn request_preflight(&mut self, id: AssignmentId, orders: Option<&Orders>) -> bool {
         let (Some(checks), Some(orders)) = (&self.options.checks, orders) else { return false };
         let assignment = &orders.assignment;
         if !checks.all && assignment.gpus.is_empty() {
             return false;
         }
         let gpus = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        let wanted = PreflightRequest { id, gpus, whole: assignment.gpu_parts >= GPU_PARTS };
-        if checks.queue.try_send(Check::Before(wanted)).is_err() {
+        let request = PreflightRequest { id, gpus, whole: assignment.gpu_parts >= GPU_PARTS };
+        if checks.queue.try_send(Check::Before(request)).is_err() {
             tracing::warn!(
                 assignment = %id,
                 "skipping the preflight check: the check queue is full"
@@ -83,9 +83,9 @@ impl EventLoop {
         true
     }
 
-    /// Asks for a check after tasks have ended, if one of them failed: the machine may be to blame.
-    /// Its end is told meanwhile. Tasks that fail in a row need no check each.
-    pub(super) fn ask_check_after(&mut self, id: AssignmentId, endings: &[Ending]) {
+    /// Requests a health check if one of the tasks failed, since the node may be at fault. The exit
+    /// is reported without waiting. Failures in quick succession share one check.
+    pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, endings: &[Ending]) {
         let Some(checks) = &self.options.checks else { return };
         let stop = self.kept().records.get(&id).and_then(|record| record.stop);
         if !endings.iter().any(|ending| is_failure(*ending, stop)) {
@@ -98,81 +98,86 @@ impl EventLoop {
         let on_gpus = |orders: Orders| !orders.assignment.gpus.is_empty();
         if checks.all || self.orders(id).is_some_and(on_gpus) {
             self.checked_after_ms = Some(now_ms);
-            // Without room, checks before jobs are under way, and look at the same.
+            // If the queue is full, preflight checks are pending, and they check the same things.
             let _ = checks.queue.try_send(Check::After(id));
         }
     }
 
-    /// The check is done.
+    /// Handles the result of a preflight check.
     pub(super) fn on_checked(&mut self, id: AssignmentId, outcome: Result<(), PreflightFailure>) {
         if !self.checking.remove(&id) {
             return;
         }
         match outcome {
-            Ok(()) => self.make(id),
+            Ok(()) => self.start_shim(id),
             Err(failure) => self.refuse(id, &failure),
         }
     }
 
-    /// It gets no shim.
+    /// Fails an assignment without starting its shim.
     pub(super) fn refuse(&mut self, id: AssignmentId, failure: &PreflightFailure) {
-        self.explain_refusal(id, &failure.why);
+        self.log_preflight_failure(id, &failure.why);
         self.shims.insert(id, Shim::dead(self.paths.shim(id)));
-        self.tell(id, ShimEvent::Failed(ExitCause::PrepareFailed(failure.step)));
+        self.on_shim_event(id, ShimEvent::Failed(ExitCause::PrepareFailed(failure.step)));
     }
 
-    /// Puts the reason where the output of the first task would be.
-    fn explain_refusal(&self, id: AssignmentId, why: &str) {
+    /// Writes the reason to the log directory of the assignment's first task.
+    fn log_preflight_failure(&self, id: AssignmentId, why: &str) {
         let Some(orders) = self.orders(id) else { return };
         let Some((task, attempt)) = orders.chain.tasks().next() else { return };
         explain(&self.paths.attempt_logs(orders.assignment.job, task, attempt), why);
     }
 
-    /// Whether it waits for something before it has a shim.
+    /// Whether the assignment is waiting for a stage or a preflight check, and so has no shim yet.
     pub(super) fn is_waiting(&self, id: AssignmentId) -> bool {
         self.checking.contains(&id) || self.staged.is_waiting(id)
     }
 
-    /// What it waits for before it has a shim is not waited for any more. Returns whether it did:
-    /// then nothing of it runs.
-    pub(super) fn drop_waiting(&mut self, id: AssignmentId) -> bool {
-        let waited = self.checking.remove(&id) | self.staged.drop_waiting(id);
-        if waited {
-            let before = self.shims.insert(id, Shim::dead(self.paths.shim(id)));
-            self.explain_late(id, before.and_then(|shim| shim.preparing));
+    /// Stops waiting for the assignment's stages or preflight check. Returns whether it was
+    /// waiting, in which case it has no processes.
+    pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
+        let was_waiting = self.checking.remove(&id) | self.staged.cancel_wait(id);
+        if was_waiting {
+            let placeholder = self.shims.insert(id, Shim::dead(self.paths.shim(id)));
+            self.log_stage_timeout(id, placeholder.and_then(|shim| shim.preparing));
         }
-        waited
+        was_waiting
     }
 
-    /// Says what has taken the time that an assignment had to prepare.
-    fn explain_late(&self, id: AssignmentId, stage: Option<(String, u64)>) {
-        if let Some(why) = self.why_late(id, stage) {
-            self.explain_refusal(id, &why);
+    /// After a prepare timeout, logs which stage was still in progress.
+    fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
+        if let Some(why) = self.prepare_timeout_message(id, stage) {
+            self.log_preflight_failure(id, &why);
         }
     }
 
-    /// The same of one that has a shim, once, behind what the step has written.
-    pub(super) fn note_late(&mut self, id: AssignmentId) {
+    /// After a prepare timeout, appends the shim's unfinished step to `prepare.err`, once.
+    pub(super) fn log_prepare_timeout(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.preparing.clone());
-        let Some(why) = self.why_late(id, step) else { return };
-        self.note_step(id, None);
+        let Some(why) = self.prepare_timeout_message(id, step) else { return };
+        self.set_preparing_step(id, None);
         let Some(orders) = self.orders(id) else { return };
         let Some((task, attempt)) = orders.chain.tasks().next() else { return };
         let logs = self.paths.attempt_logs(orders.assignment.job, task, attempt);
-        // The cause is told in any case.
+        // Best effort: the exit cause is reported in any case.
         let file = open_stream(&logs.join("prepare.err"));
         let _ = file.and_then(|mut file| writeln!(file, "{why}"));
     }
 
-    fn why_late(&self, id: AssignmentId, step: Option<(String, u64)>) -> Option<String> {
+    fn prepare_timeout_message(
+        &self,
+        id: AssignmentId,
+        step: Option<(String, u64)>,
+    ) -> Option<String> {
         let stop = self.kept().records.get(&id).and_then(|record| record.stop);
-        let is_late = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let (step, since_ms) = step.filter(|_| stop.is_some_and(|s| s.cause == is_late))?;
+        let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
+        let (step, since_ms) =
+            step.filter(|_| stop.is_some_and(|stop| stop.cause == timeout_cause))?;
         let seconds = wall_ms().saturating_sub(since_ms) / 1_000;
         Some(format!("{step}: not ready after {seconds} s; raise prepare_timeout"))
     }
 
-    /// A GPU has failed: tells the automaton which assignments hold it.
+    /// Reports a GPU fault to the automaton, for each assignment that uses one of the devices.
     pub(super) fn on_gpu_fault(&mut self, devices: &[String], xid: u32, ends: bool) {
         let records = self.kept().records.values();
         let live = records.filter(|record| record.is_live() && record.order > Order::Nothing);
@@ -187,14 +192,14 @@ impl EventLoop {
     }
 }
 
-/// Whether a task has failed by itself. Whoever was stopped by an order has not.
+/// Whether a task failed, as opposed to succeeding or being stopped on request.
 fn is_failure(ending: Ending, stop: Option<Stop>) -> bool {
     let cause = match stop {
         Some(stop) if ending.stopped => stop.cause,
         _ => ending.status,
     };
     match cause.fault() {
-        // Of those that end with another one, that other one is told to its own node.
+        // If another node of the gang failed, that node runs the check.
         Fault::User | Fault::Infra => cause != ExitCause::StoppedWithGang,
         Fault::None | Fault::Request | Fault::Reclaim => false,
     }
@@ -205,10 +210,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_stopped_by_an_order_has_not_failed() {
+    fn a_task_that_was_stopped_on_request_has_not_failed() {
         let ending = |status, stopped| Ending { status, stopped, rank: None };
         let stop = |cause| Some(Stop { cause, kill_at_ms: 0, asked: true });
-        let (killed, failed) = (ExitCause::Signaled(15), ExitCause::Exited(1));
+        let killed = ExitCause::Signaled(15);
+        let failed = ExitCause::Exited(1);
         assert!(is_failure(ending(failed, false), None));
         assert!(is_failure(ending(failed, false), stop(ExitCause::Cancelled)), "before the stop");
         assert!(is_failure(ending(killed, true), stop(ExitCause::TimedOut)));

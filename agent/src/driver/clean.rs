@@ -1,5 +1,5 @@
-//! Removal of directories and control groups, on a thread of its own, since the kernel may let one
-//! wait. Directories that hold much, or do not go at once, are left to the [`Sweeper`].
+//! Removes directories and cgroups on a dedicated thread, because these calls can block.
+//! Directories that are large or resist removal are handed to the [`Sweeper`].
 
 use super::trash::{Litter, Sweeper};
 use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_AGAIN_MS};
@@ -17,71 +17,74 @@ use tokio::sync::watch;
 use yard_agent_base::cgroup::Group;
 use yard_agent_base::tree::{Removed, remove};
 
-/// How often, and how many times, a group is tried whose shim is about to end.
-const AGAIN: Duration = Duration::from_millis(5);
-const TRIES: u32 = 200;
+/// The interval and the number of attempts to remove the cgroup of an exiting shim.
+const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const CGROUP_REMOVE_ATTEMPTS: u32 = 200;
 
-/// What is to be removed.
+/// A request to the cleanup thread.
 #[derive(Debug)]
 enum Removal {
     Directory(PathBuf),
     Group(Group),
-    /// Whatever did not go, also what was set aside.
-    All,
+    /// Retries all failed removals, including quarantined entries.
+    RetryAll,
 }
 
-/// Directories are renamed first, so that their place is free at once.
+/// The handle of the cleanup thread. Directories are first moved to the trash, so that their paths
+/// can be reused immediately.
 #[derive(Debug)]
 pub(super) struct Cleaner {
     trash: PathBuf,
     queue: Option<SyncSender<Removal>>,
     thread: Option<JoinHandle<()>>,
-    ends: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl Cleaner {
-    /// Starts with what an earlier agent did not get to. `told`: what does not go.
+    /// Starts the thread, and resumes the previous agent's cleanup. Files that cannot be removed
+    /// are reported on `status_tx`.
     pub(super) fn start(
         program: PathBuf,
         trash: PathBuf,
-        told: watch::Sender<Option<Litter>>,
+        status_tx: watch::Sender<Option<Litter>>,
     ) -> io::Result<Cleaner> {
         make_trash(&trash)?;
-        let sweeper = Sweeper::start(program, trash.clone(), told)?;
+        let sweeper = Sweeper::start(program, trash.clone(), status_tx)?;
         let (queue, queued) = sync_channel(NODE_ASSIGNMENTS_MAX);
-        let ends = Arc::new(AtomicBool::new(false));
-        let stays = BTreeMap::new();
-        let mut worker = Worker { trash: trash.clone(), sweeper, ends: ends.clone(), stays };
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let failed = BTreeMap::new();
+        let mut worker =
+            Worker { trash: trash.clone(), sweeper, is_stopping: is_stopping.clone(), failed };
         let run = move || worker.run(&queued, Duration::from_millis(SWEEP_AGAIN_MS));
         let thread = std::thread::Builder::new().name("yard-clean".into()).spawn(run)?;
-        Ok(Cleaner { trash, queue: Some(queue), thread: Some(thread), ends })
+        Ok(Cleaner { trash, queue: Some(queue), thread: Some(thread), is_stopping })
     }
 
-    /// Removes a directory; one that is not there is no error.
+    /// Removes a directory, if it exists.
     pub(super) fn remove(&self, path: &Path) {
         let trash_path = trash_path(&self.trash);
-        let at = match rename(path, &trash_path) {
+        let location = match rename(path, &trash_path) {
             Ok(()) => trash_path,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-            // A full disk may have no room for another name there; it may be another disk; or
-            // something is mounted at it.
+            // Remove it in place: the disk may be too full for a new entry in the trash, or the
+            // directory may be on another file system or be a mount point.
             Err(_) => path.to_path_buf(),
         };
-        self.queue(Removal::Directory(at));
+        self.queue(Removal::Directory(location));
     }
 
-    /// Removes the group of a shim that has ended, or is about to.
+    /// Removes the cgroup of a shim that has exited or is exiting.
     pub(super) fn remove_group(&self, group: Group) {
         self.queue(Removal::Group(group));
     }
 
-    /// Tries everything again that did not go.
-    pub(super) fn try_all(&self) {
-        self.queue(Removal::All);
+    /// Retries all failed removals, including quarantined entries.
+    pub(super) fn retry_all(&self) {
+        self.queue(Removal::RetryAll);
     }
 
     fn queue(&self, removal: Removal) {
-        // A full queue is no harm: the next start finds what is left.
+        // A full queue is harmless: the next agent finds the leftovers when it starts.
         if let Some(queue) = &self.queue {
             let _ = queue.try_send(removal);
         }
@@ -90,7 +93,7 @@ impl Cleaner {
 
 impl Drop for Cleaner {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -98,90 +101,91 @@ impl Drop for Cleaner {
     }
 }
 
-/// Nobody but the agent gets into it: whoever made what is in it would change it meanwhile.
+/// Creates the trash directory, private to the agent: otherwise a job's user could modify files
+/// while they are being removed.
 fn make_trash(trash: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(trash)?;
     std::fs::set_permissions(trash, std::fs::Permissions::from_mode(0o700))
 }
 
-/// A path in the trash that nothing has, not even what an earlier agent set aside.
+/// A random path in the trash, which does not collide with entries of earlier agents.
 fn trash_path(trash: &Path) -> PathBuf {
     trash.join(format!("{:016x}", rand::random::<u64>()))
 }
 
-/// What the thread owns.
+/// The state of the cleanup thread.
 #[derive(Debug)]
 struct Worker {
     trash: PathBuf,
     sweeper: Sweeper,
-    ends: Arc<AtomicBool>,
-    /// What could neither be moved into the trash nor be removed, and why.
-    stays: BTreeMap<PathBuf, String>,
+    is_stopping: Arc<AtomicBool>,
+    /// Directories that could be neither moved to the trash nor removed, with the reasons.
+    failed: BTreeMap<PathBuf, String>,
 }
 
 impl Worker {
-    /// Takes what comes. What stayed is tried again by itself after so long.
-    fn run(&mut self, queued: &Receiver<Removal>, again: Duration) {
-        let mut due = Instant::now() + again;
+    /// Handles requests, and retries failed removals every `retry_interval`.
+    fn run(&mut self, queued: &Receiver<Removal>, retry_interval: Duration) {
+        let mut retry_at = Instant::now() + retry_interval;
         loop {
-            match queued.recv_timeout(due.saturating_duration_since(Instant::now())) {
-                Ok(removal) => self.take(removal),
+            match queued.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
+                Ok(removal) => self.handle(removal),
                 Err(RecvTimeoutError::Timeout) => {
-                    self.try_again();
-                    self.sweeper.stays(&self.stays);
-                    due = Instant::now() + again;
+                    self.retry_failed();
+                    self.sweeper.set_external_failures(&self.failed);
+                    retry_at = Instant::now() + retry_interval;
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }
 
-    fn try_again(&mut self) {
-        std::mem::take(&mut self.stays).into_keys().for_each(|at| self.remove(at));
+    fn retry_failed(&mut self) {
+        std::mem::take(&mut self.failed).into_keys().for_each(|path| self.remove(path));
     }
 
-    fn take(&mut self, removal: Removal) {
+    fn handle(&mut self, removal: Removal) {
         match removal {
-            Removal::Directory(at) => self.remove(at),
+            Removal::Directory(path) => self.remove(path),
             Removal::Group(group) => return remove_group(&group),
-            Removal::All => {
-                self.try_again();
-                self.sweeper.all();
+            Removal::RetryAll => {
+                self.retry_failed();
+                self.sweeper.retry_all();
             }
         }
-        self.sweeper.stays(&self.stays);
+        self.sweeper.set_external_failures(&self.failed);
     }
 
-    fn remove(&mut self, at: PathBuf) {
+    fn remove(&mut self, path: PathBuf) {
         loop {
-            let mut left = CLEAN_ENTRIES_MAX;
-            let mut goes_on = || {
-                left = left.saturating_sub(1);
-                left > 0 && !self.ends.load(Ordering::Relaxed)
+            let mut entries_left = CLEAN_ENTRIES_MAX;
+            let mut should_continue = || {
+                entries_left = entries_left.saturating_sub(1);
+                entries_left > 0 && !self.is_stopping.load(Ordering::Relaxed)
             };
-            let removed = remove(&at, &mut goes_on);
-            // Whoever stops the agent has little patience; the next one finds what is left.
-            if removed == Removed::All || self.ends.load(Ordering::Relaxed) {
+            let removed = remove(&path, &mut should_continue);
+            // Shutdown must be quick; the next agent finds the leftovers.
+            if removed == Removed::All || self.is_stopping.load(Ordering::Relaxed) {
                 return;
             }
-            // Now the disk may have room for the name.
-            if at.starts_with(&self.trash) || rename(&at, trash_path(&self.trash)).is_ok() {
-                return self.sweeper.more();
+            // The partial removal may have freed enough space for the rename.
+            if path.starts_with(&self.trash) || rename(&path, trash_path(&self.trash)).is_ok() {
+                return self.sweeper.notify_new_entry();
             }
-            // What cannot be moved goes bit by bit.
-            if let Removed::Refused(why) = removed {
-                return drop(self.stays.insert(at, why));
+            // A directory that cannot be moved is removed here in batches, until an error.
+            if let Removed::Refused(reason) = removed {
+                return drop(self.failed.insert(path, reason));
             }
         }
     }
 }
 
 fn remove_group(group: &Group) {
-    for _ in 0..TRIES {
+    for _ in 0..CGROUP_REMOVE_ATTEMPTS {
         if group.remove() {
             return;
         }
-        sleep(AGAIN);
+        sleep(CGROUP_RETRY_INTERVAL);
     }
 }
 
@@ -189,42 +193,45 @@ fn remove_group(group: &Group) {
 mod tests {
     use super::*;
 
-    /// A scratch directory may be a disk of its own: it cannot be moved into the trash.
+    /// A scratch directory on a separate file system cannot be moved to the trash.
     #[test]
-    fn what_lies_on_another_disk_goes_bit_by_bit() {
+    fn a_directory_on_another_file_system_is_removed_in_batches() {
         let memory = Path::new("/dev/shm");
         assert!(memory.is_dir(), "this test needs a tmpfs at /dev/shm");
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in(memory).unwrap());
-        let at = there.path().join("57-0");
-        std::fs::create_dir(&at).unwrap();
+        let agent_dir = tempfile::tempdir().unwrap();
+        let other_disk = tempfile::tempdir_in(memory).unwrap();
+        let path = other_disk.path().join("57-0");
+        std::fs::create_dir(&path).unwrap();
         for nth in 0..3 * CLEAN_ENTRIES_MAX {
-            std::fs::write(at.join(nth.to_string()), "").unwrap();
+            std::fs::write(path.join(nth.to_string()), "").unwrap();
         }
-        let (told, litter) = watch::channel(None);
-        let cleaner = Cleaner::start("/bin/false".into(), here.path().join("trash"), told).unwrap();
-        cleaner.remove(&at);
-        let end = Instant::now() + Duration::from_secs(30);
-        while at.exists() {
-            assert!(Instant::now() < end, "{:?}", litter.borrow());
+        let (status_tx, status_rx) = watch::channel(None);
+        let cleaner =
+            Cleaner::start("/bin/false".into(), agent_dir.path().join("trash"), status_tx).unwrap();
+        cleaner.remove(&path);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while path.exists() {
+            assert!(Instant::now() < deadline, "{:?}", status_rx.borrow());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
     #[test]
-    fn what_could_not_be_moved_is_tried_again_by_itself() {
-        let place = tempfile::tempdir().unwrap();
-        let (trash, left) = (place.path().join("trash"), place.path().join("left"));
+    fn a_failed_removal_is_retried_automatically() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let trash = temp_dir.path().join("trash");
+        let leftover = temp_dir.path().join("left");
         make_trash(&trash).unwrap();
-        std::fs::create_dir(&left).unwrap();
-        let (told, _litter) = watch::channel(None);
-        let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), told).unwrap();
-        let stays = BTreeMap::from([(left.clone(), "it contains a mount point".into())]);
-        let mut worker = Worker { trash, sweeper, ends: Arc::default(), stays };
+        std::fs::create_dir(&leftover).unwrap();
+        let (status_tx, _status_rx) = watch::channel(None);
+        let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), status_tx).unwrap();
+        let failed = BTreeMap::from([(leftover.clone(), "it contains a mount point".into())]);
+        let mut worker = Worker { trash, sweeper, is_stopping: Arc::default(), failed };
         let (queue, queued) = sync_channel(1);
         let thread = std::thread::spawn(move || worker.run(&queued, Duration::from_millis(1)));
-        let end = Instant::now() + Duration::from_secs(30);
-        while left.exists() {
-            assert!(Instant::now() < end, "it stays");
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while leftover.exists() {
+            assert!(Instant::now() < deadline, "the directory was not removed");
             std::thread::sleep(Duration::from_millis(2));
         }
         drop(queue);

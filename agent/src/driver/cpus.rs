@@ -1,7 +1,7 @@
 //! Allocation of exclusive CPUs to assignments.
 //!
-//! A choice is written into the directory of the shim before there is one; so it is as old as the
-//! shim, and an agent that comes later finds it there.
+//! The allocation is written to the shim's directory before the shim starts, so a later agent can
+//! always recover it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use yard_agent_base::cgroup::{CpuList, Topology};
 use yard_agent_base::shim_dir::CPUS;
 use yard_core::agent::AssignmentId;
 
-/// The CPUs of the machine, and those that are taken.
+/// The node's CPU topology, and the CPUs allocated to each assignment.
 #[derive(Debug, Default)]
 pub(super) struct Cpus {
     topology: Topology,
@@ -18,40 +18,46 @@ pub(super) struct Cpus {
 }
 
 impl Cpus {
-    /// Of this machine, where nobody has any yet.
+    /// Reads the node's topology. No CPU is allocated yet.
     pub(super) fn read() -> Cpus {
         let usable = CpuList::of_this_process();
         let topology = Topology::read(Path::new("/sys/devices/system"), &usable);
         Cpus { topology, taken: BTreeMap::new() }
     }
 
-    /// Takes in what was chosen for an assignment whose shim is there.
-    pub(super) fn found(&mut self, id: AssignmentId, directory: &Path) {
+    /// Restores the allocation of an adopted assignment from its shim directory.
+    pub(super) fn restore(&mut self, id: AssignmentId, directory: &Path) {
         let text = std::fs::read_to_string(directory.join(CPUS)).ok();
         if let Some(cpus) = text.and_then(|text| text.parse().ok()) {
             self.taken.insert(id, cpus);
         }
     }
 
-    /// Chooses so many thousandths of a CPU. Parts of one are nobody's own; nor are more than there
-    /// are, as on a machine with two agents.
+    /// Allocates `cpu_milli` thousandths of a CPU, and records the result in `shim_dir`. Allocates
+    /// nothing for a fractional request, or if too few CPUs are free, as can happen on a machine
+    /// with two agents.
     ///
     /// # Errors
-    /// If the choice cannot be written down.
-    pub(super) fn choose(&mut self, id: AssignmentId, milli: u64, to: &Path) -> io::Result<()> {
-        if !milli.is_multiple_of(1_000) {
+    /// If the allocation cannot be written.
+    pub(super) fn choose(
+        &mut self,
+        id: AssignmentId,
+        cpu_milli: u64,
+        shim_dir: &Path,
+    ) -> io::Result<()> {
+        if !cpu_milli.is_multiple_of(1_000) {
             return Ok(());
         }
         let mut taken = CpuList::default();
         self.taken.values().for_each(|cpus| taken.add(cpus));
-        let count = usize::try_from(milli / 1_000).unwrap_or(usize::MAX);
+        let count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
         let Some(cpus) = self.topology.choose(&taken, count) else { return Ok(()) };
-        std::fs::write(to.join(CPUS), cpus.to_string())?;
+        std::fs::write(shim_dir.join(CPUS), cpus.to_string())?;
         self.taken.insert(id, cpus);
         Ok(())
     }
 
-    /// It is gone.
+    /// Frees the CPUs of an assignment.
     pub(super) fn forget(&mut self, id: AssignmentId) {
         self.taken.remove(&id);
     }
@@ -63,29 +69,30 @@ mod tests {
     use yard_common::id::AllocationId;
 
     #[test]
-    fn what_was_chosen_is_found_again_and_given_to_nobody_else() {
+    fn an_allocation_survives_a_restart_and_stays_exclusive() {
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
-        let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let first_dir = tempfile::tempdir().unwrap();
+        let second_dir = tempfile::tempdir().unwrap();
         let mut cpus = Cpus::read();
-        cpus.choose(id(1), 1_500, a.path()).unwrap();
-        assert!(!a.path().join(CPUS).exists(), "parts of a CPU are nobody's own");
-        cpus.choose(id(1), 1_000, a.path()).unwrap();
-        let first = std::fs::read_to_string(a.path().join(CPUS)).unwrap();
-        let mut next = Cpus::read();
-        next.found(id(1), a.path());
-        let all = CpuList::of_this_process().len() as u64;
-        next.choose(id(2), all * 1_000, b.path()).unwrap();
-        assert!(!b.path().join(CPUS).exists(), "one of them is taken");
-        if all > 1 {
-            next.choose(id(2), (all - 1) * 1_000, b.path()).unwrap();
-            let mut both: CpuList =
-                std::fs::read_to_string(b.path().join(CPUS)).unwrap().parse().unwrap();
-            assert_eq!(both.len() as u64, all - 1);
-            both.add(&first.parse().unwrap());
-            assert_eq!(both, CpuList::of_this_process());
+        cpus.choose(id(1), 1_500, first_dir.path()).unwrap();
+        assert!(!first_dir.path().join(CPUS).exists(), "fractional CPUs are not exclusive");
+        cpus.choose(id(1), 1_000, first_dir.path()).unwrap();
+        let first_cpus = std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap();
+        let mut restarted = Cpus::read();
+        restarted.restore(id(1), first_dir.path());
+        let cpu_count = CpuList::of_this_process().len() as u64;
+        restarted.choose(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
+        assert!(!second_dir.path().join(CPUS).exists(), "one CPU is already allocated");
+        if cpu_count > 1 {
+            restarted.choose(id(2), (cpu_count - 1) * 1_000, second_dir.path()).unwrap();
+            let mut combined: CpuList =
+                std::fs::read_to_string(second_dir.path().join(CPUS)).unwrap().parse().unwrap();
+            assert_eq!(combined.len() as u64, cpu_count - 1);
+            combined.add(&first_cpus.parse().unwrap());
+            assert_eq!(combined, CpuList::of_this_process());
         }
-        next.forget(id(1));
-        next.choose(id(3), 1_000, a.path()).unwrap();
-        assert_eq!(std::fs::read_to_string(a.path().join(CPUS)).unwrap(), first);
+        restarted.forget(id(1));
+        restarted.choose(id(3), 1_000, first_dir.path()).unwrap();
+        assert_eq!(std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap(), first_cpus);
     }
 }

@@ -1,7 +1,7 @@
-//! Disk quotas of jobs: scratch and output of those that have one are measured in turn, on a thread
-//! of its own, since a tree may be large and its disk slow. Each rests by how long it took itself:
-//! one with millions of files is looked at seldom, and the others are not. All together take a
-//! twentieth of the time at most, however many there are.
+//! Monitors the disk quotas of jobs. A dedicated thread measures their scratch and log directories
+//! in turn, since a tree may be large and its disk slow. Each job's interval is proportional to the
+//! duration of its last measurement, so a job with millions of files is measured rarely and the
+//! others often. In total, measuring takes at most 5% of the time.
 
 use crate::limits::DISK_LOOK_MS;
 use std::collections::BTreeMap;
@@ -15,179 +15,182 @@ use std::time::{Duration, Instant};
 use yard_agent_base::disk;
 use yard_core::agent::AssignmentId;
 
-/// How much longer than measuring them takes all rest: it takes its share of the disk, too.
-const REST: u32 = 20;
-/// How long the end of the agent waits for a measurement.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The ratio of idle time to measuring time, which limits the load on the disk.
+const IDLE_RATIO: u32 = 20;
+/// How long the agent's shutdown waits for a measurement in progress.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What one assignment may use, and where it does.
+/// The disk quota of one assignment, and the directories that count toward it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DiskQuota {
     pub(super) directories: Vec<PathBuf>,
     pub(super) bytes_max: u64,
 }
 
-/// One that is measured.
+/// A monitored assignment.
 #[derive(Debug)]
 struct Watched {
-    bound: DiskQuota,
-    /// When it is measured next.
+    quota: DiskQuota,
+    /// The time of the next measurement.
     due: Instant,
 }
 
 #[derive(Debug, Default)]
-struct Books {
+struct State {
     watched: BTreeMap<AssignmentId, Watched>,
-    /// Those that were found beyond their bound.
-    over: Vec<AssignmentId>,
-    /// Something is being measured just now.
-    measures: bool,
-    ends: bool,
+    /// Assignments that have exceeded their quota.
+    exceeded: Vec<AssignmentId>,
+    /// Whether a measurement is in progress.
+    is_measuring: bool,
+    is_stopping: bool,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    books: Mutex<Books>,
+    state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Shared {
-    fn books(&self) -> MutexGuard<'_, Books> {
-        // Nothing panics while it holds them; and if so, they are still true.
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        // No code panics under this lock, and the state would remain valid if it did.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The thread that measures.
+/// The handle of the measuring thread.
 #[derive(Debug)]
 pub(super) struct QuotaMonitor {
     shared: Arc<Shared>,
-    told: UnixStream,
+    wake_rx: UnixStream,
     thread: Option<JoinHandle<()>>,
 }
 
 impl QuotaMonitor {
     pub(super) fn start() -> io::Result<QuotaMonitor> {
-        let (told, tell) = UnixStream::pair()?;
-        told.set_nonblocking(true)?;
-        tell.set_nonblocking(true)?;
+        let (wake_rx, wake_tx) = UnixStream::pair()?;
+        wake_rx.set_nonblocking(true)?;
+        wake_tx.set_nonblocking(true)?;
         let shared = Arc::new(Shared::default());
         let run = {
             let shared = shared.clone();
-            move || run(&shared, &tell)
+            move || run(&shared, &wake_tx)
         };
         let thread = std::thread::Builder::new().name("yard-disk".into()).spawn(run)?;
-        Ok(QuotaMonitor { shared, told, thread: Some(thread) })
+        Ok(QuotaMonitor { shared, wake_rx, thread: Some(thread) })
     }
 
-    /// From now on this one is measured.
-    pub(super) fn watch(&self, id: AssignmentId, bound: DiskQuota) {
-        self.shared.books().watched.insert(id, Watched { bound, due: Instant::now() });
+    /// Starts monitoring an assignment.
+    pub(super) fn watch(&self, id: AssignmentId, quota: DiskQuota) {
+        self.shared.state().watched.insert(id, Watched { quota, due: Instant::now() });
         self.shared.changed.notify_one();
     }
 
-    /// It is gone.
+    /// Stops monitoring an assignment.
     pub(super) fn forget(&self, id: AssignmentId) {
-        let mut books = self.shared.books();
-        books.watched.remove(&id);
-        books.over.retain(|over| *over != id);
+        let mut state = self.shared.state();
+        state.watched.remove(&id);
+        state.exceeded.retain(|other| *other != id);
     }
 
-    /// Readable when some are beyond their bounds.
+    /// Becomes readable when an assignment has exceeded its quota.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
-        self.told.as_fd()
+        self.wake_rx.as_fd()
     }
 
-    /// Those that were found beyond their bounds since the last question.
-    pub(super) fn over(&mut self) -> Vec<AssignmentId> {
+    /// The assignments that were found over their quota since the last call.
+    pub(super) fn take_exceeded(&mut self) -> Vec<AssignmentId> {
         let mut sink = [0; 64];
-        while self.told.read(&mut sink).is_ok_and(|count| count > 0) {}
-        std::mem::take(&mut self.shared.books().over)
+        while self.wake_rx.read(&mut sink).is_ok_and(|count| count > 0) {}
+        std::mem::take(&mut self.shared.state().exceeded)
     }
 }
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        let mut books = self.shared.books();
-        books.ends = true;
+        let mut state = self.shared.state();
+        state.is_stopping = true;
         self.shared.changed.notify_all();
-        let waited =
-            self.shared.changed.wait_timeout_while(books, PATIENCE, |books| books.measures);
-        let hangs = waited.map_or(true, |(books, _)| books.measures);
-        // A disk that does not answer must not keep the agent: the thread then ends with it.
-        if let Some(thread) = self.thread.take().filter(|_| !hangs) {
+        let waited = self
+            .shared
+            .changed
+            .wait_timeout_while(state, SHUTDOWN_TIMEOUT, |state| state.is_measuring);
+        let is_hung = waited.map_or(true, |(state, _)| state.is_measuring);
+        // A hung disk must not block shutdown: the thread then exits with the process.
+        if let Some(thread) = self.thread.take().filter(|_| !is_hung) {
             let _ = thread.join();
         }
     }
 }
 
-fn run(shared: &Shared, tell: &UnixStream) {
-    while let Some((id, bound)) = wait(shared) {
-        let begin = Instant::now();
-        let goes_on = measure(shared, id, &bound, tell);
-        let took = begin.elapsed();
-        let mut books = shared.books();
-        let rest = rest(took, books.watched.len());
-        if let Some(watched) = books.watched.get_mut(&id) {
-            watched.due = Instant::now() + rest;
+fn run(shared: &Shared, wake_tx: &UnixStream) {
+    while let Some((id, quota)) = wait_until_due(shared) {
+        let started_at = Instant::now();
+        let should_continue = measure(shared, id, &quota, wake_tx);
+        let duration = started_at.elapsed();
+        let mut state = shared.state();
+        let interval = measurement_interval(duration, state.watched.len());
+        if let Some(watched) = state.watched.get_mut(&id) {
+            watched.due = Instant::now() + interval;
         }
-        drop(books);
-        if !goes_on {
+        drop(state);
+        if !should_continue {
             return;
         }
     }
 }
 
-/// How long one rests that took so long, beside so many that do the same.
-fn rest(took: Duration, watched: usize) -> Duration {
-    let share = REST.saturating_mul(u32::try_from(watched).unwrap_or(u32::MAX));
-    took.saturating_mul(share).max(Duration::from_millis(DISK_LOOK_MS))
+/// The interval after a measurement that took `duration`, with `watched` assignments monitored.
+fn measurement_interval(duration: Duration, watched: usize) -> Duration {
+    let factor = IDLE_RATIO.saturating_mul(u32::try_from(watched).unwrap_or(u32::MAX));
+    duration.saturating_mul(factor).max(Duration::from_millis(DISK_LOOK_MS))
 }
 
-/// Waits until something is to be measured. None: it is over.
-fn wait(shared: &Shared) -> Option<(AssignmentId, DiskQuota)> {
-    let mut books = shared.books();
+/// Waits for the next measurement that is due. Returns `None` at shutdown.
+fn wait_until_due(shared: &Shared) -> Option<(AssignmentId, DiskQuota)> {
+    let mut state = shared.state();
     loop {
-        if books.ends {
+        if state.is_stopping {
             return None;
         }
-        let next = books.watched.iter().min_by_key(|(_, watched)| watched.due);
-        let left = next.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
-        if let (Some((id, watched)), Some(Duration::ZERO)) = (next, left) {
-            return Some((*id, watched.bound.clone()));
+        let next = state.watched.iter().min_by_key(|(_, watched)| watched.due);
+        let time_left =
+            next.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
+        if let (Some((id, watched)), Some(Duration::ZERO)) = (next, time_left) {
+            return Some((*id, watched.quota.clone()));
         }
-        let left = left.unwrap_or(Duration::MAX);
-        let waited = shared.changed.wait_timeout(books, left);
-        books = waited.map_or_else(|broken| broken.into_inner().0, |(books, _)| books);
+        let time_left = time_left.unwrap_or(Duration::MAX);
+        let waited = shared.changed.wait_timeout(state, time_left);
+        state = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(state, _)| state);
     }
 }
 
-/// Measures one. Returns whether to go on.
-fn measure(shared: &Shared, id: AssignmentId, bound: &DiskQuota, mut tell: &UnixStream) -> bool {
+/// Measures one assignment. Returns false at shutdown.
+fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &UnixStream) -> bool {
     {
-        let mut books = shared.books();
-        if books.ends {
+        let mut state = shared.state();
+        if state.is_stopping {
             return false;
         }
-        books.measures = true;
+        state.is_measuring = true;
     }
-    let mut left = bound.bytes_max;
-    let is_over = bound.directories.iter().any(|directory| {
-        let used = disk::usage(directory, left);
-        let exceeds = used > left;
-        left = left.saturating_sub(used);
+    let mut remaining_bytes = quota.bytes_max;
+    let is_over = quota.directories.iter().any(|directory| {
+        let used = disk::usage(directory, remaining_bytes);
+        let exceeds = used > remaining_bytes;
+        remaining_bytes = remaining_bytes.saturating_sub(used);
         exceeds
     });
-    let mut books = shared.books();
-    books.measures = false;
+    let mut state = shared.state();
+    state.is_measuring = false;
     shared.changed.notify_all();
-    // It may be gone by now.
-    if is_over && books.watched.contains_key(&id) && !books.over.contains(&id) {
-        books.over.push(id);
-        // A full pipe wakes as well.
-        let _ = tell.write(&[1]);
+    // The assignment may have been released during the measurement.
+    if is_over && state.watched.contains_key(&id) && !state.exceeded.contains(&id) {
+        state.exceeded.push(id);
+        // A full socket buffer means that a wakeup is already pending.
+        let _ = wake_tx.write(&[1]);
     }
-    !books.ends
+    !state.is_stopping
 }
 
 #[cfg(test)]
@@ -197,31 +200,34 @@ mod tests {
     use yard_common::id::AllocationId;
 
     #[test]
-    fn all_together_take_a_twentieth_of_the_time() {
+    fn measuring_takes_a_twentieth_of_the_time() {
         let quick = Duration::from_millis(1);
-        assert_eq!(rest(quick, 10), Duration::from_millis(DISK_LOOK_MS));
-        for (took, count) in [(Duration::from_secs(3), 1), (Duration::from_secs(2), 100)] {
-            assert_eq!(rest(took, count), took * 20 * u32::try_from(count).unwrap());
+        assert_eq!(measurement_interval(quick, 10), Duration::from_millis(DISK_LOOK_MS));
+        for (duration, count) in [(Duration::from_secs(3), 1), (Duration::from_secs(2), 100)] {
+            assert_eq!(
+                measurement_interval(duration, count),
+                duration * 20 * u32::try_from(count).unwrap()
+            );
         }
     }
 
     #[test]
-    fn the_one_that_takes_too_much_is_named() {
+    fn only_the_assignment_over_its_quota_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
-        let bound = |name: &str, bytes_max| {
-            let at = directory.path().join(name);
-            std::fs::create_dir(&at).unwrap();
-            std::fs::write(at.join("file"), vec![1; 50_000]).unwrap();
-            DiskQuota { directories: vec![directory.path().join("missing"), at], bytes_max }
+        let quota = |name: &str, bytes_max| {
+            let path = directory.path().join(name);
+            std::fs::create_dir(&path).unwrap();
+            std::fs::write(path.join("file"), vec![1; 50_000]).unwrap();
+            DiskQuota { directories: vec![directory.path().join("missing"), path], bytes_max }
         };
         let mut quota_monitor = QuotaMonitor::start().unwrap();
-        quota_monitor.watch(id(1), bound("a", 1 << 20));
-        quota_monitor.watch(id(2), bound("b", 40_000));
+        quota_monitor.watch(id(1), quota("a", 1 << 20));
+        quota_monitor.watch(id(2), quota("b", 40_000));
         let mut fds = [PollFd::new(quota_monitor.fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
-        assert_eq!(quota_monitor.over(), [id(2)]);
+        assert_eq!(quota_monitor.take_exceeded(), [id(2)]);
         quota_monitor.forget(id(2));
-        assert_eq!(quota_monitor.over(), []);
+        assert_eq!(quota_monitor.take_exceeded(), []);
     }
 }

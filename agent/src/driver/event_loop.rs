@@ -31,12 +31,13 @@ use yard_common::id::Sequence;
 use yard_core::agent::{Action, Agent, AssignmentId, Fence, Input, Lease, PersistentState, Report};
 use yard_runtime::reserved_space::is_full;
 
-/// How often what cannot be waited for is looked at: shims in doubt, orphans, ended children.
-const LOOK_MS: u64 = 5;
-/// How long a new agent waits for the last one to be gone.
-const LOCK_MS: u64 = 2_000;
+/// The polling interval for disconnected shims, orphans and exiting children, which have no file
+/// descriptor to wait on.
+const POLL_INTERVAL_MS: u64 = 5;
+/// How long a new agent waits for the previous one to release the directory lock.
+const LOCK_TIMEOUT_MS: u64 = 2_000;
 
-/// Everything that the thread owns.
+/// The state of the driver's thread.
 pub(super) struct EventLoop {
     pub(super) options: Options,
     pub(super) settings: NodeSettings,
@@ -47,45 +48,45 @@ pub(super) struct EventLoop {
     store: Store,
     pub(super) lease_file: LeaseFile,
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
-    /// Those whose details could not be written, until they are to be prepared.
+    /// Assignments whose details could not be written. They fail when they are prepared.
     pub(super) refused: BTreeMap<AssignmentId, Refusal>,
-    /// Those that need something from elsewhere, or owe it.
+    /// The progress of assignments that have stages.
     pub(super) staged: Staged,
-    /// Those that wait for the check before a job.
+    /// Assignments that are waiting for their preflight check.
     pub(super) checking: BTreeSet<AssignmentId>,
-    /// When a check after a failure was asked for last, by the boot clock.
+    /// When the last check after a task failure was requested, by the boot clock.
     pub(super) checked_after_ms: Option<u64>,
     pub(super) standby: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
     /// Cgroups of unknown assignments, from startup until the first connection.
     unrecorded: Vec<Group>,
-    /// Shims that were let go: their processes, unless an earlier agent started them, and the
-    /// groups that they are in to their end.
-    pub(super) leaving: Vec<(Option<Child>, Group)>,
-    /// What was let go, for whoever looks after its output.
+    /// Released shims that are still exiting: the child process (unless an earlier agent started
+    /// it), and the cgroup to remove afterwards.
+    pub(super) exiting_shims: Vec<(Option<Child>, Group)>,
+    /// Released assignments, until `Handle::released` collects them to process their logs.
     pub(super) released: VecDeque<Released>,
     pub(super) cleaner: Cleaner,
     pub(super) cpus: Cpus,
     pub(super) quota_monitor: QuotaMonitor,
-    /// What the automaton is to be told next.
+    /// Pending inputs of the automaton.
     pub(super) inputs: VecDeque<Input>,
     pub(super) reports: Option<mpsc::Sender<Report>>,
     pub(super) timers: BTreeSet<u64>,
     requests: Receiver<Request>,
-    woken: UnixStream,
+    wake_rx: UnixStream,
 }
 
-/// Takes the directory for this agent. One that was killed while it started a shim may hold it for
-/// a moment longer, through a process that is not yet the shim.
+/// Locks the agent's directory. If the previous agent was killed while it spawned a shim, the
+/// forked child holds the lock until it calls `exec`.
 fn lock(paths: &Paths) -> Result<File, DriverError> {
     let io = |source| DriverError::Io { step: "lock the agent's directory", source };
     let lock = File::create(paths.root().join("lock")).map_err(io)?;
-    let end_ms = sys::boot_ms() + LOCK_MS;
+    let deadline_ms = sys::boot_ms() + LOCK_TIMEOUT_MS;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if sys::boot_ms() < end_ms => {
-                std::thread::sleep(Duration::from_millis(LOOK_MS));
+            Err(TryLockError::WouldBlock) if sys::boot_ms() < deadline_ms => {
+                std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
             }
             Err(TryLockError::WouldBlock) => {
                 return Err(DriverError::InUse { root: paths.root().into() });
@@ -96,12 +97,12 @@ fn lock(paths: &Paths) -> Result<File, DriverError> {
 }
 
 impl EventLoop {
-    /// Reads what is kept, and adopts what is there.
+    /// Loads the persistent state, and adopts the existing shims.
     pub(super) fn start(
         options: Options,
         requests: Receiver<Request>,
-        woken: UnixStream,
-        litter: watch::Sender<Option<Litter>>,
+        wake_rx: UnixStream,
+        cleanup_status_tx: watch::Sender<Option<Litter>>,
     ) -> Result<EventLoop, DriverError> {
         let io = |step| move |source| DriverError::Io { step, source };
         let paths = options.paths();
@@ -109,20 +110,20 @@ impl EventLoop {
         let lock = lock(&paths)?;
         let settings = options.settings()?;
         let boot = settings.boot;
-        let (fence, last) = options.begin;
+        let (fence, last_sequence) = options.begin;
         let (store, kept) =
-            Store::open(&paths.store(), || PersistentState::new(boot, fence, last))?;
+            Store::open(&paths.store(), || PersistentState::new(boot, fence, last_sequence))?;
         let lease_file =
             LeaseFile::create(&paths.lease(), boot).map_err(io("open the lease file"))?;
-        let cleaner = Cleaner::start(options.program.clone(), paths.trash(), litter);
+        let cleaner = Cleaner::start(options.program.clone(), paths.trash(), cleanup_status_tx);
         let cleaner = cleaner.map_err(io("start the cleanup thread"))?;
-        // The group that the shims enter.
+        // Create the cgroup that the shims join.
         let _ = options
             .cgroups
             .group(yard_agent_shim::shim::GROUP, &yard_agent_base::cgroup::GroupLimits::default());
         let standby = StandbyShims::new(&options.program, &options.cgroups);
-        let adopted = adopt::look(&paths, &kept, boot).map_err(io("scan for running shims"))?;
-        // Of shims that an earlier agent let go.
+        let adopted = adopt::scan(&paths, &kept, boot).map_err(io("scan for running shims"))?;
+        // Remove the cgroups of shims that an earlier agent released.
         let is_known = |id| adopted.shims.contains_key(&id);
         options.cgroups.remove_empty(|name| from_tag(name).is_some_and(|id| !is_known(id)));
         let unrecorded = adopt::unrecorded(&options.cgroups, &paths, &kept);
@@ -145,7 +146,7 @@ impl EventLoop {
             standby,
             orphans: BTreeMap::new(),
             unrecorded,
-            leaving: Vec::new(),
+            exiting_shims: Vec::new(),
             released: VecDeque::new(),
             cleaner,
             cpus: Cpus::read(),
@@ -154,81 +155,83 @@ impl EventLoop {
             reports: None,
             timers: BTreeSet::new(),
             requests,
-            woken,
+            wake_rx,
         };
-        event_loop.resume();
-        adopted.left.into_iter().for_each(|id| event_loop.release(id));
+        event_loop.restore_adopted();
+        adopted.to_release.into_iter().for_each(|id| event_loop.release(id));
         // Their cgroups were removed above. The coordinator may send the same assignment again, and
         // a removal in the background would then hit the cgroup of its new shim.
-        event_loop.leaving.clear();
+        event_loop.exiting_shims.clear();
         event_loop.perform(vec![actions])?;
-        event_loop.settle()?;
+        event_loop.process_inputs()?;
         Ok(event_loop)
     }
 
-    /// The last set that was obeyed.
+    /// The fence of the last desired set that was applied.
     fn fence(&self) -> Fence {
         self.agent.kept().fence
     }
 
-    /// What an earlier agent left.
-    pub(super) fn found(&self) -> Recovered {
+    /// The fence and the maintenance window that were recovered from disk.
+    pub(super) fn recovered(&self) -> Recovered {
         let maintenance_ms = self.lease_file.read().map_or(0, |lease| lease.maintenance_ms);
         Recovered { fence: self.fence(), maintenance_ms }
     }
 
-    /// What is kept.
+    /// The automaton's persistent state.
     pub(super) fn kept(&self) -> &PersistentState {
         self.agent.kept()
     }
 
-    /// Works until it is told to end.
+    /// Runs until shutdown is requested or an error occurs.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
         loop {
             self.wait()?;
             let mut sink = [0; 64];
-            while self.woken.read(&mut sink).is_ok_and(|count| count > 0) {}
-            self.hear_shims();
-            self.hear_quota_monitor();
-            self.look()?;
+            while self.wake_rx.read(&mut sink).is_ok_and(|count| count > 0) {}
+            self.receive_from_shims();
+            self.enforce_disk_quotas();
+            self.poll_background_work()?;
             self.kill_unresponsive();
-            if !self.hear_requests()? {
+            if !self.handle_requests()? {
                 return Ok(());
             }
-            self.settle()?;
+            self.process_inputs()?;
         }
     }
 
-    /// Steps the automaton until it has nothing more to be told.
-    fn settle(&mut self) -> Result<(), DriverError> {
+    /// Steps the automaton until no input is pending.
+    fn process_inputs(&mut self) -> Result<(), DriverError> {
         while !self.inputs.is_empty() {
             let now_ms = sys::boot_ms();
             let inputs = std::mem::take(&mut self.inputs);
-            let lists = inputs.into_iter().map(|input| self.agent.step(input, now_ms)).collect();
-            self.perform(lists)?;
+            let action_lists =
+                inputs.into_iter().map(|input| self.agent.step(input, now_ms)).collect();
+            self.perform(action_lists)?;
         }
         Ok(())
     }
 
-    /// Does the actions of several steps: everything that is to be written first, at once, then
-    /// the rest in order.
-    fn perform(&mut self, lists: Vec<Vec<Action>>) -> Result<(), DriverError> {
-        let (mut changes, mut actions) = (Vec::new(), Vec::new());
+    /// Executes the actions of several steps: first writes all state changes as one batch, then
+    /// runs the other actions in order.
+    fn perform(&mut self, action_lists: Vec<Vec<Action>>) -> Result<(), DriverError> {
+        let mut changes = Vec::new();
+        let mut actions = Vec::new();
         let mut flush = false;
-        for action in lists.into_iter().flatten() {
+        for action in action_lists.into_iter().flatten() {
             match action {
-                Action::Persist(more) => {
-                    changes.extend(more);
+                Action::Persist(new_changes) => {
+                    changes.extend(new_changes);
                     flush = true;
                 }
-                Action::Note(more) => changes.extend(more),
+                Action::Note(new_changes) => changes.extend(new_changes),
                 Action::BeginAnew(heard) => return Err(DriverError::Older { heard }),
                 other => actions.push(other),
             }
         }
         if flush {
             self.store.persist(&changes, self.agent.kept())?;
-            self.tell_saved();
+            self.send_saved();
         } else if !changes.is_empty() {
             self.store.note(&changes, self.agent.kept())?;
         }
@@ -236,22 +239,22 @@ impl EventLoop {
             self.act(action);
         }
         self.send_limits();
-        self.tell_checkpoints();
+        self.send_checkpoint_orders();
         Ok(())
     }
 
-    /// Sends shims how long and how far their tasks may run. They enforce that without the agent.
+    /// Sends each shim its time limit and its permit, which it enforces without the agent.
     fn send_limits(&mut self) {
         for (id, record) in &self.agent.kept().records {
             if let Some(shim) = self.shims.get_mut(id) {
-                shim.tell_time_limit(record.assignment.time_limit_ms);
+                shim.send_time_limit(record.assignment.time_limit_ms);
                 record.assignment.permit.iter().for_each(|permit| shim.send_permit(permit));
             }
         }
     }
 
-    /// Tells shims that a stop waits for a checkpoint, and which of theirs are published.
-    fn tell_checkpoints(&mut self) {
+    /// Notifies shims of stops that wait for a checkpoint, and of published checkpoints.
+    fn send_checkpoint_orders(&mut self) {
         let kept = self.agent.kept();
         for (id, record) in &kept.records {
             let Some(shim) = self.shims.get_mut(id) else { continue };
@@ -259,42 +262,44 @@ impl EventLoop {
                 shim.ask_before_stop(stop.cause, signal_by_ms);
             }
             if let Some(number) = kept.published(record) {
-                shim.tell_published(number);
+                shim.send_published(number);
             }
         }
     }
 
-    /// Tells shims which of their ends are on disk.
-    fn tell_saved(&mut self) {
+    /// Sends each shim the number of its task exits that the agent has persisted.
+    fn send_saved(&mut self) {
         for (id, record) in &self.agent.kept().records {
             if let Some(shim) = self.shims.get_mut(id) {
-                shim.tell_saved(record.ended);
+                shim.send_saved(record.ended);
             }
         }
     }
 
-    /// Sleeps until something happens or is due.
+    /// Blocks until a file descriptor is ready or a timer is due.
     fn wait(&self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
-        let looks = !self.orphans.is_empty()
-            || !self.leaving.is_empty()
-            || self.standby.is_ending()
-            || self.shims.values().any(|shim| shim.in_doubt);
-        let look = looks.then_some(now_ms + LOOK_MS);
-        let end = self.shims.values().filter_map(Shim::end_due_ms).min();
-        let due = [look, end, self.timers.first().copied(), self.standby.due_ms()];
-        let next = due.into_iter().flatten().min();
-        let timeout = next.map_or(PollTimeout::NONE, |at_ms| {
+        let needs_polling = !self.orphans.is_empty()
+            || !self.exiting_shims.is_empty()
+            || self.standby.has_exiting()
+            || self.shims.values().any(|shim| shim.is_disconnected);
+        let poll_at_ms = needs_polling.then_some(now_ms + POLL_INTERVAL_MS);
+        let kill_check_at_ms = self.shims.values().filter_map(Shim::kill_check_due_ms).min();
+        let due =
+            [poll_at_ms, kill_check_at_ms, self.timers.first().copied(), self.standby.due_ms()];
+        let wake_at_ms = due.into_iter().flatten().min();
+        let timeout = wake_at_ms.map_or(PollTimeout::NONE, |at_ms| {
             let wait_ms = at_ms.saturating_sub(now_ms).min(60_000);
             PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![
-            PollFd::new(self.woken.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.quota_monitor.fd(), PollFlags::POLLIN),
         ];
         for wire in self.shims.values().filter_map(Shim::wire) {
-            let out = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | out));
+            let write_flag =
+                if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flag));
         }
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(()),
@@ -304,42 +309,45 @@ impl EventLoop {
 
     fn on_connected(
         &mut self,
-        heard: Sequence,
+        last_received: Sequence,
         reports: mpsc::Sender<Report>,
     ) -> Result<(), DriverError> {
-        // Report numbers reveal a restored directory only if a later report reached the leader.
-        // Otherwise, the agent would start a second copy of an attempt that still runs.
+        // Detect a directory that was restored from a backup. Report numbers reveal that only if a
+        // later report reached the leader; without this check, the agent could start a second copy
+        // of an attempt that is still running.
         if std::mem::take(&mut self.unrecorded).iter().any(adopt::runs_job) {
-            return Err(DriverError::Older { heard });
+            return Err(DriverError::Older { heard: last_received });
         }
-        self.settle()?;
+        self.process_inputs()?;
         self.reports = Some(reports);
-        self.inputs.push_back(Input::Connected(heard));
+        self.inputs.push_back(Input::Connected(last_received));
         Ok(())
     }
 
-    /// Takes in what was asked. Returns whether to go on.
-    fn hear_requests(&mut self) -> Result<bool, DriverError> {
+    /// Handles all pending requests. Returns false at shutdown.
+    fn handle_requests(&mut self) -> Result<bool, DriverError> {
         loop {
             match self.requests.try_recv() {
                 Ok(Request::Desired(desired, details, reply)) => {
                     let written = self.write_details(&desired, details);
                     self.inputs.push_back(Input::Desired(desired));
-                    // It is obeyed and on disk before the answer.
-                    self.settle()?;
-                    self.hurry_saves();
+                    // Apply and persist the set before replying.
+                    self.process_inputs()?;
+                    self.shorten_save_deadlines();
                     self.drop_unused_details(&written);
                     let _ = reply.send(());
                 }
                 Ok(Request::Lease(lease)) => self.renew(lease)?,
-                Ok(Request::Connected(heard, reports)) => self.on_connected(heard, reports)?,
+                Ok(Request::Connected(last_received, reports)) => {
+                    self.on_connected(last_received, reports)?;
+                }
                 Ok(Request::Disconnected) => self.reports = None,
                 Ok(Request::Acknowledged(up_to)) => {
                     self.inputs.push_back(Input::Acknowledged(up_to));
                 }
-                Ok(Request::Shares(reply)) => {
-                    self.settle()?;
-                    drop(reply.send((self.fence(), self.shares())));
+                Ok(Request::Statuses(reply)) => {
+                    self.process_inputs()?;
+                    drop(reply.send((self.fence(), self.statuses())));
                 }
                 Ok(Request::Released(reply)) => {
                     drop(reply.send(std::mem::take(&mut self.released).into()));
@@ -347,19 +355,19 @@ impl EventLoop {
                 Ok(Request::GpuFault { devices, xid, ends }) => {
                     self.on_gpu_fault(&devices, xid, ends);
                 }
-                Ok(Request::Silence(id, position, news)) => {
+                Ok(Request::Stall(id, position, news)) => {
                     self.inputs.push_back(Input::Silence { id, position, news });
                 }
                 Ok(Request::Checked(id, outcome)) => self.on_checked(id, outcome),
-                Ok(Request::Brings(id, stage, since_ms)) => {
-                    self.on_brings(id, stage, since_ms);
+                Ok(Request::StageSlow(id, stage, since_ms)) => {
+                    self.on_stage_slow(id, stage, since_ms);
                 }
-                Ok(Request::Brought(id, outcome)) => self.on_brought(id, outcome),
+                Ok(Request::Fetched(id, outcome)) => self.on_fetched(id, outcome),
                 Ok(Request::Saved(id, lost)) => self.on_saved(id, &lost),
-                Ok(Request::LetGo(id)) => self.on_let_go(id),
-                Ok(Request::CleanAll) => self.cleaner.try_all(),
+                Ok(Request::LetGo(id)) => self.on_stages_released(id),
+                Ok(Request::CleanAll) => self.cleaner.retry_all(),
                 Ok(Request::Shutdown) | Err(mpsc::error::TryRecvError::Disconnected) => {
-                    self.settle()?;
+                    self.process_inputs()?;
                     return Ok(false);
                 }
                 Err(mpsc::error::TryRecvError::Empty) => return Ok(true),
@@ -367,35 +375,39 @@ impl EventLoop {
         }
     }
 
-    /// New deadlines: for the shims first, which keep them.
+    /// Applies new lease deadlines. They are written to the lease file first, because the shims
+    /// enforce them.
     fn renew(&mut self, lease: Lease) -> Result<(), DriverError> {
         let old = self.lease_file.read();
-        let is_back = |new: Lease, old: Lease| {
+        let moves_earlier = |new: Lease, old: Lease| {
             new.fenced_ms < old.fenced_ms || new.tolerant_ms < old.tolerant_ms
         };
         let lease = match self.lease_file.advance(lease) {
             Ok(lease) => lease,
-            // Some file systems need room to write over what is there. The ranks have the deadlines
-            // of before, which come sooner, and the next renewal may find room.
+            // Some file systems need free space even to overwrite. The ranks keep their earlier
+            // deadlines, which is safe, and the next renewal tries again.
             Err(error)
-                if is_full(&error) && old.is_none_or(|old| !is_back(lease.after(old), old)) =>
+                if is_full(&error)
+                    && old.is_none_or(|old| !moves_earlier(lease.after(old), old)) =>
             {
                 tracing::warn!(%error, "cannot record the renewed lease: the disk is full");
                 return Ok(());
             }
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),
         };
-        // Shims look at the file when the deadline that they know has come.
-        let tells = old.is_none_or(|old| is_back(lease, old) || old.strict_ms <= sys::boot_ms());
-        if tells {
-            self.shims.values_mut().for_each(Shim::tell_lease_moved);
+        // Shims reread the file only when the deadline that they know expires. Notify them if a
+        // deadline moved earlier, or if the old lease had already expired.
+        let must_notify =
+            old.is_none_or(|old| moves_earlier(lease, old) || old.strict_ms <= sys::boot_ms());
+        if must_notify {
+            self.shims.values_mut().for_each(Shim::send_lease_moved);
         }
         self.inputs.push_back(Input::Lease(lease));
         Ok(())
     }
 
-    fn shares(&self) -> Vec<AssignmentStatus> {
-        let share = |(id, record): (&AssignmentId, &yard_core::agent::Record)| AssignmentStatus {
+    fn statuses(&self) -> Vec<AssignmentStatus> {
+        let status = |(id, record): (&AssignmentId, &yard_core::agent::Record)| AssignmentStatus {
             id: *id,
             job: record.assignment.job,
             state: record.state,
@@ -407,6 +419,6 @@ impl EventLoop {
             stuck: self.stuck(*id),
             preparing: self.shims.get(id).and_then(|shim| shim.preparing.clone()),
         };
-        self.kept().records.iter().map(share).collect()
+        self.kept().records.iter().map(status).collect()
     }
 }

@@ -23,28 +23,29 @@ use yard_common::state::AssignmentState;
 use yard_core::agent::{AssignmentId, Chain, Desired, DesiredError, Fence, Lease, Report};
 use yard_core::stall::StallReport;
 
-/// What a driver needs to know.
+/// The settings of a driver.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The agent's directory; absolute.
     pub root: PathBuf,
     /// The node's name.
     pub node: String,
-    /// Our own program, which runs as `PROGRAM shim GROUP...` and `PROGRAM shim-dial HOST WORD...`.
+    /// The `yard` executable, run as `PROGRAM shim GROUP...` and `PROGRAM shim-dial HOST WORD...`.
     pub program: PathBuf,
     /// `PATH` of jobs.
     pub job_path: String,
     /// Programs that mount volumes of the kind `custom`, by name.
     pub volume_programs: Vec<(String, String)>,
-    /// Where the shims of gangs meet if all nodes are on this machine.
+    /// The rendezvous directory of a gang's shims, if all nodes share this machine.
     pub gang_dir: Option<PathBuf>,
-    /// Control groups to use.
+    /// The cgroup hierarchies to use.
     pub cgroups: Support,
     /// Run jobs whose owner has no login as the agent's own account, even if that is root.
     pub jobs_as_agent: bool,
-    /// Whole CPUs are a job's own, and parts of one are so much time. If not, they are a weight.
+    /// Whether whole CPUs are exclusive to a job, and fractional ones a CPU quota. Otherwise a CPU
+    /// request is only a weight.
     pub cpus_bound: bool,
-    /// Accounts with the rights of root that jobs may run as.
+    /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Names or GIDs of the groups that jobs do not get.
     pub dropped_groups: Vec<String>,
@@ -52,39 +53,40 @@ pub struct Options {
     pub is_managed: bool,
     /// Where the device files of GPUs are described.
     pub gpu_nodes: GpuNodes,
-    /// Where an agent without memory begins; see `yard_core::agent::PersistentState::new`.
+    /// The initial fence and report number of an agent that has no stored state; see
+    /// `yard_core::agent::PersistentState::new`.
     pub begin: (Fence, Sequence),
-    /// Which assignments are checked before they are prepared; none: none is.
+    /// Which assignments get health checks; `None` disables them.
     pub checks: Option<Checks>,
-    /// Who brings assignments what they need from elsewhere; none: they do without.
+    /// The connection to the staging task; `None` skips all stages.
     pub stages: Option<Stages>,
     /// Where Python packages come from.
     pub packages: packages::Settings,
-    /// What packages and copies of inputs may take of the disk; none: a part of it.
+    /// Disk space for cached packages and inputs; `None`: a fraction of the disk.
     pub cache_bytes: Option<u64>,
 }
 
 impl Options {
-    /// The `PATH` of jobs unless the pool has another.
+    /// The default `PATH` of jobs.
     pub const JOB_PATH: &'static str =
         "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 }
 
-/// Why the driver does not do what it is asked.
+/// An error of the driver.
 #[derive(Debug, Error)]
 pub enum DriverError {
-    /// The set breaks a bound.
+    /// The desired set exceeds a limit.
     #[error("invalid set of assignments")]
     Desired(#[from] DesiredError),
-    /// What is kept cannot be read or written.
+    /// The persistent state cannot be read or written.
     #[error("cannot access the agent's state store")]
     Store(#[from] StoreError),
-    /// A step of its work failed.
+    /// An I/O operation failed.
     #[error("cannot {step}")]
     Io {
-        /// Which.
+        /// The operation.
         step: &'static str,
-        /// The system's answer.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
@@ -98,44 +100,44 @@ pub enum DriverError {
     /// see `yard_core::agent::Action::BeginAnew`.
     #[error("the agent's state is out of date: its directory lacks recent jobs of this node")]
     Older {
-        /// The last report that it has heard.
+        /// The last report that the coordinator has received.
         heard: Sequence,
     },
-    /// The driver has ended.
+    /// The driver has stopped.
     #[error("the agent's event loop has stopped")]
     Ended,
 }
 
-/// What is known of one assignment, for people.
+/// The status of one assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentStatus {
-    /// Which.
+    /// The assignment.
     pub id: AssignmentId,
     /// Its job.
     pub job: JobId,
-    /// How far it has come.
+    /// Its state.
     pub state: AssignmentState,
-    /// Tasks that started.
+    /// The number of tasks that have started.
     pub started: u32,
-    /// Tasks that ended.
+    /// The number of tasks that have exited.
     pub ended: u32,
-    /// Whether its shim answers.
+    /// Whether its shim is connected.
     pub connected: bool,
-    /// Whether it is to end before its time.
+    /// Whether it has been ordered to stop.
     pub stops: bool,
-    /// Whether the coordinator was told that its ranks do nothing.
+    /// Whether it has been reported to the coordinator as stalled.
     pub silent: bool,
-    /// Processes of it that were killed and do not end, for people. Until they do, it is not
-    /// reaped, and nobody else gets what it holds.
+    /// A description of its processes that were killed but have not exited. Until they do, the
+    /// assignment is not reaped and keeps its resources.
     pub stuck: Option<String>,
-    /// The step of preparing that takes its time, and since when, in UTC milliseconds.
+    /// The slow prepare step in progress, and its start time in UTC milliseconds.
     pub preparing: Option<(String, u64)>,
 }
 
-/// An assignment that was let go.
+/// An assignment that has been released.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Released {
-    /// Which.
+    /// The assignment.
     pub id: AssignmentId,
     /// Its job.
     pub job: JobId,
@@ -143,34 +145,34 @@ pub struct Released {
     pub chain: Chain,
 }
 
-/// A request to the thread.
+/// A request to the driver's thread.
 pub(super) enum Request {
     Desired(Desired, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
     Lease(Lease),
     Connected(Sequence, mpsc::Sender<Report>),
     Disconnected,
     Acknowledged(Sequence),
-    Shares(oneshot::Sender<(Fence, Vec<AssignmentStatus>)>),
+    Statuses(oneshot::Sender<(Fence, Vec<AssignmentStatus>)>),
     Released(oneshot::Sender<Vec<Released>>),
-    /// A GPU has failed: what runs on these devices is ended for it, or blamed on it.
+    /// See [`Handle::gpu_fault`].
     GpuFault {
         devices: Vec<String>,
         xid: u32,
         ends: bool,
     },
-    /// Ranks fell silent, or do something again.
-    Silence(AssignmentId, u32, StallReport),
-    /// The check before a job is done.
+    /// The ranks of the task at this chain position have stalled, or are active again.
+    Stall(AssignmentId, u32, StallReport),
+    /// The result of a preflight check.
     Checked(AssignmentId, Result<(), PreflightFailure>),
-    /// A stage brings something since this time, in UTC milliseconds.
-    Brings(AssignmentId, &'static str, u64),
-    /// What an assignment needs from elsewhere is there, or cannot be had.
-    Brought(AssignmentId, Result<(), PreflightFailure>),
-    /// What ranks have left is saved, but for this.
+    /// The named stage is slow; it started at this time, in UTC milliseconds.
+    StageSlow(AssignmentId, &'static str, u64),
+    /// The stages have fetched everything that an assignment needs, or one has failed.
+    Fetched(AssignmentId, Result<(), PreflightFailure>),
+    /// The save stages have finished; the messages describe what could not be saved.
     Saved(AssignmentId, Vec<String>),
-    /// Nothing is left of what it had from elsewhere.
+    /// The assignment's staged data has been released.
     LetGo(AssignmentId),
-    /// What jobs left and did not go is tried again.
+    /// Retries the removal of leftover job files.
     CleanAll,
     Shutdown,
 }
@@ -179,260 +181,266 @@ pub(super) enum Request {
 #[derive(Debug)]
 pub struct Driver;
 
-/// How to speak to a driver. Dropping it ends the driver; shims go on.
+/// The handle of a driver. Dropping it stops the driver; shims keep running.
 #[derive(Debug)]
 pub struct Handle {
     requests: mpsc::Sender<Request>,
     wake: UnixStream,
     thread: Option<JoinHandle<()>>,
     ended: Option<oneshot::Receiver<Result<(), DriverError>>>,
-    found: Recovered,
+    recovered: Recovered,
     litter: watch::Receiver<Option<Litter>>,
 }
 
-/// What an earlier agent left.
+/// State that was recovered from disk at startup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Recovered {
-    /// The last set that was obeyed.
+    /// The fence of the last desired set that was applied.
     pub(super) fence: Fence,
-    /// Until when ranks may count on maintenance, by the boot clock; 0: they do not.
+    /// The end of the maintenance window, by the boot clock; 0 if there is none.
     pub(super) maintenance_ms: u64,
 }
 
 impl Driver {
-    /// Starts: reads what is kept, adopts the shims that it finds, and goes on from there.
+    /// Loads the persistent state, adopts the existing shims, and starts the event loop.
     ///
     /// # Errors
-    /// If another agent uses the directory, or what is kept cannot be read.
+    /// If another agent uses the directory, or the persistent state cannot be read.
     pub async fn start(options: Options) -> Result<Handle, DriverError> {
-        let (requests, queue) = mpsc::channel(DRIVER_QUEUE_LEN_MAX);
-        let (wake, woken) = pair()?;
-        let (started, ready) = oneshot::channel();
-        let (end, ended) = oneshot::channel();
-        let (told, litter) = watch::channel(None);
-        let run = move || match EventLoop::start(options, queue, woken, told) {
-            Err(error) => drop(started.send(Err(error))),
+        let (requests, request_rx) = mpsc::channel(DRIVER_QUEUE_LEN_MAX);
+        let (wake, wake_rx) = wake_socket_pair()?;
+        let (ready_tx, ready_rx) = oneshot::channel();
+        let (result_tx, ended) = oneshot::channel();
+        let (cleanup_status_tx, litter) = watch::channel(None);
+        let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
+            Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
-                let found = event_loop.found();
-                if started.send(Ok(found)).is_ok() {
-                    drop(end.send(event_loop.run()));
+                let recovered = event_loop.recovered();
+                if ready_tx.send(Ok(recovered)).is_ok() {
+                    drop(result_tx.send(event_loop.run()));
                 }
             }
         };
-        let named = std::thread::Builder::new().name("yard-driver".into());
-        let thread = named
+        let builder = std::thread::Builder::new().name("yard-driver".into());
+        let thread = builder
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
-        let found = ready.await.map_err(|_| DriverError::Ended)??;
-        let (thread, ended) = (Some(thread), Some(ended));
-        Ok(Handle { requests, wake, thread, ended, found, litter })
+        let recovered = ready_rx.await.map_err(|_| DriverError::Ended)??;
+        Ok(Handle { requests, wake, thread: Some(thread), ended: Some(ended), recovered, litter })
     }
 }
 
-fn pair() -> Result<(UnixStream, UnixStream), DriverError> {
-    let step = |source| DriverError::Io { step: "create the wake-up socket pair", source };
-    let (a, b) = UnixStream::pair().map_err(step)?;
-    a.set_nonblocking(true).map_err(step)?;
-    b.set_nonblocking(true).map_err(step)?;
-    Ok((a, b))
+fn wake_socket_pair() -> Result<(UnixStream, UnixStream), DriverError> {
+    let io_error = |source| DriverError::Io { step: "create the wake-up socket pair", source };
+    let (sender, receiver) = UnixStream::pair().map_err(io_error)?;
+    sender.set_nonblocking(true).map_err(io_error)?;
+    receiver.set_nonblocking(true).map_err(io_error)?;
+    Ok((sender, receiver))
 }
 
 impl Handle {
-    /// The last set that was obeyed before the start.
+    /// The fence of the last desired set that was applied before this driver started.
     #[must_use]
     pub fn found_fence(&self) -> Fence {
-        self.found.fence
+        self.recovered.fence
     }
 
-    /// Until when ranks counted on maintenance at the start, by the boot clock; 0: they did not.
+    /// The end of the maintenance window found at startup, by the boot clock; 0 if there was none.
     #[must_use]
     pub fn found_maintenance_ms(&self) -> u64 {
-        self.found.maintenance_ms
+        self.recovered.maintenance_ms
     }
 
-    async fn ask(&self, request: Request) -> Result<(), DriverError> {
+    async fn send(&self, request: Request) -> Result<(), DriverError> {
         self.requests.send(request).await.map_err(|_| DriverError::Ended)?;
-        // A full pipe wakes as well.
+        // A full socket buffer means that a wakeup is already pending.
         let _ = (&self.wake).write(&[1]);
         Ok(())
     }
 
-    /// The coordinator wants this set; with the details of those assignments that are new. When it
-    /// returns, the set is obeyed and on disk.
+    /// Applies a desired set, with the details of its new assignments. Returns once the set is
+    /// applied and persisted.
     ///
     /// # Errors
-    /// If the set breaks a bound, or the driver has ended.
+    /// If the set exceeds a limit, or the driver has stopped.
     pub async fn desired(
         &self,
         desired: Desired,
         details: Vec<(AssignmentId, Assignment)>,
     ) -> Result<(), DriverError> {
         desired.check()?;
-        let (reply, answer) = oneshot::channel();
-        self.ask(Request::Desired(desired, details, reply)).await?;
-        answer.await.map_err(|_| DriverError::Ended)
+        let (reply, reply_rx) = oneshot::channel();
+        self.send(Request::Desired(desired, details, reply)).await?;
+        reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// The lease was renewed.
+    /// Passes on the deadlines of a renewed lease.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn lease(&self, lease: Lease) -> Result<(), DriverError> {
-        self.ask(Request::Lease(lease)).await
+        self.send(Request::Lease(lease)).await
     }
 
-    /// A stream is open to the leader, who has heard reports up to this one: those after it come
-    /// out here, in order, and then what is new. A stream that does not take what it is given is
-    /// dropped.
+    /// Reports that a control stream is open, and that the leader has received all reports up to
+    /// `last_received`. The returned channel yields the later reports in order, and then new ones.
+    /// It is closed if it fills up.
     ///
     /// # Errors
-    /// If the driver has ended.
-    pub async fn connected(&self, heard: Sequence) -> Result<mpsc::Receiver<Report>, DriverError> {
-        let bound = crate::limits::AGENT_SENDS_MAX as usize;
-        let (reports, stream) = mpsc::channel(bound);
-        self.ask(Request::Connected(heard, reports)).await?;
+    /// If the driver has stopped.
+    pub async fn connected(
+        &self,
+        last_received: Sequence,
+    ) -> Result<mpsc::Receiver<Report>, DriverError> {
+        let capacity = crate::limits::AGENT_SENDS_MAX as usize;
+        let (reports, stream) = mpsc::channel(capacity);
+        self.send(Request::Connected(last_received, reports)).await?;
         Ok(stream)
     }
 
-    /// The stream is over.
+    /// Reports that the control stream has closed.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn disconnected(&self) -> Result<(), DriverError> {
-        self.ask(Request::Disconnected).await
+        self.send(Request::Disconnected).await
     }
 
-    /// The coordinator has committed every report up to this one.
+    /// Reports that the coordinator has committed every report up to `up_to`.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn acknowledged(&self, up_to: Sequence) -> Result<(), DriverError> {
-        self.ask(Request::Acknowledged(up_to)).await
+        self.send(Request::Acknowledged(up_to)).await
     }
 
-    /// The set that is obeyed, and what is known of its assignments.
+    /// The fence of the current desired set, and the status of each assignment.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn shares(&self) -> Result<(Fence, Vec<AssignmentStatus>), DriverError> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Request::Shares(reply)).await?;
-        answer.await.map_err(|_| DriverError::Ended)
+        let (reply, reply_rx) = oneshot::channel();
+        self.send(Request::Statuses(reply)).await?;
+        reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// What was let go since this was asked last; of very many, the latest `RELEASED_MAX`.
+    /// The assignments released since the last call, at most the latest `RELEASED_MAX`.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn released(&self) -> Result<Vec<Released>, DriverError> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Request::Released(reply)).await?;
-        answer.await.map_err(|_| DriverError::Ended)
+        let (reply, reply_rx) = oneshot::channel();
+        self.send(Request::Released(reply)).await?;
+        reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// A stage of an assignment takes its time, since this moment in UTC milliseconds.
+    /// Reports a slow stage, which started at `since_ms`, in UTC milliseconds.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn brings(
         &self,
         id: AssignmentId,
         stage: &'static str,
         since_ms: u64,
     ) -> Result<(), DriverError> {
-        self.ask(Request::Brings(id, stage, since_ms)).await
+        self.send(Request::StageSlow(id, stage, since_ms)).await
     }
 
-    /// What an assignment needs from elsewhere is there, or it fails for this.
+    /// Reports that the stages have fetched everything that an assignment needs, or that one
+    /// failed.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn brought(
         &self,
         id: AssignmentId,
         outcome: Result<(), PreflightFailure>,
     ) -> Result<(), DriverError> {
-        self.ask(Request::Brought(id, outcome)).await
+        self.send(Request::Fetched(id, outcome)).await
     }
 
-    /// What the ranks of an assignment have left is saved, but for this: its end may be told.
+    /// Reports that an assignment's data is saved, except as described in `lost`. The assignment
+    /// can now be reported as reaped.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn saved(&self, id: AssignmentId, lost: Vec<String>) -> Result<(), DriverError> {
-        self.ask(Request::Saved(id, lost)).await
+        self.send(Request::Saved(id, lost)).await
     }
 
-    /// Nothing is left of what an assignment had from elsewhere.
+    /// Reports that an assignment's staged data has been released.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn let_go(&self, id: AssignmentId) -> Result<(), DriverError> {
-        self.ask(Request::LetGo(id)).await
+        self.send(Request::LetGo(id)).await
     }
 
-    /// The check before a job is done: it is prepared, or fails for this step.
+    /// Reports the result of a preflight check. The assignment is then prepared, or fails.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn checked(
         &self,
         id: AssignmentId,
         outcome: Result<(), PreflightFailure>,
     ) -> Result<(), DriverError> {
-        self.ask(Request::Checked(id, outcome)).await
+        self.send(Request::Checked(id, outcome)).await
     }
 
-    /// These devices have failed. What runs on them is ended for it, or its failure is theirs.
+    /// Reports a fault of these GPUs. With `ends`, their assignments are stopped; otherwise a later
+    /// failure of those assignments is attributed to the GPU.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn gpu_fault(
         &self,
         devices: Vec<String>,
         xid: u32,
         ends: bool,
     ) -> Result<(), DriverError> {
-        self.ask(Request::GpuFault { devices, xid, ends }).await
+        self.send(Request::GpuFault { devices, xid, ends }).await
     }
 
-    /// The ranks of an assignment fell silent, or do something again: those of the task at this
-    /// position of its chain. What is no news any more is left out.
+    /// Reports that the ranks of the task at this position of the chain have stalled, or are active
+    /// again. Outdated reports are ignored.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn silence(
         &self,
         id: AssignmentId,
         position: u32,
-        news: StallReport,
+        report: StallReport,
     ) -> Result<(), DriverError> {
-        self.ask(Request::Silence(id, position, news)).await
+        self.send(Request::Stall(id, position, report)).await
     }
 
-    /// What jobs left on the node and cannot be removed.
+    /// Watches for leftover job files that cannot be removed.
     #[must_use]
     pub fn litter(&self) -> watch::Receiver<Option<Litter>> {
         self.litter.clone()
     }
 
-    /// Tries to remove that again, also what was set aside as it had stopped whoever removed it.
+    /// Retries the removal of leftover job files, including those that were quarantined because
+    /// they crashed or hung the cleanup.
     ///
     /// # Errors
-    /// If the driver has ended.
+    /// If the driver has stopped.
     pub async fn clean_all(&self) -> Result<(), DriverError> {
-        self.ask(Request::CleanAll).await
+        self.send(Request::CleanAll).await
     }
 
-    /// Waits until the driver has ended, whatever for.
+    /// Waits until the driver has stopped, for any reason.
     pub async fn gone(&self) {
         self.requests.closed().await;
     }
 
-    /// Waits until the driver ends by itself, which it does for an error only.
+    /// Waits until the driver stops. Without a shutdown request, only an error stops it.
     ///
     /// # Errors
-    /// The error.
+    /// The error that stopped the driver.
     pub async fn ended(&mut self) -> Result<(), DriverError> {
         match self.ended.take() {
             Some(ended) => ended.await.unwrap_or(Err(DriverError::Ended)),
@@ -440,16 +448,16 @@ impl Handle {
         }
     }
 
-    /// Ends the driver, and leaves the shims running.
+    /// Stops the driver, and leaves the shims running.
     ///
     /// # Errors
-    /// If it had ended with an error before.
+    /// If the driver had already stopped with an error.
     pub async fn shutdown(mut self) -> Result<(), DriverError> {
-        // If it has ended by itself, that says why.
-        let _ = self.ask(Request::Shutdown).await;
+        // If the driver has already stopped, its result gives the reason.
+        let _ = self.send(Request::Shutdown).await;
         let result = self.ended().await;
         if let Some(thread) = self.thread.take() {
-            // It has ended but for its last instructions.
+            // The thread has sent its result, so this does not block for long.
             let _ = thread.join();
         }
         result
@@ -457,7 +465,7 @@ impl Handle {
 }
 
 impl Options {
-    /// What shims are told of the node.
+    /// The node settings that are passed to shims.
     pub(super) fn settings(&self) -> Result<NodeSettings, DriverError> {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         let boot = process::boot_id()
@@ -479,7 +487,7 @@ impl Options {
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,
             gpu_nodes: self.gpu_nodes.clone(),
-            // Who cannot try it finds out with the first file.
+            // If the probe fails, assume support; the first log file will show otherwise.
             lacks_holes: !makes_holes(&self.root).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),

@@ -1,16 +1,16 @@
-//! Carries out what the agent's automaton decides: one thread that owns automaton, store and the
-//! connections to shims, and a handle for everybody else.
+//! Executes the decisions of the agent's automaton. One thread owns the automaton, the store and
+//! the connections to shims; the rest of the agent uses a [`Handle`].
 //!
 //! ```text
 //!   Handle --desired, lease, connected, acknowledged--> thread --step--> automaton
 //!          <--reports--------------------------------         \--orders--> shims
 //! ```
 //!
-//! The thread takes in all that has come, steps the automaton for each, writes all changes with
-//! one flush, and only then does what follows. So a burst of exits costs one flush.
+//! The thread collects all pending inputs, steps the automaton for each, persists all changes with
+//! one flush, and only then executes the actions. So a burst of exits costs one flush.
 //!
-//! **Invariants:** nothing is done before what it follows from is on disk. A storage error ends
-//! the driver; the shims go on, and the next agent adopts them.
+//! **Invariants:** no action is executed before the state change that caused it is on disk. A
+//! storage error stops the driver; the shims keep running, and the next agent adopts them.
 
 mod actions;
 mod admission;

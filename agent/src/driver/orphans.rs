@@ -1,6 +1,6 @@
-//! Orphans: processes that a dead shim leaves behind, found through its cgroup and its record, and
-//! killed. Where there are no cgroups, the mark in the environment of its processes counts.
-//! Elsewhere it says nothing: anybody may carry the mark of another's assignment.
+//! Finds and kills orphans: the processes that a dead shim leaves behind. They are found through
+//! the shim's cgroup and its record. Only without cgroups is the assignment's mark, an environment
+//! variable, used too: any process can forge it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,133 +12,148 @@ use yard_agent_shim::shim::record::MainProcess;
 use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
 
-/// The first pause between two looks; each look goes over every process of the machine.
-const LOOK_MS: u64 = 5;
+/// The initial interval between scans. A scan may visit every process on the node.
+const FIRST_SCAN_INTERVAL_MS: u64 = 5;
 
-/// The orphans of an assignment: its processes, without a shim.
+/// The processes of an assignment that has no shim.
 #[derive(Debug)]
 pub(crate) struct Orphans {
     group: Group,
-    /// None: there is a cgroup.
+    /// `None` if the assignment has a cgroup.
     search: Option<Search>,
-    mains: Vec<MainProcess>,
-    /// Whom its processes run as, if that tells them from others.
+    main_processes: Vec<MainProcess>,
+    /// The uid of the job's processes, unless it is unknown or root.
     user: Option<u32>,
-    /// When they were killed first.
+    /// When the first kill was attempted, by the boot clock.
     since_ms: u64,
-    /// When it is looked again, and how long after the last time.
-    next_ms: u64,
-    pause_ms: u64,
-    left: Vec<i32>,
+    /// The time of the next scan, and the current interval between scans.
+    next_scan_ms: u64,
+    scan_interval_ms: u64,
+    remaining: Vec<i32>,
 }
 
-/// The search for those who carry a mark. It reads what every process of the machine was started
-/// with, which takes its time, so that a thread of its own does it. By then one may be gone, and
-/// its id another's: so it is known by when it started, too.
+/// A search for processes that carry a mark. Reading the environment of every process is slow, so
+/// it runs on its own thread. A pid may be reused meanwhile, so results include the start time.
 #[derive(Debug)]
 struct Search {
     mark: String,
-    /// What the search that is under way comes to.
-    found: Option<Receiver<Marked>>,
+    /// Receives the result of the search in progress.
+    pending: Option<Receiver<Marked>>,
 }
 
 impl Search {
-    /// Who was found; none: that is not known yet. Whoever asks after that begins a new search.
-    fn found(&mut self) -> Option<Marked> {
-        if let Some(told) = self.found.take() {
-            match told.try_recv() {
+    /// Returns the result, or `None` if it is not ready. Starts a search if none is in progress.
+    fn poll(&mut self) -> Option<Marked> {
+        if let Some(result_rx) = self.pending.take() {
+            match result_rx.try_recv() {
                 Ok(found) => return Some(found),
                 Err(TryRecvError::Empty) => {
-                    self.found = Some(told);
+                    self.pending = Some(result_rx);
                     return None;
                 }
                 Err(TryRecvError::Disconnected) => {}
             }
         }
-        let (tell, told) = sync_channel(1);
+        let (result_tx, result_rx) = sync_channel(1);
         let mark = self.mark.clone();
-        let search = move || drop(tell.send(process::marked(&mark)));
-        // Without a thread it is tried again at the next look.
-        self.found = Builder::new().name("yard-marks".into()).spawn(search).ok().map(|_| told);
+        let search = move || drop(result_tx.send(process::marked(&mark)));
+        // If the thread cannot be spawned, the next scan tries again.
+        self.pending =
+            Builder::new().name("yard-marks".into()).spawn(search).ok().map(|_| result_rx);
         None
     }
 }
 
 impl Orphans {
-    pub(crate) fn new(group: Group, mark: String, mains: Vec<MainProcess>) -> Orphans {
+    pub(crate) fn new(group: Group, mark: String, main_processes: Vec<MainProcess>) -> Orphans {
         let since_ms = sys::boot_ms();
-        let (next_ms, pause_ms, left) = (0, LOOK_MS, Vec::new());
-        let search = (!group.is_there()).then_some(Search { mark, found: None });
-        Orphans { group, search, mains, user: None, since_ms, next_ms, pause_ms, left }
+        let search = (!group.is_there()).then_some(Search { mark, pending: None });
+        Orphans {
+            group,
+            search,
+            main_processes,
+            user: None,
+            since_ms,
+            next_scan_ms: 0,
+            scan_interval_ms: FIRST_SCAN_INTERVAL_MS,
+            remaining: Vec::new(),
+        }
     }
 
-    /// The same for a job that owns this scratch directory.
+    /// Takes the job's uid from the owner of its scratch directory.
     pub(crate) fn with_scratch(self, scratch: &Path) -> Orphans {
-        let owner = std::fs::metadata(scratch).ok().map(|found| found.uid());
-        // Most of what root runs is no job's.
+        let owner = std::fs::metadata(scratch).ok().map(|metadata| metadata.uid());
+        // Most processes of root belong to no job.
         Orphans { user: owner.filter(|uid| *uid != 0), ..self }
     }
 
-    /// Processes that may be of the assignment, though nobody can tell: its user has started them
-    /// since it runs. They are not killed for that.
-    fn doubtful(&self, unknown: &[(i32, u64)]) -> Vec<i32> {
-        let Some(since) = self.mains.iter().map(|main| main.started).min() else {
+    /// Processes whose environment is unreadable, and which the job's user started after the
+    /// assignment began. They may belong to it, so they are waited for, but not killed.
+    fn suspects(&self, unknown: &[(i32, u64)]) -> Vec<i32> {
+        let Some(since) = self.main_processes.iter().map(|main| main.started).min() else {
             return Vec::new();
         };
-        let is_one = |(pid, at): &&(i32, u64)| {
-            *at >= since && self.user.is_some() && process::user(*pid) == self.user
+        let is_suspect = |(pid, started_at): &&(i32, u64)| {
+            *started_at >= since && self.user.is_some() && process::user(*pid) == self.user
         };
-        let living = unknown.iter().filter(is_one).filter(|(pid, at)| process::is_still(*pid, *at));
+        let living = unknown
+            .iter()
+            .filter(is_suspect)
+            .filter(|(pid, started_at)| process::is_still(*pid, *started_at));
         living.map(|(pid, _)| *pid).collect()
     }
 
-    /// Kills what is left, if it is time to look. Returns whether nothing was.
+    /// Kills the remaining processes, if a scan is due. Returns true once none remains.
     ///
-    /// Without a cgroup, a process that left its session and cleared its environment is not
-    /// found; the inventory says that there are none.
+    /// Without a cgroup, a process that left its session and cleared its environment is not found.
+    /// The node's inventory reports the lack of cgroups.
     pub(crate) fn kill(&mut self) -> bool {
         let now_ms = sys::boot_ms();
-        if now_ms < self.next_ms {
+        if now_ms < self.next_scan_ms {
             return false;
         }
         let marked = match &mut self.search {
-            Some(search) => search.found(),
+            Some(search) => search.poll(),
             None => Some(Marked::default()),
         };
-        self.next_ms = now_ms + self.pause_ms;
+        self.next_scan_ms = now_ms + self.scan_interval_ms;
         let found_none = marked.as_ref().is_some_and(|marked| marked.found.is_empty());
         if marked.is_some() {
-            self.pause_ms = (2 * self.pause_ms).min(KILL_LOOK_MS_MAX);
+            self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_LOOK_MS_MAX);
         }
-        let mut left = self.group.members();
-        let mains = self.mains.iter().map(|main| (main.pid, main.started));
+        let mut remaining = self.group.members();
+        let main_processes = self.main_processes.iter().map(|main| (main.pid, main.started));
         let marked = marked.unwrap_or_default();
-        let known = marked.found.into_iter().chain(mains);
-        left.extend(known.filter(|(pid, at)| process::is_still(*pid, *at)).map(|(pid, _)| pid));
-        let doubtful = self.doubtful(&marked.unknown);
-        if left.is_empty() && doubtful.is_empty() {
-            // Those that were found and have ended since may have started others before.
+        let known = marked.found.into_iter().chain(main_processes);
+        remaining.extend(
+            known
+                .filter(|(pid, started_at)| process::is_still(*pid, *started_at))
+                .map(|(pid, _)| pid),
+        );
+        let suspects = self.suspects(&marked.unknown);
+        if remaining.is_empty() && suspects.is_empty() {
+            // A marked process may have forked before it exited, so only an empty search counts.
             if found_none {
                 self.group.remove();
             }
             return found_none;
         }
         self.group.kill();
-        process::kill_all(&left);
-        left.extend(doubtful);
-        self.left = left;
+        process::kill_all(&remaining);
+        remaining.extend(suspects);
+        self.remaining = remaining;
         false
     }
 
-    /// Whether there was anything to kill.
+    /// Whether any scan has found a process.
     pub(crate) fn has_killed(&self) -> bool {
-        !self.left.is_empty()
+        !self.remaining.is_empty()
     }
 
-    /// What does not end, for people.
+    /// Describes the processes that still exist `STUCK_MS` after the first kill.
     pub(crate) fn stuck(&self) -> Option<String> {
         let is_stuck = sys::boot_ms() >= self.since_ms + STUCK_MS;
-        is_stuck.then(|| process::describe(&self.left))
+        is_stuck.then(|| process::describe(&self.remaining))
     }
 }
 
@@ -149,59 +164,59 @@ mod tests {
     use std::time::{Duration, Instant};
     use yard_agent_base::cgroup::Support;
 
-    fn carrier(mark: &str) -> Child {
+    fn spawn_marked(mark: &str) -> Child {
         let (name, value) = mark.split_once('=').unwrap();
         Command::new("sleep").arg("1000").env(name, value).spawn().unwrap()
     }
 
     #[test]
-    fn a_mark_counts_where_there_is_no_group() {
+    fn a_marked_process_is_killed_without_cgroups() {
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-0", std::process::id());
-        let mut child = carrier(&mark);
+        let mut child = spawn_marked(&mark);
         let mut orphans = Orphans::new(Support::none().find("57-0"), mark, Vec::new());
-        assert!(!orphans.kill(), "nobody knows yet");
-        let end = Instant::now() + Duration::from_secs(60);
+        assert!(!orphans.kill(), "the search has not finished");
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !orphans.kill() {
-            assert!(Instant::now() < end);
+            assert!(Instant::now() < deadline);
             let _ = child.try_wait();
             std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(child.wait().unwrap().code(), None, "it was killed");
     }
 
-    /// It waits for a share that does not answer, and so do all that ask what it was started with.
+    /// Reading the environment of a process blocks while that process hangs on a network share.
     #[test]
-    fn one_of_its_user_that_nobody_can_ask_may_be_its_own() {
+    fn an_unreadable_process_of_the_same_user_is_waited_for() {
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-2", std::process::id());
-        let mut child = carrier(&mark);
+        let mut child = spawn_marked(&mark);
         let pid = child.id() as i32;
         process::simulate_hang(pid, true);
         let started = process::stat(pid).unwrap().started;
-        let gone = MainProcess { rank: Some(0), pid: i32::MAX, started };
-        let mut orphans = Orphans::new(Support::none().find("57-2"), mark, vec![gone]);
+        let exited = MainProcess { rank: Some(0), pid: i32::MAX, started };
+        let mut orphans = Orphans::new(Support::none().find("57-2"), mark, vec![exited]);
         orphans.user = process::user(pid);
-        let end = Instant::now() + Duration::from_secs(60);
-        while !orphans.left.contains(&pid) {
-            assert!(!orphans.kill() && Instant::now() < end);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !orphans.remaining.contains(&pid) {
+            assert!(!orphans.kill() && Instant::now() < deadline);
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(matches!(child.try_wait(), Ok(None)), "it may be another's");
+        assert!(matches!(child.try_wait(), Ok(None)), "an unidentified process is not killed");
         process::simulate_hang(pid, false);
         while !orphans.kill() {
-            assert!(Instant::now() < end);
+            assert!(Instant::now() < deadline);
             let _ = child.try_wait();
             std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(child.wait().unwrap().code(), None, "it was killed");
     }
 
-    /// Whoever takes the mark of another's assignment neither ends with it nor keeps it.
+    /// A process that forges the mark is not killed, and does not keep the assignment alive.
     #[test]
-    fn a_mark_says_nothing_where_there_is_a_group() {
-        let place = tempfile::tempdir().unwrap();
-        let support = Support { v2: Some(place.path().into()), ..Support::none() };
+    fn a_mark_is_ignored_with_cgroups() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let support = Support { v2: Some(temp_dir.path().into()), ..Support::none() };
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-1", std::process::id());
-        let mut child = carrier(&mark);
+        let mut child = spawn_marked(&mark);
         assert!(Orphans::new(support.find("57-1"), mark, Vec::new()).kill());
         assert!(matches!(child.try_wait(), Ok(None)));
         child.kill().unwrap();

@@ -1,4 +1,4 @@
-//! The driver's side of one shim: its process, the connection to it, and what it was told.
+//! The driver's view of one shim: its process, its connection, and the orders sent to it.
 
 use super::standby::{Process, StandbyShims};
 use super::unresponsive::{KillProgress, KillTarget};
@@ -24,11 +24,11 @@ pub(super) struct Shim {
     directory: PathBuf,
     wire: Option<Wire>,
     child: Option<Child>,
-    /// The connection is lost, and it is not known whether the shim is.
-    pub(super) in_doubt: bool,
-    /// It does not live.
+    /// There is no connection, and it is not known yet whether the shim is alive.
+    pub(super) is_disconnected: bool,
+    /// The shim has died, or will never be started.
     pub(super) is_dead: bool,
-    /// What it was told, and is told again when it comes back.
+    /// This field and the next seven hold the orders so far, to resend after a reconnect.
     start: Option<u32>,
     cut: Option<u32>,
     stop: bool,
@@ -37,15 +37,15 @@ pub(super) struct Shim {
     ask_before_stop: Option<(ExitCause, u64)>,
     published: Option<u64>,
     permit: Option<Permit>,
-    /// How long it has taken to end everything; none: it was not told to, or has.
-    end: Option<KillProgress>,
-    /// It has ended everything, and waits to be let go.
+    /// The progress of a kill; `None` if none was ordered, or it is complete.
+    kill_progress: Option<KillProgress>,
+    /// All processes of the assignment have exited, and the shim waits to be released.
     is_done: bool,
-    /// Ends that it was told are on disk.
+    /// The number of task exits that the agent has persisted, as last sent to the shim.
     pub(super) saved: u32,
-    /// Processes that it killed and that do not end, for people.
+    /// A description of the processes that were killed but have not exited.
     pub(super) stuck: Option<String>,
-    /// The step of preparing that takes its time, and since when, in UTC milliseconds.
+    /// The slow prepare step in progress, and its start time in UTC milliseconds.
     pub(super) preparing: Option<(String, u64)>,
 }
 
@@ -55,7 +55,7 @@ impl Shim {
             directory,
             wire: None,
             child: None,
-            in_doubt: false,
+            is_disconnected: false,
             is_dead: false,
             start: None,
             cut: None,
@@ -65,7 +65,7 @@ impl Shim {
             ask_before_stop: None,
             published: None,
             permit: None,
-            end: None,
+            kill_progress: None,
             is_done: false,
             saved: 0,
             stuck: None,
@@ -73,7 +73,7 @@ impl Shim {
         }
     }
 
-    /// Gives a process to an assignment. Its directory holds the details, and no record.
+    /// Assigns a shim process to an assignment. `directory` must hold the details, and no record.
     pub(super) fn make(
         directory: PathBuf,
         id: AssignmentId,
@@ -94,53 +94,56 @@ impl Shim {
             let process = standby.take(id)?;
             match assign_standby(process.wire.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
-                // It ended a moment ago; another one, then.
-                Err(error) if process.stood_by => standby.lost(process, id, &error),
+                // The standby shim has just exited; take another.
+                Err(error) if process.was_standby => standby.discard_taken(process, id, &error),
                 Err(error) => return Err(error),
             }
         };
         Ok(Shim { wire: Some(wire), child: Some(child), ..Shim::new(directory) })
     }
 
-    /// The shim of a directory that an earlier agent made.
-    pub(super) fn found(directory: PathBuf) -> Shim {
-        Shim { in_doubt: true, ..Shim::new(directory) }
+    /// A shim that an earlier agent started. It is not connected yet.
+    pub(super) fn adopted(directory: PathBuf) -> Shim {
+        Shim { is_disconnected: true, ..Shim::new(directory) }
     }
 
-    /// A shim that never lived.
+    /// A shim that has died, or will never be started.
     pub(super) fn dead(directory: PathBuf) -> Shim {
         Shim { is_dead: true, ..Shim::new(directory) }
     }
 
-    /// One that is yet to be made; it remembers what it is to be told.
+    /// A placeholder that buffers orders until the shim is started.
     pub(super) fn waiting(directory: PathBuf) -> Shim {
         Shim::new(directory)
     }
 
-    /// Takes over what the one before was to be told.
-    pub(super) fn follow(&mut self, before: Option<Shim>) {
-        let Some(before) = before else { return };
-        // What was called back meanwhile was given back, and must not start.
-        let len = before.start.map(|len| before.cut.map_or(len, |cut| len.min(cut)));
-        (self.start, self.cut) = (len, before.cut);
-        self.permit = before.permit;
-        (self.stop, self.kill, self.saved) = (before.stop, before.kill, before.saved);
-        self.repeat();
+    /// Takes over the orders that a placeholder has buffered, and sends them.
+    pub(super) fn inherit_orders(&mut self, placeholder: Option<Shim>) {
+        let Some(placeholder) = placeholder else { return };
+        // Tasks that were cut meanwhile have been returned to the scheduler, and must not start.
+        let len = placeholder.start.map(|len| placeholder.cut.map_or(len, |cut| len.min(cut)));
+        self.start = len;
+        self.cut = placeholder.cut;
+        self.permit = placeholder.permit;
+        self.stop = placeholder.stop;
+        self.kill = placeholder.kill;
+        self.saved = placeholder.saved;
+        self.resend_orders();
     }
 
-    /// Where its files are.
+    /// The shim's directory.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The connection.
     pub(super) fn wire(&self) -> Option<&Wire> {
         self.wire.as_ref()
     }
 
-    /// Its process, if that is known.
+    /// The shim's pid, if it is known.
     pub(super) fn pid(&self) -> Option<i32> {
-        // Of the first connection both ends are ours. Who listens for the next ones is the shim.
+        // The first connection is a socket pair, whose peer credentials are the agent's own. On
+        // later connections, they are those of the listening shim.
         let listener = || getsockopt(&self.wire.as_ref()?.fd(), PeerCredentials).ok();
         match &self.child {
             Some(child) => i32::try_from(child.id()).ok(),
@@ -148,148 +151,149 @@ impl Shim {
         }
     }
 
-    /// What is to be done for it, if it was told to end everything and has not.
-    pub(super) fn look_at_end(&mut self, now_ms: u64) -> Option<KillTarget> {
-        self.end.as_mut().filter(|_| !self.is_dead)?.look(now_ms)
+    /// Returns what the agent must kill now, if the shim has not completed an ordered kill.
+    pub(super) fn poll_kill(&mut self, now_ms: u64) -> Option<KillTarget> {
+        self.kill_progress.as_mut().filter(|_| !self.is_dead)?.poll(now_ms)
     }
 
-    /// When to look at that next.
-    pub(super) fn end_due_ms(&self) -> Option<u64> {
-        self.end.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_ms)
+    /// When [`Shim::poll_kill`] is next due.
+    pub(super) fn kill_check_due_ms(&self) -> Option<u64> {
+        self.kill_progress.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_ms)
     }
 
-    /// Whether its process is gone: nobody holds the lock.
+    /// Whether no process holds the shim's lock, which means that the shim is not running.
     pub(super) fn lock_is_free(&self) -> bool {
-        // It is not made here: on a full disk that fails, and a shim that never was would seem to
-        // live.
+        // Do not create the file: that fails on a full disk, and a shim that never started would
+        // then seem alive.
         match OpenOptions::new().write(true).open(self.directory.join(LOCK)) {
             Ok(lock) => lock.try_lock().is_ok(),
-            // Without its lock it never lived, and without its directory it has nothing to go on
-            // with.
+            // Without a lock file, the shim never started, or has lost its directory and cannot
+            // continue.
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
 
-    /// Connects again; the shim tells its state first.
+    /// Reconnects and resends the orders. The shim's first message is its full state.
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let directory = File::open(&self.directory)?;
         let stream = UnixStream::connect(short_path(&directory, SOCKET))?;
         self.wire = Some(Wire::new(stream)?);
-        self.in_doubt = false;
-        self.repeat();
+        self.is_disconnected = false;
+        self.resend_orders();
         Ok(())
     }
 
-    /// What it says. The end of the connection puts it in doubt.
+    /// Returns the pending messages. An error or EOF marks the shim as disconnected.
     pub(super) fn receive(&mut self) -> Vec<FromShim> {
         let Some(wire) = &mut self.wire else { return Vec::new() };
         let received: Result<Vec<FromShim>, WireError> = wire.flush().and_then(|()| wire.receive());
         let Ok(messages) = received else {
-            self.lose();
+            self.disconnect();
             return Vec::new();
         };
         if messages.iter().any(is_done) {
-            (self.is_done, self.end) = (true, None);
+            self.is_done = true;
+            self.kill_progress = None;
         }
-        if let Some(end) = self.end.as_mut().filter(|_| !messages.is_empty()) {
-            let tells = |message: &FromShim| matches!(message, FromShim::Stuck(_));
-            end.hear(messages.iter().any(tells), boot_ms());
+        if let Some(kill_progress) = self.kill_progress.as_mut().filter(|_| !messages.is_empty()) {
+            let reports_stuck = |message: &FromShim| matches!(message, FromShim::Stuck(_));
+            kill_progress.on_message(messages.iter().any(reports_stuck), boot_ms());
         }
         messages
     }
 
-    fn lose(&mut self) {
+    fn disconnect(&mut self) {
         self.wire = None;
-        self.in_doubt = true;
+        self.is_disconnected = true;
     }
 
-    fn tell(&mut self, message: &ToShim) {
+    fn send(&mut self, message: &ToShim) {
         if let Some(wire) = &mut self.wire
             && wire.send(message).is_err()
         {
-            self.lose();
+            self.disconnect();
         }
     }
 
     pub(super) fn start(&mut self, len: u32) {
         self.start = Some(len);
-        self.tell(&ToShim::Start(len));
+        self.send(&ToShim::Start(len));
     }
 
     pub(super) fn cut(&mut self, len: u32) {
         self.cut = Some(self.cut.map_or(len, |old| old.min(len)));
-        self.tell(&ToShim::Cut(len));
+        self.send(&ToShim::Cut(len));
     }
 
     pub(super) fn signal_stop(&mut self) {
         self.stop = true;
-        self.tell(&ToShim::SignalStop);
+        self.send(&ToShim::SignalStop);
     }
 
     pub(super) fn kill(&mut self) {
         self.kill = true;
-        self.expect_end();
-        self.tell(&ToShim::Kill);
+        self.track_kill();
+        self.send(&ToShim::Kill);
     }
 
-    /// It uses more of the disk than it may. Told again for as long as that is so.
-    pub(super) fn tell_full(&mut self) {
-        self.expect_end();
-        self.tell(&ToShim::Full);
+    /// Notifies the shim that its job exceeds the disk quota. Repeated for as long as it does.
+    pub(super) fn send_quota_exceeded(&mut self) {
+        self.track_kill();
+        self.send(&ToShim::Full);
     }
 
-    /// Of one that is done nothing more is heard.
-    fn expect_end(&mut self) {
+    /// Starts tracking a kill, unless the shim is done and so would never confirm it.
+    fn track_kill(&mut self) {
         if !self.is_done {
-            self.end.get_or_insert_with(|| KillProgress::new(boot_ms()));
+            self.kill_progress.get_or_insert_with(|| KillProgress::new(boot_ms()));
         }
     }
 
-    pub(super) fn tell_saved(&mut self, ended: u32) {
+    pub(super) fn send_saved(&mut self, ended: u32) {
         if ended > self.saved {
             self.saved = ended;
-            self.tell(&ToShim::Saved(ended));
+            self.send(&ToShim::Saved(ended));
         }
     }
 
-    pub(super) fn tell_time_limit(&mut self, limit_ms: Option<u64>) {
+    pub(super) fn send_time_limit(&mut self, limit_ms: Option<u64>) {
         if limit_ms != self.time_limit_ms {
             self.time_limit_ms = limit_ms;
-            self.tell(&ToShim::TimeLimit(limit_ms));
+            self.send(&ToShim::TimeLimit(limit_ms));
         }
     }
 
     pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
         if self.ask_before_stop.replace((cause, signal_by_ms)) != self.ask_before_stop {
-            self.tell(&ToShim::AskBeforeStop(cause, signal_by_ms));
+            self.send(&ToShim::AskBeforeStop(cause, signal_by_ms));
         }
     }
 
-    pub(super) fn tell_published(&mut self, number: u64) {
+    pub(super) fn send_published(&mut self, number: u64) {
         if self.published.replace(number) != Some(number) {
-            self.tell(&ToShim::Published(number));
+            self.send(&ToShim::Published(number));
         }
     }
 
     pub(super) fn send_permit(&mut self, permit: &Permit) {
         if self.permit.as_ref() != Some(permit) {
             self.permit = Some(permit.clone());
-            self.tell(&ToShim::Permit(permit.clone()));
+            self.send(&ToShim::Permit(permit.clone()));
         }
     }
 
-    pub(super) fn tell_lease_moved(&mut self) {
-        self.tell(&ToShim::LeaseMoved);
+    pub(super) fn send_lease_moved(&mut self) {
+        self.send(&ToShim::LeaseMoved);
     }
 
-    /// Lets it go. What is left of the process is still to be waited for.
+    /// Orders the shim to exit. The caller must reap the returned child.
     pub(super) fn leave(mut self) -> Option<Child> {
-        self.tell(&ToShim::Leave);
+        self.send(&ToShim::Leave);
         self.child
     }
 
-    /// Tells again what may have been lost with a connection. All of it may be repeated.
-    fn repeat(&mut self) {
+    /// Resends the orders that may have been lost with a connection. All are idempotent.
+    fn resend_orders(&mut self) {
         let orders = [
             self.start.map(ToShim::Start),
             self.cut.map(ToShim::Cut),
@@ -303,11 +307,11 @@ impl Shim {
             Some(ToShim::LeaseMoved),
         ];
         for order in orders.into_iter().flatten() {
-            self.tell(&order);
+            self.send(&order);
         }
     }
 
-    /// Reaps the process if it has ended.
+    /// Reaps the process if it has exited.
     pub(super) fn reap(&mut self) {
         if let Some(child) = &mut self.child
             && matches!(child.try_wait(), Ok(Some(_)))
@@ -317,7 +321,7 @@ impl Shim {
     }
 }
 
-/// Whether a shim says that nothing is left of its assignment.
+/// Whether a message reports that all processes of the assignment have exited.
 fn is_done(message: &FromShim) -> bool {
     match message {
         FromShim::Reaped => true,
@@ -335,7 +339,7 @@ fn open_lock(directory: &Path) -> io::Result<File> {
         .open(directory.join(LOCK))
 }
 
-/// Makes the directory of a shim: others may pass through, to the socket of the job.
+/// Creates a shim directory. Other users may traverse it, to reach the job's socket.
 pub(super) fn make_directory(path: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o711).create(path)
 }
@@ -348,12 +352,12 @@ mod tests {
     fn a_shim_that_is_done_is_not_waited_for() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut shim = Shim { wire: Some(Wire::new(ours).unwrap()), ..Shim::new("/none".into()) };
-        shim.tell_full();
-        assert!(shim.end_due_ms().is_some());
+        shim.send_quota_exceeded();
+        assert!(shim.kill_check_due_ms().is_some());
         Wire::new(theirs).unwrap().send(&FromShim::Reaped).unwrap();
         assert_eq!(shim.receive(), [FromShim::Reaped]);
-        // What it leaves takes as much of the disk as before.
-        shim.tell_full();
-        assert_eq!(shim.end_due_ms(), None);
+        // The job's files still exceed the quota after its processes have exited.
+        shim.send_quota_exceeded();
+        assert_eq!(shim.kill_check_due_ms(), None);
     }
 }

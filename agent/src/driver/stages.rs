@@ -1,11 +1,10 @@
-//! Stages of an assignment (see `staging`): what it needs from elsewhere comes before it has a
-//! shim, what its ranks leave is saved before anybody hears that nothing of it is left, and all is
-//! let go of then.
+//! The driver's side of stages (see `staging`). An assignment's data is fetched before its shim
+//! starts, saved before the assignment is reported as reaped, and released afterwards.
 //!
-//! Somebody else carries them out, as that takes time. While something is brought, the assignment
-//! has no shim, only what the shim will be told; so a stop or a kill finds nothing that runs. The
-//! end of ranks is told at once: whoever needs what they leave waits until no process is left.
-//! Nothing of that is on disk: shims tell the next agent all of it again.
+//! Stages are slow, so the staging task runs them. During a fetch, the assignment has only a
+//! placeholder that buffers the shim's orders, and a stop or a kill has no process to signal. Rank
+//! exits are reported immediately; consumers of the saved data wait for `Reaped`. None of this
+//! state is persisted: the shims replay their events to the next agent.
 
 use super::check::PreflightFailure;
 use super::event_loop::EventLoop;
@@ -19,63 +18,64 @@ use yard_agent_shim::launch::{Assignment, Orders};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
-/// How long saving may take, in milliseconds. What is not saved by then is told.
+/// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost.
 const SAVE_MS_MAX: u64 = 600_000;
-/// The same for an assignment that somebody has stopped.
+/// The timeout for saving if the assignment was stopped, in milliseconds.
 const STOPPED_SAVE_MS_MAX: u64 = 120_000;
 
-/// Which assignments have stages, and who runs them.
+/// Which assignments have stages, and where their orders are sent.
 #[derive(Clone, Debug)]
 pub struct Stages {
-    /// Whether an assignment has any.
+    /// Whether an assignment has any stage.
     pub applies: fn(&Assignment) -> bool,
     /// Where the driver sends its orders.
     pub queue: mpsc::Sender<StageOrder>,
 }
 
-/// What is to be done for an assignment.
+/// An order from the driver to the staging task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StageOrder {
-    /// Bring what it needs. The answer is `Handle::brought`.
+    /// Fetch the data that the assignment needs. The reply is `Handle::brought`.
     Bring(AssignmentId),
-    /// Save what its ranks have left. The answer is `Handle::saved`. Asked for again: in less time.
+    /// Save the data that the ranks wrote. The reply is `Handle::saved`. A repeated order can only
+    /// shorten the timeout.
     Save {
-        /// Which.
+        /// The assignment.
         id: AssignmentId,
-        /// How long that may take, in milliseconds.
+        /// The timeout, in milliseconds.
         within_ms: u64,
     },
-    /// Let go of what was brought, wholly or in part. The answer is `Handle::let_go`.
+    /// Release the fetched data, even if it is incomplete. The reply is `Handle::let_go`.
     LetGo(AssignmentId),
 }
 
-/// How far assignments are that have stages.
+/// The progress of assignments that have stages.
 #[derive(Debug, Default)]
 pub(super) struct Staged {
-    /// Those that wait for what they need.
-    bringing: BTreeSet<AssignmentId>,
-    /// Those of which nothing is saved yet.
+    /// Assignments whose data is being fetched.
+    fetching: BTreeSet<AssignmentId>,
+    /// Assignments whose save has not started.
     unsaved: BTreeSet<AssignmentId>,
-    /// Those of which something is being saved, and how long that may take, in milliseconds. No
-    /// process of them is left.
+    /// Assignments that are being saved, each with its timeout in milliseconds. All their processes
+    /// have exited.
     saving: BTreeMap<AssignmentId, u64>,
 }
 
 impl Staged {
     pub(super) fn is_waiting(&self, id: AssignmentId) -> bool {
-        self.bringing.contains(&id)
+        self.fetching.contains(&id)
     }
 
-    /// It waits for nothing any more. Returns whether it did.
-    pub(super) fn drop_waiting(&mut self, id: AssignmentId) -> bool {
-        let waited = self.bringing.remove(&id);
-        if waited {
+    /// Stops waiting for the assignment's fetch. Returns whether one was in progress.
+    pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
+        let was_waiting = self.fetching.remove(&id);
+        if was_waiting {
             self.unsaved.remove(&id);
         }
-        waited
+        was_waiting
     }
 
-    /// It is let go.
+    /// Forgets a released assignment.
     pub(super) fn forget(&mut self, id: AssignmentId) {
         self.unsaved.remove(&id);
         self.saving.remove(&id);
@@ -87,134 +87,137 @@ impl EventLoop {
         self.options.stages.as_ref().is_some_and(|stages| (stages.applies)(&orders.assignment))
     }
 
-    /// Notes that an assignment has stages. Returns whether it does.
-    pub(super) fn note_stages(&mut self, id: AssignmentId, orders: &Orders) -> bool {
-        let has = self.has_stages(orders);
-        if has {
+    /// Tracks an assignment if it has stages, and returns whether it has.
+    pub(super) fn track_stages(&mut self, id: AssignmentId, orders: &Orders) -> bool {
+        let is_staged = self.has_stages(orders);
+        if is_staged {
             self.staged.unsaved.insert(id);
         }
-        has
+        is_staged
     }
 
-    /// Returns false if too much is asked for. If nobody listens any more, this agent ends: what it
-    /// waits for then, the next one asks for again.
-    fn ask(&self, order: StageOrder) -> bool {
+    /// Returns false if the queue is full, or there is no staging task. A closed queue counts as
+    /// success: the agent is stopping, and the next one repeats the order.
+    fn send_stage_order(&self, order: StageOrder) -> bool {
         let sent = self.options.stages.as_ref().map(|stages| stages.queue.try_send(order));
         !matches!(sent, None | Some(Err(TrySendError::Full(_))))
     }
 
-    /// Has somebody bring what an assignment needs. Returns whether that is waited for.
-    pub(super) fn ask_stages(&mut self, id: AssignmentId, orders: &Orders) -> bool {
-        if !self.note_stages(id, orders) {
+    /// Orders the fetch of an assignment's data. Returns false if it has no stages.
+    pub(super) fn request_staging(&mut self, id: AssignmentId, orders: &Orders) -> bool {
+        if !self.track_stages(id, orders) {
             return false;
         }
         self.shims.insert(id, Shim::waiting(self.paths.shim(id)));
-        self.staged.bringing.insert(id);
-        if !self.ask(StageOrder::Bring(id)) {
+        self.staged.fetching.insert(id);
+        if !self.send_stage_order(StageOrder::Bring(id)) {
             let why = "too many jobs are waiting for their data on this node".into();
-            self.on_brought(id, Err(PreflightFailure { step: PrepareStep::Limits, why }));
+            self.on_fetched(id, Err(PreflightFailure { step: PrepareStep::Limits, why }));
         }
         true
     }
 
-    /// A stage takes its time.
-    pub(super) fn on_brings(&mut self, id: AssignmentId, stage: &str, since_ms: u64) {
-        if self.staged.bringing.contains(&id) {
-            self.note_step(id, Some((stage.into(), since_ms)));
+    /// Records a slow stage, for status reports.
+    pub(super) fn on_stage_slow(&mut self, id: AssignmentId, stage: &str, since_ms: u64) {
+        if self.staged.fetching.contains(&id) {
+            self.set_preparing_step(id, Some((stage.into(), since_ms)));
         }
     }
 
-    /// All is there, or something is not.
-    pub(super) fn on_brought(&mut self, id: AssignmentId, outcome: Result<(), PreflightFailure>) {
-        if !self.staged.bringing.remove(&id) {
+    /// Handles the result of a fetch.
+    pub(super) fn on_fetched(&mut self, id: AssignmentId, outcome: Result<(), PreflightFailure>) {
+        if !self.staged.fetching.remove(&id) {
             return;
         }
-        self.note_step(id, None);
+        self.set_preparing_step(id, None);
         match outcome {
             Ok(()) => {
                 let orders = self.orders(id);
-                if !self.ask_check(id, orders.as_ref()) {
-                    self.make(id);
+                if !self.request_preflight(id, orders.as_ref()) {
+                    self.start_shim(id);
                 }
             }
             Err(failure) => self.refuse(id, &failure),
         }
     }
 
-    /// Tells the automaton what a shim says. That nothing is left waits until what its ranks have
-    /// left is saved.
-    pub(super) fn tell(&mut self, id: AssignmentId, event: ShimEvent) {
+    /// Queues a shim event for the automaton. `Reaped` is held back until the assignment's data is
+    /// saved.
+    pub(super) fn on_shim_event(&mut self, id: AssignmentId, event: ShimEvent) {
         match event {
-            // No rank has started, and none has left anything.
+            // No rank has started, so there is nothing to save.
             ShimEvent::Failed(_) => drop(self.staged.unsaved.remove(&id)),
-            ShimEvent::Reaped if self.staged.saving.contains_key(&id) || self.save(id) => return,
+            ShimEvent::Reaped if self.staged.saving.contains_key(&id) || self.request_save(id) => {
+                return;
+            }
             _ => {}
         }
         self.inputs.push_back(Input::Shim(id, event));
     }
 
-    /// Has somebody save what ranks have left. Returns whether that is waited for.
-    fn save(&mut self, id: AssignmentId) -> bool {
+    /// Orders the save of an assignment's data, if needed. Returns whether a save is now pending.
+    fn request_save(&mut self, id: AssignmentId) -> bool {
         if !self.staged.unsaved.remove(&id) || !self.has_started(id) {
             return false;
         }
         let is_stopped = self.kept().records.get(&id).is_some_and(|record| record.stop.is_some());
         let within_ms = if is_stopped { STOPPED_SAVE_MS_MAX } else { SAVE_MS_MAX };
-        let is_asked = self.ask(StageOrder::Save { id, within_ms });
-        match is_asked {
-            true => drop(self.staged.saving.insert(id, within_ms)),
-            false => {
-                tracing::warn!(
-                    assignment = %id,
-                    "skipping the save of a job's data: the staging queue is full"
-                )
-            }
+        let is_queued = self.send_stage_order(StageOrder::Save { id, within_ms });
+        if is_queued {
+            self.staged.saving.insert(id, within_ms);
+        } else {
+            tracing::warn!(
+                assignment = %id,
+                "skipping the save of a job's data: the staging queue is full"
+            );
         }
-        is_asked
+        is_queued
     }
 
-    /// Whoever cancels a job, or wants its node back, waits less for what is being saved.
-    pub(super) fn hurry_saves(&mut self) {
-        let is_wanted_back = |id: &AssignmentId| {
+    /// Shortens the timeout of pending saves whose jobs are cancelled, or whose nodes are
+    /// reclaimed.
+    pub(super) fn shorten_save_deadlines(&mut self) {
+        let is_urgent = |id: &AssignmentId| {
             let record = self.kept().records.get(id);
             let phase = record.map(|record| record.assignment.phase);
             let Some(DesiredPhase::Stop { cause, .. }) = phase else { return false };
             matches!(cause.fault(), Fault::Request | Fault::Reclaim)
         };
-        let slow = self.staged.saving.iter().filter(|(_, ms)| **ms > STOPPED_SAVE_MS_MAX);
-        let ids: Vec<_> = slow.map(|(id, _)| *id).filter(is_wanted_back).collect();
+        let long_saves =
+            self.staged.saving.iter().filter(|(_, timeout_ms)| **timeout_ms > STOPPED_SAVE_MS_MAX);
+        let ids: Vec<_> = long_saves.map(|(id, _)| *id).filter(is_urgent).collect();
         for id in ids {
-            if self.ask(StageOrder::Save { id, within_ms: STOPPED_SAVE_MS_MAX }) {
+            if self.send_stage_order(StageOrder::Save { id, within_ms: STOPPED_SAVE_MS_MAX }) {
                 self.staged.saving.insert(id, STOPPED_SAVE_MS_MAX);
             }
         }
     }
 
-    /// Whether a rank may have run, also by what the automaton is yet to be told.
+    /// Whether a rank may have run, counting events that the automaton has not processed yet.
     fn has_started(&self, id: AssignmentId) -> bool {
-        let tells = |event: &ShimEvent| match event {
+        let implies_start = |event: &ShimEvent| match event {
             ShimEvent::Started(count) | ShimEvent::Died { started: count } => *count > 0,
             ShimEvent::Ended { .. } => true,
             ShimEvent::Prepared | ShimEvent::Failed(_) | ShimEvent::Cut(_) | ShimEvent::Reaped => {
                 false
             }
         };
-        // One that is left over from a record that is gone has ended elsewhere.
+        // Without a record, this is a leftover of an assignment that has already finished.
         let Some(record) = self.kept().records.get(&id) else { return false };
         record.started > 0
             || self.inputs.iter().any(|input| match input {
-                Input::Shim(of, event) => *of == id && tells(event),
+                Input::Shim(event_id, event) => *event_id == id && implies_start(event),
                 _ => false,
             })
     }
 
-    /// What ranks have left is saved, but for this.
+    /// Handles a finished save. `lost` describes the data that could not be saved.
     pub(super) fn on_saved(&mut self, id: AssignmentId, lost: &[String]) {
         if let Some(orders) = self.orders(id).filter(|_| !lost.is_empty())
             && let Some((task, attempt)) = orders.chain.tasks().last()
         {
             let logs = self.paths.attempt_logs(orders.assignment.job, task, attempt);
-            // Beside its output, for people.
+            // Show the losses in the logs of the last task.
             let file = open_stream(&logs.join("prepare.err"));
             let _ = file.and_then(|mut file| writeln!(file, "{}", lost.join("\n")));
         }
@@ -223,14 +226,15 @@ impl EventLoop {
         }
     }
 
-    /// Has somebody let go of what an assignment had. Returns whether that is waited for: until
-    /// then its directory stays, by which the next agent finds it.
-    pub(super) fn ask_to_let_go(&self, id: AssignmentId, orders: Option<&Orders>) -> bool {
+    /// Orders the release of an assignment's staged data. Returns false if it has no stages.
+    /// Otherwise the shim directory must remain until the release, so that the next agent can
+    /// repeat it.
+    pub(super) fn request_stage_release(&self, id: AssignmentId, orders: Option<&Orders>) -> bool {
         let has_stages = orders.is_some_and(|orders| self.has_stages(orders));
         if !has_stages {
             return false;
         }
-        if !self.ask(StageOrder::LetGo(id)) {
+        if !self.send_stage_order(StageOrder::LetGo(id)) {
             tracing::warn!(
                 assignment = %id,
                 "the staging queue is full; a job's staged data remains until the agent restarts"
@@ -239,8 +243,8 @@ impl EventLoop {
         true
     }
 
-    /// Nothing is left of it elsewhere.
-    pub(super) fn on_let_go(&self, id: AssignmentId) {
+    /// Removes the shim directory once the staged data has been released.
+    pub(super) fn on_stages_released(&self, id: AssignmentId) {
         if !self.shims.contains_key(&id) {
             self.cleaner.remove(&self.paths.shim(id));
         }

@@ -1,8 +1,8 @@
-//! Standby shims, so that no job waits for one to start: for its program to be loaded, and for the
-//! kernel to move it into control groups, which takes milliseconds.
+//! Standby shims are started in advance, so that a job does not wait for the executable to load or
+//! for the kernel to move the shim into its cgroups, which takes milliseconds.
 //!
-//! Each is in groups of version 1 of its own, which get the name of the assignment when there is
-//! one. Ranks are born in the group of version 2, which therefore need not exist before.
+//! Each has its own cgroup v1 groups, which are renamed when it gets an assignment. Ranks are
+//! spawned directly into their cgroup v2 group, so that one need not exist in advance.
 
 use crate::limits::standby_shims;
 use std::io;
@@ -18,21 +18,21 @@ use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
 use yard_core::agent::AssignmentId;
 
-/// Between a job that took one and the start of the next, and between two starts: what a job does
-/// first comes first.
-const PAUSE_MS: u64 = 5;
-/// Pause after one that could not be started.
-const AGAIN_MS: u64 = 1_000;
-/// How the groups of those that stand by are called; no assignment's tag is.
-const NAME: &str = "ready-";
+/// The delay before a standby shim is started, after one was taken or started. It leaves the CPU to
+/// the job that is starting.
+const START_DELAY_MS: u64 = 5;
+/// The delay after a failed start.
+const RETRY_DELAY_MS: u64 = 1_000;
+/// The prefix of the standby shims' cgroup names. No assignment tag starts with it.
+const CGROUP_PREFIX: &str = "ready-";
 
-/// A process that is a shim, or about to be.
+/// A shim process, which may still be starting.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) wire: Wire,
     pub(super) child: Child,
-    /// Whether it stood by before there was an assignment.
-    pub(super) stood_by: bool,
+    /// Whether it was started as a standby shim.
+    pub(super) was_standby: bool,
 }
 
 /// A standby shim.
@@ -40,19 +40,19 @@ pub(super) struct Process {
 struct StandbyShim {
     process: Process,
     group: Group,
-    /// It has entered its groups.
+    /// Whether it has joined its cgroups.
     is_ready: bool,
 }
 
 impl StandbyShim {
-    /// Takes in what it says. An error: it is no more, whatever it said before.
-    fn hear(&mut self) -> Result<(), WireError> {
+    /// Reads the pending messages. An error means that the shim has exited, even if it was ready.
+    fn receive(&mut self) -> Result<(), WireError> {
         loop {
-            let said = self.process.wire.receive::<FromShim>()?;
-            if said.is_empty() {
+            let messages = self.process.wire.receive::<FromShim>()?;
+            if messages.is_empty() {
                 return Ok(());
             }
-            self.is_ready |= said.contains(&FromShim::Standby);
+            self.is_ready |= messages.contains(&FromShim::Standby);
         }
     }
 }
@@ -63,65 +63,65 @@ pub(super) struct StandbyShims {
     program: PathBuf,
     cgroups: Support,
     waiting: Vec<StandbyShim>,
-    /// How many should wait.
-    wanted: usize,
-    /// When the next is started, if one is missing.
-    next_ms: u64,
-    /// For names.
-    count: u64,
-    /// Those that end unused, to be reaped, and their groups.
-    ending: Vec<(Child, Group)>,
+    /// The number of standby shims to maintain.
+    target_len: usize,
+    /// The earliest time at which another may be started.
+    next_start_ms: u64,
+    /// A counter that makes cgroup names unique.
+    name_counter: u64,
+    /// Discarded shims that must still be reaped, with their cgroups.
+    exiting: Vec<(Child, Group)>,
 }
 
 impl StandbyShims {
-    /// None yet. What earlier agents left of their groups is removed.
+    /// Creates an empty pool, and removes the standby cgroups of earlier agents.
     pub(super) fn new(program: &Path, cgroups: &Support) -> StandbyShims {
-        cgroups.remove_empty(|name| name.starts_with(NAME));
+        cgroups.remove_empty(|name| name.starts_with(CGROUP_PREFIX));
         StandbyShims {
             program: program.to_path_buf(),
             cgroups: cgroups.clone(),
             waiting: Vec::new(),
-            wanted: standby_shims(),
-            next_ms: 0,
-            count: 0,
-            ending: Vec::new(),
+            target_len: standby_shims(),
+            next_start_ms: 0,
+            name_counter: 0,
+            exiting: Vec::new(),
         }
     }
 
-    /// Whether some are to be reaped.
-    pub(super) fn is_ending(&self) -> bool {
-        !self.ending.is_empty()
+    /// Whether any discarded shim must still be reaped.
+    pub(super) fn has_exiting(&self) -> bool {
+        !self.exiting.is_empty()
     }
 
-    /// When there is something to do by itself.
+    /// When the next standby shim is due to start, if one is missing.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        (self.waiting.len() < self.wanted).then_some(self.next_ms)
+        (self.waiting.len() < self.target_len).then_some(self.next_start_ms)
     }
 
-    /// Starts one if one is missing, and it is time.
+    /// Reaps discarded shims, and starts a new one if it is due.
     pub(super) fn refill(&mut self) {
-        let ended = self
-            .ending
+        let exited = self
+            .exiting
             .extract_if(.., |(child, _)| matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
-        for (_, group) in ended {
+        for (_, group) in exited {
             group.remove();
         }
         let now_ms = sys::boot_ms();
         if self.due_ms().is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
-        self.count += 1;
-        let name = format!("{NAME}{}-{}", std::process::id(), self.count);
+        self.name_counter += 1;
+        let name = format!("{CGROUP_PREFIX}{}-{}", std::process::id(), self.name_counter);
         match self.start(&name) {
-            Ok(stand_by) => {
-                self.waiting.push(stand_by);
-                self.next_ms = now_ms + PAUSE_MS;
+            Ok(standby) => {
+                self.waiting.push(standby);
+                self.next_start_ms = now_ms + START_DELAY_MS;
             }
             Err(error) => {
-                // Without them each job waits for its own, which tells what is wrong.
+                // Each job then starts its own shim, and reports the error if that fails too.
                 tracing::warn!(%error, "cannot start a standby shim");
                 self.cgroups.find(&name).remove();
-                self.next_ms = now_ms + AGAIN_MS;
+                self.next_start_ms = now_ms + RETRY_DELAY_MS;
             }
         }
     }
@@ -133,62 +133,63 @@ impl StandbyShims {
         Ok(StandbyShim { process, group, is_ready: false })
     }
 
-    /// A process for an assignment: one that stands by in groups of the assignment's name, or a new
-    /// one if none is ready.
+    /// Returns a shim process for an assignment: a ready standby shim, whose cgroups are renamed
+    /// for the assignment, or else a new process.
     pub(super) fn take(&mut self, id: AssignmentId) -> io::Result<Process> {
-        self.next_ms = self.next_ms.max(sys::boot_ms() + PAUSE_MS);
-        let own = self.cgroups.find(&tag(id));
-        while let Some(at) = self.next_ready() {
-            let StandbyShim { process, group, .. } = self.waiting.remove(at);
-            match group.rename_v1(&own) {
+        self.next_start_ms = self.next_start_ms.max(sys::boot_ms() + START_DELAY_MS);
+        let assignment_group = self.cgroups.find(&tag(id));
+        while let Some(index) = self.next_ready() {
+            let StandbyShim { process, group, .. } = self.waiting.remove(index);
+            match group.rename_v1(&assignment_group) {
                 Ok(()) => return Ok(process),
-                Err(error) => self.give_up(process, group, &error),
+                Err(error) => self.discard(process, group, &error),
             }
         }
-        let own = self.cgroups.group_v1(&tag(id)).map_err(io::Error::other)?;
-        start(&self.program, own.v1(), false)
+        let assignment_group = self.cgroups.group_v1(&tag(id)).map_err(io::Error::other)?;
+        start(&self.program, assignment_group.v1(), false)
     }
 
-    /// The first that is ready. Those that ended are forgotten.
+    /// The index of the first ready shim. Discards those that have exited.
     fn next_ready(&mut self) -> Option<usize> {
-        let mut at = 0;
-        while let Some(stand_by) = self.waiting.get_mut(at) {
-            match stand_by.hear() {
+        let mut index = 0;
+        while let Some(standby) = self.waiting.get_mut(index) {
+            match standby.receive() {
                 Ok(()) => {}
                 Err(error) => {
-                    let StandbyShim { process, group, .. } = self.waiting.remove(at);
-                    self.give_up(process, group, &error);
+                    let StandbyShim { process, group, .. } = self.waiting.remove(index);
+                    self.discard(process, group, &error);
                     continue;
                 }
             }
-            if self.waiting[at].is_ready {
-                return Some(at);
+            if self.waiting[index].is_ready {
+                return Some(index);
             }
-            at += 1;
+            index += 1;
         }
         None
     }
 
-    /// One that was taken for an assignment has ended: its groups make room for the next one's.
-    pub(super) fn lost(&mut self, process: Process, id: AssignmentId, error: &io::Error) {
-        let own = self.cgroups.find(&tag(id));
-        own.v1().for_each(|group| drop(std::fs::remove_dir(group)));
-        self.give_up(process, own, error);
+    /// Discards a shim that exited after it was taken, and removes its cgroups so that the next one
+    /// can use their names.
+    pub(super) fn discard_taken(&mut self, process: Process, id: AssignmentId, error: &io::Error) {
+        let assignment_group = self.cgroups.find(&tag(id));
+        assignment_group.v1().for_each(|group| drop(std::fs::remove_dir(group)));
+        self.discard(process, assignment_group, error);
     }
 
-    /// Ends one: it sees the end of its connection.
-    fn give_up(&mut self, process: Process, group: Group, error: &dyn std::fmt::Display) {
+    /// Discards a shim. It exits when its connection is closed.
+    fn discard(&mut self, process: Process, group: Group, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "lost a standby shim");
-        self.ending.push((process.child, group));
+        self.exiting.push((process.child, group));
     }
 }
 
 impl Drop for StandbyShims {
-    /// Nothing of them stays: they have done nothing yet.
+    /// Kills the standby shims, which have no work to lose.
     fn drop(&mut self) {
-        let waiting = self.waiting.drain(..).map(|one| (one.process.child, one.group));
-        for (mut child, group) in waiting.chain(self.ending.drain(..)) {
-            // Both fail only for one that has ended.
+        let waiting = self.waiting.drain(..).map(|shim| (shim.process.child, shim.group));
+        for (mut child, group) in waiting.chain(self.exiting.drain(..)) {
+            // These calls fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
             group.remove();
@@ -196,11 +197,11 @@ impl Drop for StandbyShims {
     }
 }
 
-/// Starts a process in these groups.
+/// Spawns a shim that joins these cgroups.
 fn start<'a>(
     program: &Path,
     groups: impl Iterator<Item = &'a PathBuf>,
-    stood_by: bool,
+    was_standby: bool,
 ) -> io::Result<Process> {
     let (ours, theirs) = UnixStream::pair()?;
     let child = Command::new(program)
@@ -211,5 +212,5 @@ fn start<'a>(
         .stdin(Stdio::from(OwnedFd::from(theirs)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(Process { wire: Wire::new(ours)?, child, stood_by })
+    Ok(Process { wire: Wire::new(ours)?, child, was_standby })
 }

@@ -1,8 +1,9 @@
-//! The trash: a process of its own empties it, and what cannot be removed is reported.
+//! Empties the trash in a separate process, and reports the files that cannot be removed.
 //!
-//! **Invariant:** what a job left cannot stop an agent again and again. The process marks what it
-//! works on. If it dies or hangs over that, or the agent or the machine was stopped meanwhile, and
-//! that twice, it is set aside, people are told, and nobody touches it until they ask for it.
+//! **Invariant:** a job's leftover files cannot stop the agent repeatedly. The sweep process marks
+//! the entry that it is removing. That entry is quarantined if the process crashes or hangs, or if
+//! the agent or the node stops abruptly during its removal twice. A quarantined entry is reported,
+//! and is not touched again until an operator requests it.
 
 use crate::limits::{CONDITION_BYTES_MAX, SWEEP_AGAIN_MS, SWEEP_SILENT_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -21,220 +22,240 @@ use tokio::sync::watch;
 use yard_agent_base::tree::{AGAIN, ASIDE, NOW, is_free};
 use yard_agent_sys::wall_ms;
 
-/// How long a process that was killed may take to end; one that hangs is left to the kernel.
-const END: Duration = Duration::from_secs(1);
-/// Bytes of a line of the process; what is longer is none.
+/// How long to wait for the sweep process to exit after a kill. A hung one is abandoned.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest line of the sweep process's output; longer ones are truncated.
 const LINE_BYTES_MAX: usize = 1_024;
-/// Why something is set aside that an earlier agent worked on.
-const STOPPED: &str = "the agent or the node stopped during its removal";
-/// Words that the thread is woken with.
-const MORE: u8 = b'm';
-const ALL: u8 = b'a';
+/// The reason given for entries that an earlier agent was removing, or had quarantined.
+const INTERRUPTED_REASON: &str = "the agent or the node stopped during its removal";
+/// The commands that are sent on the wakeup socket.
+const SWEEP: u8 = b'm';
+const RETRY_ALL: u8 = b'a';
 
-/// What is left of jobs and does not go.
+/// A report of job files that could not be removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Litter {
-    /// Since when, by the machine's clock, in milliseconds since 1970.
+    /// When the problem began, in wall-clock milliseconds since 1970.
     pub since_wall_ms: u64,
-    /// What, and why, for people.
+    /// A human-readable description, with the path and the cause.
     pub why: String,
 }
 
-/// The thread that looks after the process. It ends when this is dropped.
+/// The handle of the thread that supervises the sweep process. Dropping it stops both.
 #[derive(Debug)]
 pub(super) struct Sweeper {
-    wake: Option<UnixStream>,
+    wake_tx: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
-    elsewhere: Elsewhere,
+    external_failures: ExternalFailures,
 }
 
-/// What does not go and could not be moved into the trash, by its path, and why.
-type Elsewhere = Arc<Mutex<BTreeMap<String, String>>>;
+/// Paths outside the trash that could be neither moved nor removed, with the reasons.
+type ExternalFailures = Arc<Mutex<BTreeMap<String, String>>>;
 
 impl Sweeper {
-    /// Begins with what an earlier agent did not get to.
+    /// Starts the thread, which first sweeps the entries that earlier agents left.
     pub(super) fn start(
         program: PathBuf,
         trash: PathBuf,
-        told: watch::Sender<Option<Litter>>,
+        status_tx: watch::Sender<Option<Litter>>,
     ) -> io::Result<Sweeper> {
-        let (wake, woken) = UnixStream::pair()?;
-        wake.set_nonblocking(true)?;
-        let elsewhere = Elsewhere::default();
-        let watcher = Watcher {
-            elsewhere: elsewhere.clone(),
+        let (wake_tx, wake_rx) = UnixStream::pair()?;
+        wake_tx.set_nonblocking(true)?;
+        let external_failures = ExternalFailures::default();
+        let supervisor = Supervisor {
+            external_failures: external_failures.clone(),
             program,
             trash,
-            told,
-            woken,
-            aside: BTreeMap::new(),
-            refused: BTreeMap::new(),
-            wanted: true,
-            again: None,
+            status_tx,
+            wake_rx,
+            quarantined: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            sweep_pending: true,
+            retry_at: None,
             running: None,
         };
-        let named = std::thread::Builder::new().name("yard-sweep".into());
-        let thread = named.spawn(move || watcher.run())?;
-        Ok(Sweeper { wake: Some(wake), thread: Some(thread), elsewhere })
+        let builder = std::thread::Builder::new().name("yard-sweep".into());
+        let thread = builder.spawn(move || supervisor.run())?;
+        Ok(Sweeper { wake_tx: Some(wake_tx), thread: Some(thread), external_failures })
     }
 
-    /// There is something more in the trash.
-    pub(super) fn more(&self) {
-        self.say(MORE);
+    pub(super) fn notify_new_entry(&self) {
+        self.send_command(SWEEP);
     }
 
-    /// People have looked at it: what was set aside is tried again too.
-    pub(super) fn all(&self) {
-        self.say(ALL);
+    /// Also retries quarantined entries, at an operator's request.
+    pub(super) fn retry_all(&self) {
+        self.send_command(RETRY_ALL);
     }
 
-    /// All that does not go and is not in the trash, and why.
-    pub(super) fn stays(&self, all: &BTreeMap<PathBuf, String>) {
-        let named = |(at, why): (&PathBuf, &String)| (at.display().to_string(), why.clone());
-        let all: BTreeMap<String, String> = all.iter().map(named).collect();
-        let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        if *elsewhere != all {
-            *elsewhere = all;
-            drop(elsewhere);
-            self.say(MORE);
+    /// Replaces the list of failed removals outside the trash, which are reported with the others.
+    pub(super) fn set_external_failures(&self, failures: &BTreeMap<PathBuf, String>) {
+        let with_text_path =
+            |(path, why): (&PathBuf, &String)| (path.display().to_string(), why.clone());
+        let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
+        let mut external_failures =
+            self.external_failures.lock().unwrap_or_else(PoisonError::into_inner);
+        if *external_failures != failures {
+            *external_failures = failures;
+            drop(external_failures);
+            self.send_command(SWEEP);
         }
     }
 
-    fn say(&self, word: u8) {
-        // Where there is no room, it is woken anyway.
-        let _ = self.wake.as_ref().map(|mut wake| wake.write(&[word]));
+    fn send_command(&self, command: u8) {
+        // A full socket buffer means that a wakeup is already pending.
+        let _ = self.wake_tx.as_ref().map(|mut wake_tx| wake_tx.write(&[command]));
     }
 }
 
 impl Drop for Sweeper {
     fn drop(&mut self) {
-        drop(self.wake.take());
+        drop(self.wake_tx.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-/// The process at work.
+/// A running sweep process.
 #[derive(Debug)]
-struct Running {
+struct SweepProcess {
     child: Child,
-    out: ChildStdout,
-    /// The line that it is writing.
+    stdout: ChildStdout,
+    /// The incomplete last line of its output.
     line: Vec<u8>,
-    heard: Instant,
-    /// What it says does not go, and why.
-    refused: BTreeMap<String, String>,
+    last_output_at: Instant,
+    /// The entries that it could not remove, with the reasons.
+    failed: BTreeMap<String, String>,
 }
 
 #[derive(Debug)]
-struct Watcher {
-    elsewhere: Elsewhere,
+struct Supervisor {
+    external_failures: ExternalFailures,
     program: PathBuf,
     trash: PathBuf,
-    told: watch::Sender<Option<Litter>>,
-    woken: UnixStream,
-    /// What was set aside, and why.
-    aside: BTreeMap<String, String>,
-    /// What else did not go.
-    refused: BTreeMap<String, String>,
-    /// Whether there may be something to remove.
-    wanted: bool,
-    /// When what did not go is tried again.
-    again: Option<Instant>,
-    running: Option<Running>,
+    status_tx: watch::Sender<Option<Litter>>,
+    wake_rx: UnixStream,
+    /// The quarantined entries, with the reasons.
+    quarantined: BTreeMap<String, String>,
+    /// The entries that the last sweep could not remove, with the reasons.
+    failed: BTreeMap<String, String>,
+    /// Whether the trash may have new entries.
+    sweep_pending: bool,
+    /// When failed removals are retried.
+    retry_at: Option<Instant>,
+    running: Option<SweepProcess>,
 }
 
-impl Watcher {
+impl Supervisor {
     fn run(mut self) {
         for name in self.marked(ASIDE) {
-            self.aside.insert(name, STOPPED.into());
+            self.quarantined.insert(name, INTERRUPTED_REASON.into());
         }
-        self.mark_stopped();
-        self.set_aside(STOPPED);
+        self.mark_interrupted();
+        self.quarantine(INTERRUPTED_REASON);
         loop {
-            if self.running.is_none() && (self.wanted || self.again.is_some_and(is_past)) {
-                self.begin();
+            if self.running.is_none() && (self.sweep_pending || self.retry_at.is_some_and(is_past))
+            {
+                self.start_sweep();
             }
             self.publish();
             if !self.wait() {
-                return self.end();
+                return self.shut_down();
             }
         }
     }
 
-    /// Starts the process, if there is anything for it.
-    fn begin(&mut self) {
-        (self.wanted, self.again) = (false, None);
+    /// Starts the sweep process, if there is an entry to remove.
+    fn start_sweep(&mut self) {
+        self.sweep_pending = false;
+        self.retry_at = None;
         let names: BTreeSet<String> = self.names().collect();
-        // People remove by hand what was set aside.
-        self.aside.retain(|name, _| names.contains(name));
-        if !self.aside.is_empty() {
-            self.look_later();
+        // An operator may have removed quarantined entries manually.
+        self.quarantined.retain(|name, _| names.contains(name));
+        if !self.quarantined.is_empty() {
+            self.schedule_retry();
         }
         if !names.iter().any(|name| is_free(name)) {
-            self.refused.clear();
+            self.failed.clear();
             return;
         }
         let mut command = Command::new(&self.program);
         command.arg("sweep").arg(&self.trash).env_clear().current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        // What a terminal says to the agent is not for it.
+        // Keep the agent's terminal signals, such as Ctrl-C, from reaching the sweep process.
         command.process_group(0);
-        let begun = command.spawn().and_then(|mut child| {
-            let out = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-            Ok((child, out))
+        let spawned = command.spawn().and_then(|mut child| {
+            let stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+            Ok((child, stdout))
         });
-        match begun {
-            Ok((child, out)) => {
-                let (line, heard, refused) = (Vec::new(), Instant::now(), BTreeMap::new());
-                self.running = Some(Running { child, out, line, heard, refused });
+        match spawned {
+            Ok((child, stdout)) => {
+                self.running = Some(SweepProcess {
+                    child,
+                    stdout,
+                    line: Vec::new(),
+                    last_output_at: Instant::now(),
+                    failed: BTreeMap::new(),
+                });
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot remove leftover job files");
-                self.look_later();
+                self.schedule_retry();
             }
         }
     }
 
-    fn look_later(&mut self) {
-        self.again = Some(Instant::now() + Duration::from_millis(SWEEP_AGAIN_MS));
+    fn schedule_retry(&mut self) {
+        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_AGAIN_MS));
     }
 
-    /// Waits until something happens. False: the agent ends.
+    /// Waits for the next event, and handles it. Returns false at shutdown.
     fn wait(&mut self) -> bool {
-        let silent = Duration::from_millis(SWEEP_SILENT_MS);
-        let due = self.running.as_ref().map(|running| running.heard + silent).or(self.again);
+        let hang_timeout = Duration::from_millis(SWEEP_SILENT_MS);
+        let due = self
+            .running
+            .as_ref()
+            .map(|running| running.last_output_at + hang_timeout)
+            .or(self.retry_at);
         let timeout = due.map_or(PollTimeout::NONE, |due| {
-            // Not a moment too early.
-            let left = due.saturating_duration_since(Instant::now()).as_millis() + 1;
-            PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+            // Round up, so that the poll does not return before the deadline.
+            let wait_ms = due.saturating_duration_since(Instant::now()).as_millis() + 1;
+            PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
-        let mut fds = vec![PollFd::new(self.woken.as_fd(), PollFlags::POLLIN)];
-        fds.extend(self.running.iter().map(|one| PollFd::new(one.out.as_fd(), PollFlags::POLLIN)));
+        let mut fds = vec![PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN)];
+        fds.extend(
+            self.running
+                .iter()
+                .map(|running| PollFd::new(running.stdout.as_fd(), PollFlags::POLLIN)),
+        );
         if poll(&mut fds, timeout).is_err() {
-            // A signal; whatever there is shows the next time.
+            // Interrupted by a signal; the next poll sees any pending event.
             return true;
         }
         let ready: Vec<bool> = fds.iter().map(|fd| fd.any() == Some(true)).collect();
         drop(fds);
         if ready.get(1) == Some(&true) {
-            self.hear();
-        } else if self.running.as_ref().is_some_and(|running| is_past(running.heard + silent)) {
-            self.give_up();
+            self.read_output();
+        } else if self
+            .running
+            .as_ref()
+            .is_some_and(|running| is_past(running.last_output_at + hang_timeout))
+        {
+            self.kill_hung_process();
         }
-        !ready[0] || self.woken()
+        !ready[0] || self.read_commands()
     }
 
-    /// Somebody speaks to the thread. False: the agent ends.
-    fn woken(&mut self) -> bool {
-        let mut words = [0; 64];
-        match self.woken.read(&mut words) {
+    /// Reads commands from the wakeup socket. Returns false at shutdown.
+    fn read_commands(&mut self) -> bool {
+        let mut commands = [0; 64];
+        match self.wake_rx.read(&mut commands) {
             Ok(0) => return false,
             Ok(count) => {
-                self.wanted = true;
-                if words[..count].contains(&ALL) {
-                    self.take_back();
+                self.sweep_pending = true;
+                if commands[..count].contains(&RETRY_ALL) {
+                    self.clear_quarantine();
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -243,72 +264,76 @@ impl Watcher {
         true
     }
 
-    /// Takes in what the process writes, and its end.
-    fn hear(&mut self) {
+    /// Reads the output of the sweep process, and handles its exit.
+    fn read_output(&mut self) {
         let Some(running) = &mut self.running else { return };
         let mut bytes = [0; 4_096];
-        match running.out.read(&mut bytes) {
+        match running.stdout.read(&mut bytes) {
             Ok(0) => {}
-            Ok(count) => return running.take(&bytes[..count]),
+            Ok(count) => return running.parse_output(&bytes[..count]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
             Err(_) => {}
         }
         let Some(mut running) = self.running.take() else { return };
-        self.refused = running.refused;
+        self.failed = running.failed;
         match running.child.wait() {
             Ok(status) if status.success() => {}
-            Ok(status) if is_asked_for(status) => {
+            Ok(status) if was_terminated(status) => {
                 self.unmark();
-                self.look_later();
+                self.schedule_retry();
             }
-            Ok(status) => self.lose(&format!("the cleanup process exited: {status}")),
-            Err(error) => self.lose(&format!("cannot wait for the cleanup process: {error}")),
+            Ok(status) => self.on_process_failure(&format!("the cleanup process exited: {status}")),
+            Err(error) => {
+                self.on_process_failure(&format!("cannot wait for the cleanup process: {error}"));
+            }
         }
-        if !self.refused.is_empty() {
-            self.look_later();
+        if !self.failed.is_empty() {
+            self.schedule_retry();
         }
     }
 
-    /// The process hangs. It is killed; whether that ends it is up to the kernel.
-    fn give_up(&mut self) {
+    /// Kills a hung sweep process. It may not exit if it is blocked in the kernel.
+    fn kill_hung_process(&mut self) {
         let Some(mut running) = self.running.take() else { return };
         let _ = running.child.kill();
-        self.refused = running.refused;
+        self.failed = running.failed;
         let seconds = SWEEP_SILENT_MS / 1_000;
-        self.lose(&format!("its removal has hung for {seconds} s"));
-        // Whoever waits for one that hangs, hangs.
-        let waits = std::thread::Builder::new().name("yard-sweep-end".into());
-        let _ = waits.spawn(move || running.child.wait());
+        self.on_process_failure(&format!("its removal has hung for {seconds} s"));
+        // Reap it on another thread, since the wait may block forever.
+        let builder = std::thread::Builder::new().name("yard-sweep-end".into());
+        let _ = builder.spawn(move || running.child.wait());
     }
 
-    /// What the process worked on is set aside, and the next one goes on with the rest.
-    fn lose(&mut self, why: &str) {
-        match self.set_aside(why) {
-            // It did not get to anything, and neither would the next one.
+    /// Quarantines the entry that the failed process was removing, and sweeps the rest again.
+    fn on_process_failure(&mut self, why: &str) {
+        match self.quarantine(why) {
+            // The process failed before its first entry, and an immediate retry would too.
             0 => {
                 tracing::warn!(why, "cannot remove leftover job files");
-                self.look_later();
+                self.schedule_retry();
             }
-            _ => self.wanted = true,
+            _ => self.sweep_pending = true,
         }
     }
 
-    /// What an earlier agent worked on when it or the machine was stopped is tried once more.
-    fn mark_stopped(&self) {
+    /// Marks the entries whose removal was interrupted for the first time, so that they get one
+    /// more try.
+    fn mark_interrupted(&self) {
         for name in self.marked(NOW) {
-            let before = name.strip_suffix(NOW).unwrap_or(&name);
-            if !before.ends_with(AGAIN) {
-                let _ = rename(self.trash.join(&name), self.trash.join(format!("{before}{AGAIN}")));
+            let unmarked = name.strip_suffix(NOW).unwrap_or(&name);
+            if !unmarked.ends_with(AGAIN) {
+                let _ =
+                    rename(self.trash.join(&name), self.trash.join(format!("{unmarked}{AGAIN}")));
             }
         }
     }
 
-    /// Returns how much there was.
-    fn set_aside(&mut self, why: &str) -> usize {
+    /// Quarantines the entries that are marked as in progress. Returns their number.
+    fn quarantine(&mut self, why: &str) -> usize {
         let mut count = 0;
         for name in &self.marked(NOW) {
-            let aside = format!("{}{ASIDE}", stem(name));
-            if let Err(error) = rename(self.trash.join(name), self.trash.join(&aside)) {
+            let quarantined = format!("{}{ASIDE}", stem(name));
+            if let Err(error) = rename(self.trash.join(name), self.trash.join(&quarantined)) {
                 tracing::warn!(
                     %error,
                     name,
@@ -317,74 +342,77 @@ impl Watcher {
                 continue;
             }
             tracing::warn!(
-                name = aside,
+                name = quarantined,
                 why,
                 "set aside leftover job files that cannot be removed"
             );
-            self.aside.insert(aside, why.into());
+            self.quarantined.insert(quarantined, why.into());
             count += 1;
         }
         count
     }
 
-    /// What the process worked on is as it was before.
+    /// Clears the in-progress marks, so that those entries are swept normally.
     fn unmark(&self) {
         for name in self.marked(NOW) {
             let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
         }
     }
 
-    /// What was set aside is as it was before.
-    fn take_back(&mut self) {
-        self.aside.clear();
+    /// Returns the quarantined entries to the normal sweep.
+    fn clear_quarantine(&mut self) {
+        self.quarantined.clear();
         for name in self.marked(ASIDE) {
             let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
         }
     }
 
-    /// What is in the trash. Only the agent makes these names: they are text.
+    /// The names of the entries in the trash. Only the agent creates them, so they are UTF-8.
     fn names(&self) -> impl Iterator<Item = String> + use<> {
         let names = std::fs::read_dir(&self.trash).into_iter().flatten().flatten();
         names.filter_map(|entry| entry.file_name().into_string().ok())
     }
 
-    /// What has this mark.
+    /// The names of the entries that have this suffix.
     fn marked(&self, mark: &str) -> Vec<String> {
         self.names().filter(|name| name.ends_with(mark)).collect()
     }
 
-    /// Tells what does not go, if that is news.
+    /// Publishes the failed removals, if the report has changed.
     fn publish(&self) {
-        let elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let all = elsewhere.iter().chain(&self.aside).chain(&self.refused);
-        let why = all.clone().next().map(|(name, why)| {
-            let more = match all.count() {
+        let external_failures =
+            self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failures = external_failures.iter().chain(&self.quarantined).chain(&self.failed);
+        let why = failures.clone().next().map(|(name, why)| {
+            let suffix = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
             };
-            // A whole path stays as it is.
-            let at = self.trash.join(name);
-            let text = format!("cannot remove leftover job files in {}: {why}{more}", at.display());
+            // `join` leaves the absolute path of an external failure unchanged.
+            let path = self.trash.join(name);
+            let text =
+                format!("cannot remove leftover job files in {}: {why}{suffix}", path.display());
             text[..text.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
         });
-        self.told.send_if_modified(|told| {
-            if told.as_ref().map(|told| &told.why) == why.as_ref() {
+        self.status_tx.send_if_modified(|current| {
+            if current.as_ref().map(|current| &current.why) == why.as_ref() {
                 return false;
             }
-            let since_wall_ms = told.as_ref().map_or_else(wall_ms, |told| told.since_wall_ms);
-            *told = why.map(|why| Litter { since_wall_ms, why });
+            let since_wall_ms =
+                current.as_ref().map_or_else(wall_ms, |current| current.since_wall_ms);
+            *current = why.map(|why| Litter { since_wall_ms, why });
             true
         });
     }
 
-    /// The agent ends, and the process with it. The next agent begins anew with what it worked on,
-    /// unless it hangs over that.
-    fn end(mut self) {
+    /// Kills the sweep process at shutdown. The next agent sweeps the current entry normally,
+    /// unless the process hangs on it: then the entry keeps its in-progress mark.
+    fn shut_down(mut self) {
         let Some(mut running) = self.running.take() else { return };
         let _ = running.child.kill();
-        let end = Instant::now() + END;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(running.child.try_wait(), Ok(None)) {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -393,9 +421,9 @@ impl Watcher {
     }
 }
 
-impl Running {
-    fn take(&mut self, bytes: &[u8]) {
-        self.heard = Instant::now();
+impl SweepProcess {
+    fn parse_output(&mut self, bytes: &[u8]) {
+        self.last_output_at = Instant::now();
         for byte in bytes {
             if *byte != b'\n' {
                 self.line.push(*byte);
@@ -404,20 +432,20 @@ impl Running {
             }
             let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
             if let Some((name, why)) = line.split_once(' ') {
-                self.refused.insert(name.into(), why.into());
+                self.failed.insert(name.into(), why.into());
             }
         }
     }
 }
 
-/// A name without its marks.
+/// An entry's name without its state suffixes.
 fn stem(name: &str) -> &str {
     let name = name.strip_suffix(NOW).or_else(|| name.strip_suffix(ASIDE)).unwrap_or(name);
     name.strip_suffix(AGAIN).unwrap_or(name)
 }
 
-/// Whether somebody has ended the process, and not what it worked on.
-fn is_asked_for(status: ExitStatus) -> bool {
+/// Whether the process was terminated on request, rather than by the entry that it was removing.
+fn was_terminated(status: ExitStatus) -> bool {
     use nix::libc::{SIGHUP, SIGINT, SIGTERM};
     status.signal().is_some_and(|signal| [SIGHUP, SIGINT, SIGTERM].contains(&signal))
 }
@@ -432,9 +460,9 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    /// Removes what is there, one after the other. Something `bad` kills it, as long as nobody has
-    /// mended that; something `slow` takes for ever. Over something `asked` somebody ends it, as a
-    /// terminal does: it is in a group of its own.
+    /// A fake sweep program. A file in an entry selects its behavior: `bad` crashes it until the
+    /// file `mended` exists, `slow` hangs it, `asked` terminates it with SIGTERM, and `kept` makes
+    /// the removal fail. It also checks that it has its own process group.
     const SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1
@@ -450,15 +478,15 @@ for one in *; do
 done
 ";
 
-    struct Place(tempfile::TempDir);
+    struct Fixture(tempfile::TempDir);
 
-    impl Place {
-        fn new() -> Place {
-            let place = Place(tempfile::tempdir().unwrap());
-            fs::create_dir(place.trash()).unwrap();
-            fs::write(place.program(), SCRIPT).unwrap();
-            fs::set_permissions(place.program(), fs::Permissions::from_mode(0o755)).unwrap();
-            place
+    impl Fixture {
+        fn new() -> Fixture {
+            let fixture = Fixture(tempfile::tempdir().unwrap());
+            fs::create_dir(fixture.trash()).unwrap();
+            fs::write(fixture.program(), SCRIPT).unwrap();
+            fs::set_permissions(fixture.program(), fs::Permissions::from_mode(0o755)).unwrap();
+            fixture
         }
 
         fn trash(&self) -> PathBuf {
@@ -469,8 +497,8 @@ done
             self.0.path().join("program")
         }
 
-        /// Something in the trash, with a file in it; all at once, as the agent does it.
-        fn left(&self, name: &str, file: &str) {
+        /// Adds an entry with one file to the trash, atomically, as the agent does.
+        fn add_entry(&self, name: &str, file: &str) {
             let new = self.0.path().join("new");
             fs::create_dir(&new).unwrap();
             fs::write(new.join(file), "").unwrap();
@@ -485,110 +513,117 @@ done
             names
         }
 
-        /// An agent starts.
+        /// Starts a sweeper, as a new agent would.
         fn start(&self) -> (Sweeper, watch::Receiver<Option<Litter>>) {
-            let (told, litter) = watch::channel(None);
-            (Sweeper::start(self.program(), self.trash(), told).unwrap(), litter)
+            let (status_tx, status_rx) = watch::channel(None);
+            (Sweeper::start(self.program(), self.trash(), status_tx).unwrap(), status_rx)
         }
 
-        fn until(&self, names: &[&str]) {
-            let end = Instant::now() + Duration::from_secs(30);
+        fn wait_for_entries(&self, names: &[&str]) {
+            let deadline = Instant::now() + Duration::from_secs(30);
             while self.names() != names {
-                assert!(Instant::now() < end, "{:?}, and not {names:?}", self.names());
+                assert!(Instant::now() < deadline, "{:?}, and not {names:?}", self.names());
                 std::thread::sleep(Duration::from_millis(2));
             }
         }
     }
 
-    fn why(litter: &mut watch::Receiver<Option<Litter>>, is_it: impl Fn(&str) -> bool) {
-        let end = Instant::now() + Duration::from_secs(30);
-        let text = |litter: &Option<Litter>| litter.as_ref().map(|one| one.why.clone());
-        while !is_it(&text(&litter.borrow()).unwrap_or_default()) {
-            assert!(Instant::now() < end, "{:?}", litter.borrow());
+    fn wait_for_report(
+        status_rx: &mut watch::Receiver<Option<Litter>>,
+        is_expected: impl Fn(&str) -> bool,
+    ) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let text = |status: &Option<Litter>| status.as_ref().map(|failure| failure.why.clone());
+        while !is_expected(&text(&status_rx.borrow()).unwrap_or_default()) {
+            assert!(Instant::now() < deadline, "{:?}", status_rx.borrow());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
     #[test]
-    fn what_kills_whoever_removes_it_is_set_aside_until_people_ask() {
-        let place = Place::new();
-        place.left("1", "bad");
-        place.left("2", "x");
-        let (sweeper, mut litter) = place.start();
-        place.until(&["1.aside"]);
-        why(&mut litter, |why| why.contains("trash/1.aside") && why.contains("signal: 9"));
+    fn an_entry_that_crashes_the_sweep_is_quarantined_until_a_retry_is_requested() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1", "bad");
+        fixture.add_entry("2", "x");
+        let (sweeper, mut status_rx) = fixture.start();
+        fixture.wait_for_entries(&["1.aside"]);
+        wait_for_report(&mut status_rx, |why| {
+            why.contains("trash/1.aside") && why.contains("signal: 9")
+        });
         drop(sweeper);
-        let (sweeper, mut litter) = place.start();
-        place.left("3", "x");
-        sweeper.more();
-        place.until(&["1.aside"]);
-        why(&mut litter, |why| why.contains("trash/1.aside") && why.contains(STOPPED));
-        fs::write(place.0.path().join("mended"), "").unwrap();
-        sweeper.all();
-        place.until(&[]);
-        why(&mut litter, str::is_empty);
+        let (sweeper, mut status_rx) = fixture.start();
+        fixture.add_entry("3", "x");
+        sweeper.notify_new_entry();
+        fixture.wait_for_entries(&["1.aside"]);
+        wait_for_report(&mut status_rx, |why| {
+            why.contains("trash/1.aside") && why.contains(INTERRUPTED_REASON)
+        });
+        fs::write(fixture.0.path().join("mended"), "").unwrap();
+        sweeper.retry_all();
+        fixture.wait_for_entries(&[]);
+        wait_for_report(&mut status_rx, str::is_empty);
     }
 
-    /// Most often a machine loses power, and the tree is as good as any.
+    /// A single interruption is usually a power loss, which is not the entry's fault.
     #[test]
-    fn what_was_being_removed_at_two_stops_is_set_aside() {
-        let place = Place::new();
-        place.left("1.now", "slow");
-        let (sweeper, litter) = place.start();
-        place.until(&["1.again.now"]);
-        assert_eq!(*litter.borrow(), None);
+    fn an_entry_whose_removal_is_interrupted_twice_is_quarantined() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1.now", "slow");
+        let (sweeper, status_rx) = fixture.start();
+        fixture.wait_for_entries(&["1.again.now"]);
+        assert_eq!(*status_rx.borrow(), None);
         drop(sweeper);
-        place.until(&["1"]);
-        place.left("2.now", "x");
-        place.left("3.again.now", "x");
-        fs::remove_dir_all(place.trash().join("1")).unwrap();
-        let (_sweeper, mut litter) = place.start();
-        place.until(&["3.aside"]);
-        why(&mut litter, |why| why.contains(STOPPED));
+        fixture.wait_for_entries(&["1"]);
+        fixture.add_entry("2.now", "x");
+        fixture.add_entry("3.again.now", "x");
+        fs::remove_dir_all(fixture.trash().join("1")).unwrap();
+        let (_sweeper, mut status_rx) = fixture.start();
+        fixture.wait_for_entries(&["3.aside"]);
+        wait_for_report(&mut status_rx, |why| why.contains(INTERRUPTED_REASON));
     }
 
     #[test]
-    fn a_process_that_is_asked_to_end_blames_nothing() {
-        let place = Place::new();
-        place.left("1", "asked");
-        let (_sweeper, litter) = place.start();
-        let end = Instant::now() + Duration::from_secs(30);
-        while !place.0.path().join("ended").exists() {
-            assert!(Instant::now() < end, "it has not begun");
+    fn a_terminated_sweep_quarantines_nothing() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1", "asked");
+        let (_sweeper, status_rx) = fixture.start();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !fixture.0.path().join("ended").exists() {
+            assert!(Instant::now() < deadline, "the sweep has not started");
             std::thread::sleep(Duration::from_millis(2));
         }
-        place.until(&["1"]);
-        assert_eq!(*litter.borrow(), None);
+        fixture.wait_for_entries(&["1"]);
+        assert_eq!(*status_rx.borrow(), None);
     }
 
     #[test]
-    fn what_people_removed_by_hand_is_told_no_more() {
-        let place = Place::new();
-        place.left("1.aside", "x");
-        let (sweeper, mut litter) = place.start();
-        why(&mut litter, |why| why.contains("trash/1.aside"));
-        fs::remove_dir_all(place.trash().join("1.aside")).unwrap();
-        sweeper.more();
-        why(&mut litter, str::is_empty);
+    fn a_manually_removed_entry_is_no_longer_reported() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1.aside", "x");
+        let (sweeper, mut status_rx) = fixture.start();
+        wait_for_report(&mut status_rx, |why| why.contains("trash/1.aside"));
+        fs::remove_dir_all(fixture.trash().join("1.aside")).unwrap();
+        sweeper.notify_new_entry();
+        wait_for_report(&mut status_rx, str::is_empty);
     }
 
     #[test]
-    fn an_agent_that_ends_leaves_the_rest_to_the_next_one() {
-        let place = Place::new();
-        place.left("1", "slow");
-        let (sweeper, _litter) = place.start();
-        place.until(&["1.now"]);
+    fn a_shutdown_leaves_unfinished_entries_for_the_next_agent() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1", "slow");
+        let (sweeper, _status_rx) = fixture.start();
+        fixture.wait_for_entries(&["1.now"]);
         drop(sweeper);
-        assert_eq!(place.names(), ["1"]);
+        assert_eq!(fixture.names(), ["1"]);
     }
 
     #[test]
-    fn what_does_not_go_is_told_and_holds_up_nothing() {
-        let place = Place::new();
-        place.left("1", "kept");
-        place.left("2", "x");
-        let (_sweeper, mut litter) = place.start();
-        place.until(&["1"]);
-        why(&mut litter, |why| why.ends_with("trash/1: it is kept"));
+    fn a_failed_removal_is_reported_and_does_not_block_others() {
+        let fixture = Fixture::new();
+        fixture.add_entry("1", "kept");
+        fixture.add_entry("2", "x");
+        let (_sweeper, mut status_rx) = fixture.start();
+        fixture.wait_for_entries(&["1"]);
+        wait_for_report(&mut status_rx, |why| why.ends_with("trash/1: it is kept"));
     }
 }

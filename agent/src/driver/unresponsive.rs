@@ -1,10 +1,9 @@
-//! Unresponsive shims: they were told to end everything, and do not.
+//! Handles shims that do not complete an ordered kill.
 //!
-//! One that its user has stopped hears nothing. Nor does one that waits for a share that never
-//! answers, be it for a child that is about to enter a directory there. So the agent ends what it
-//! sees of the assignment by itself, whatever it is to end for: a stop that the coordinator asked
-//! for, a lease that ran out, a full disk. That often is what the shim waits for. If not, the shim
-//! is ended too, and what it leaves is looked after as for any that died.
+//! A shim cannot respond if its user has stopped it, or if it or a child that it is spawning is
+//! blocked on a hung network share. So the agent kills the assignment's other processes itself,
+//! whatever the reason for the kill: a stop order, an expired lease or a full disk. That often
+//! unblocks the shim. If not, the shim is killed too, and cleaned up like any dead shim.
 
 use super::event_loop::EventLoop;
 use yard_agent_base::cgroup::Group;
@@ -12,22 +11,22 @@ use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
 
-/// How long a shim has to end everything by itself, in milliseconds.
-const ALONE_MS: u64 = 1_000;
-/// One that hears tells after `STUCK_MS` what does not end. After so long without a word, it hears
-/// nothing.
+/// How long a shim has to complete a kill before the agent steps in, in milliseconds.
+const KILL_GRACE_MS: u64 = 1_000;
+/// A responsive shim reports stuck processes after `STUCK_MS`. One that sends nothing for this long
+/// is unresponsive.
 const UNRESPONSIVE_MS: u64 = STUCK_MS + 2_000;
-/// The same for one that has told what does not end: it says so again once a minute.
-const SILENT_MS: u64 = 60_000 + UNRESPONSIVE_MS;
+/// The timeout for a shim that has reported stuck processes, which it repeats once a minute.
+const UNRESPONSIVE_AFTER_STUCK_MS: u64 = 60_000 + UNRESPONSIVE_MS;
 
 /// How long a kill has taken, as seen from outside of the shim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct KillProgress {
-    /// When it was told, or said something last since.
-    since_ms: u64,
-    /// It has told what does not end. Whatever else it says may have been on its way before.
-    has_told: bool,
-    next_ms: u64,
+    /// The time of the kill order, or of the shim's last message since then.
+    last_activity_ms: u64,
+    /// Whether the shim has reported stuck processes. Any other message may predate the kill order.
+    has_reported_stuck: bool,
+    next_check_ms: u64,
 }
 
 /// What the agent is to kill.
@@ -40,45 +39,50 @@ pub(super) enum KillTarget {
 }
 
 impl KillProgress {
-    /// It is told now.
+    /// Starts tracking a kill that is ordered at `now_ms`.
     pub(super) fn new(now_ms: u64) -> KillProgress {
-        KillProgress { since_ms: now_ms, has_told: false, next_ms: now_ms + ALONE_MS }
+        KillProgress {
+            last_activity_ms: now_ms,
+            has_reported_stuck: false,
+            next_check_ms: now_ms + KILL_GRACE_MS,
+        }
     }
 
-    /// The shim has said something; `told`: what does not end.
-    pub(super) fn hear(&mut self, told: bool, now_ms: u64) {
-        self.since_ms = now_ms;
-        self.has_told |= told;
+    /// Records a message from the shim, and whether it reports stuck processes.
+    pub(super) fn on_message(&mut self, reports_stuck: bool, now_ms: u64) {
+        self.last_activity_ms = now_ms;
+        self.has_reported_stuck |= reports_stuck;
     }
 
-    /// When to look next.
+    /// When [`KillProgress::poll`] is next due.
     pub(super) fn due_ms(&self) -> u64 {
-        self.next_ms
+        self.next_check_ms
     }
 
-    /// What is to be done now.
-    pub(super) fn look(&mut self, now_ms: u64) -> Option<KillTarget> {
-        if now_ms < self.next_ms {
+    /// Returns what the agent must kill now, if a check is due.
+    pub(super) fn poll(&mut self, now_ms: u64) -> Option<KillTarget> {
+        if now_ms < self.next_check_ms {
             return None;
         }
-        self.next_ms = now_ms + KILL_LOOK_MS_MAX;
-        let patience_ms = if self.has_told { SILENT_MS } else { UNRESPONSIVE_MS };
-        let is_unresponsive = now_ms >= self.since_ms + patience_ms;
+        self.next_check_ms = now_ms + KILL_LOOK_MS_MAX;
+        let timeout_ms =
+            if self.has_reported_stuck { UNRESPONSIVE_AFTER_STUCK_MS } else { UNRESPONSIVE_MS };
+        let is_unresponsive = now_ms >= self.last_activity_ms + timeout_ms;
         Some(if is_unresponsive { KillTarget::Shim } else { KillTarget::Ranks })
     }
 }
 
 impl EventLoop {
-    /// Ends what shims were told to end and did not.
+    /// Completes the kills that shims have not completed in time.
     pub(super) fn kill_unresponsive(&mut self) {
         let now_ms = sys::boot_ms();
         let due = self.shims.iter_mut().filter_map(|(id, shim)| {
-            let target = shim.look_at_end(now_ms)?;
-            // One that nobody is connected to is looked for first.
+            let target = shim.poll_kill(now_ms)?;
+            // Without a pid, wait until the shim is reconnected or found dead.
             Some((*id, target, shim.pid()?))
         });
         for (id, target, pid) in due.collect::<Vec<_>>() {
-            end_ranks(&self.group(id, self.orders(id).as_ref()), pid);
+            kill_ranks(&self.group(id, self.orders(id).as_ref()), pid);
             if target == KillTarget::Shim
                 && let Some(shim) = self.shims.get_mut(&id)
             {
@@ -93,8 +97,8 @@ impl EventLoop {
     }
 }
 
-/// Kills what there is of an assignment beside its shim.
-fn end_ranks(group: &Group, shim: i32) {
+/// Kills all processes of an assignment except its shim.
+fn kill_ranks(group: &Group, shim: i32) {
     group.kill_but(Some(shim));
     if !group.is_there() {
         process::kill_all(&process::descendants(shim));
@@ -105,29 +109,34 @@ fn end_ranks(group: &Group, shim: i32) {
 mod tests {
     use super::*;
 
-    /// When something is first done after the shim was told, if it speaks at these times, and
-    /// whether of what does not end.
-    fn first(target: KillTarget, words: &[(bool, u64)]) -> u64 {
-        let mut end = KillProgress::new(0);
-        let mut words = words.iter().copied().peekable();
+    /// The time at which `target` is first killed, given the shim's messages: whether each reports
+    /// stuck processes, and when it arrives.
+    fn first_kill_ms(target: KillTarget, messages: &[(bool, u64)]) -> u64 {
+        let mut progress = KillProgress::new(0);
+        let mut messages = messages.iter().copied().peekable();
         loop {
-            let now_ms = end.due_ms();
-            while let Some((told, said_ms)) = words.next_if(|(_, said_ms)| *said_ms <= now_ms) {
-                end.hear(told, said_ms);
+            let now_ms = progress.due_ms();
+            while let Some((reports_stuck, sent_ms)) =
+                messages.next_if(|(_, sent_ms)| *sent_ms <= now_ms)
+            {
+                progress.on_message(reports_stuck, sent_ms);
             }
-            if end.look(now_ms) == Some(target) {
+            if progress.poll(now_ms) == Some(target) {
                 return now_ms;
             }
         }
     }
 
     #[test]
-    fn ranks_are_ended_soon_and_a_shim_when_it_says_nothing() {
-        assert_eq!(first(KillTarget::Ranks, &[]), ALONE_MS);
-        assert_eq!(first(KillTarget::Shim, &[]), UNRESPONSIVE_MS);
-        assert_eq!(first(KillTarget::Shim, &[(true, 5_000)]), 5_000 + SILENT_MS);
-        assert_eq!(first(KillTarget::Shim, &[(false, 1_000)]), 1_000 + UNRESPONSIVE_MS);
-        let mut end = KillProgress::new(7);
-        assert_eq!(end.look(7 + ALONE_MS - 1), None, "it has its time");
+    fn ranks_are_killed_first_and_the_shim_only_if_it_is_unresponsive() {
+        assert_eq!(first_kill_ms(KillTarget::Ranks, &[]), KILL_GRACE_MS);
+        assert_eq!(first_kill_ms(KillTarget::Shim, &[]), UNRESPONSIVE_MS);
+        assert_eq!(
+            first_kill_ms(KillTarget::Shim, &[(true, 5_000)]),
+            5_000 + UNRESPONSIVE_AFTER_STUCK_MS
+        );
+        assert_eq!(first_kill_ms(KillTarget::Shim, &[(false, 1_000)]), 1_000 + UNRESPONSIVE_MS);
+        let mut progress = KillProgress::new(7);
+        assert_eq!(progress.poll(7 + KILL_GRACE_MS - 1), None, "the grace period has not expired");
     }
 }
