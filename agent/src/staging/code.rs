@@ -1,7 +1,7 @@
-//! The files that are shipped with a job: fetched once for the node, from whichever coordinator has
-//! them, or from the node that it names. A fetch that breaks off goes on elsewhere.
+//! The stage that fetches a job's code bundle, once per node, from any coordinator that has it or
+//! from a node that the coordinator names. An interrupted download resumes at another source.
 
-use super::{Context, Stage, Staged, Waiting};
+use super::{Context, Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
 use crate::driver::PreflightFailure;
 use crate::peers::{self, FetchError};
@@ -19,18 +19,18 @@ use yard_core::launch::LaunchSpec;
 use yard_proto::internal::{FetchTreeRequest, TreePiece, TreeSource};
 use yard_runtime::digest::Hash;
 
-/// How long all members may bring nothing.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long one of them may take for a piece.
-const PIECE: Duration = Duration::from_secs(20);
-/// How long another node may take for a piece: it says something each second.
-const NODE_PIECE: Duration = Duration::from_secs(10);
-/// Pause after all were asked.
-const AGAIN: Duration = Duration::from_millis(250);
+/// How long a download may make no progress, across all sources.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a coordinator may take to send a piece.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long another node may take to send a piece; it sends a keepalive every second.
+const NODE_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after all coordinators have been tried.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Why a download failed.
 enum Failure {
-    /// No coordinator has the code: it is of no use to ask again.
+    /// No coordinator has the code, so a retry cannot help.
     Lost(String),
     Other(String),
 }
@@ -48,15 +48,19 @@ impl Stage for Code {
         "code"
     }
 
-    fn concerns(&self, launch: &LaunchSpec) -> bool {
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
         launch.code.is_some()
     }
 
-    fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
+    fn fetch<'a>(
+        &'a self,
+        staged: &'a StagedAssignment,
+    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
         Box::pin(async move {
             let Some(code) = &staged.launch.code else { return Ok(()) };
-            let (job, to) = (staged.orders.assignment.job, staged.home.join(STREAM));
-            bring(&staged.context, job, code.tree, &to).await.map_err(|failure| {
+            let job = staged.orders.assignment.job;
+            let destination = staged.shim_path.join(STREAM);
+            provide_code(&staged.context, job, code.tree, &destination).await.map_err(|failure| {
                 let (step, why) = match failure {
                     Failure::Lost(why) => (PrepareStep::CodeLost, why),
                     Failure::Other(why) => (PrepareStep::Code, why),
@@ -67,99 +71,107 @@ impl Stage for Code {
     }
 }
 
-async fn bring(context: &Arc<Context>, job: JobId, tree: Hash, to: &Path) -> Result<(), Failure> {
-    let _turn = context.trees.turn(tree).await;
+async fn provide_code(
+    context: &Arc<Context>,
+    job: JobId,
+    tree: Hash,
+    destination: &Path,
+) -> Result<(), Failure> {
+    let _guard = context.trees.lock_download(tree).await;
     if !context.trees.path(tree).exists() {
-        fetch(context, job, tree).await?;
+        download_to_cache(context, job, tree).await?;
     }
-    let (context, to) = (Arc::clone(context), to.to_path_buf());
-    let give = move || context.trees.give(tree, &to);
-    let given = tokio::task::spawn_blocking(give).await.map_err(|error| error.to_string())?;
-    Ok(given.map_err(|error| error.to_string())?)
+    let context = Arc::clone(context);
+    let destination = destination.to_path_buf();
+    let create_link = move || context.trees.link_to(tree, &destination);
+    let linked =
+        tokio::task::spawn_blocking(create_link).await.map_err(|error| error.to_string())?;
+    Ok(linked.map_err(|error| error.to_string())?)
 }
 
-/// Fetches a stream, until it is whole or nobody has brought anything for long.
-async fn fetch(context: &Context, job: JobId, tree: Hash) -> Result<(), Failure> {
-    context.trees.make_folder().map_err(|error| error.to_string())?;
-    // That may be much, and nobody waits for it.
+/// Downloads a bundle into the cache. Fails if it makes no progress for `PROGRESS_TIMEOUT`.
+async fn download_to_cache(context: &Context, job: JobId, tree: Hash) -> Result<(), Failure> {
+    context.trees.create_directory().map_err(|error| error.to_string())?;
+    // This can be slow, so it runs in the background.
     let trees = Arc::clone(&context.trees);
-    tokio::task::spawn_blocking(move || trees.remove_old());
+    tokio::task::spawn_blocking(move || trees.remove_earlier_boots());
     let part = Part::begin(&context.trees, tree).map_err(|error| error.to_string())?;
-    let from_nodes = context.trees.asks_nodes();
-    // Who reaches nobody is reached by nobody.
+    let from_nodes = context.trees.may_use_peers();
+    // A node that cannot reach its peers is presumably unreachable for them too.
     let name = if from_nodes { Bytes::copy_from_slice(&part.name()) } else { Bytes::new() };
-    let mut fetch = Fetch { context, job, part, name, from_nodes };
-    let (mut most, mut until) = (0, Instant::now() + PATIENCE);
-    // Many nodes begin at once: not all of them with the same member.
-    let mut turn = rand::random::<u32>() as usize;
-    let mut why = "no coordinator is known".to_string();
-    while Instant::now() < until {
+    let mut download = Download { context, job, part, name, from_nodes };
+    let mut most_bytes = 0;
+    let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
+    // Many nodes start together; spread them over the coordinators.
+    let mut index = rand::random::<u32>() as usize;
+    let mut last_error = "no coordinator is known".to_string();
+    while Instant::now() < deadline {
         let members = context.cluster.rosters.watch().borrow().members.clone();
         for _ in 0..members.len() {
-            turn = turn.wrapping_add(1);
-            let (member, address) = &members[turn % members.len()];
-            match fetch.read_by(*member, address).await {
-                Ok(()) => return Ok(fetch.part.finish().map_err(|error| error.to_string())?),
-                Err(Failure::Other(error)) => why = error,
+            index = index.wrapping_add(1);
+            let (member, address) = &members[index % members.len()];
+            match download.read_via(*member, address).await {
+                Ok(()) => return Ok(download.part.finish().map_err(|error| error.to_string())?),
+                Err(Failure::Other(error)) => last_error = error,
                 Err(lost @ Failure::Lost(_)) => return Err(lost),
             }
-            if fetch.part.held() > most {
-                (most, until) = (fetch.part.held(), Instant::now() + PATIENCE);
+            if download.part.held() > most_bytes {
+                most_bytes = download.part.held();
+                deadline = Instant::now() + PROGRESS_TIMEOUT;
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
-    Err(why.into())
+    Err(last_error.into())
 }
 
-/// A stream that is being fetched.
-struct Fetch<'a> {
+/// A download in progress.
+struct Download<'a> {
     context: &'a Context,
     job: JobId,
     part: Part<'a>,
-    /// By which other nodes read it here; empty: they do not.
+    /// The secret name under which other nodes can read this download; empty if they should not.
     name: Bytes,
-    /// Whether it may come from another node: until it was asked for once. By then others may read
-    /// it here, and they would wait for each other.
+    /// Whether another node may be the source. True only until the first accepted request: after
+    /// that, other nodes may be reading from this one, and could end up waiting for each other.
     from_nodes: bool,
 }
 
-impl Fetch<'_> {
-    /// Reads on to the end of the stream, from a member or from the node that it names.
-    async fn read_by(&mut self, member: MemberId, address: &str) -> Result<(), Failure> {
-        let (mut first, mut pieces) = self.ask(member, address).await?;
-        if let Some(source) = first.source.take() {
+impl Download<'_> {
+    /// Downloads the rest of the bundle from a coordinator, or from the node that it names.
+    async fn read_via(&mut self, member: MemberId, address: &str) -> Result<(), Failure> {
+        let (mut piece, mut pieces) = self.open_stream(member, address).await?;
+        if let Some(source) = piece.source.take() {
             let Err(why) = self.read_from_node(&source, &mut pieces).await else { return Ok(()) };
-            let (node, at) = (source.node_id, &source.address);
             tracing::info!(
-                node,
-                at,
+                node = source.node_id,
+                at = &source.address,
                 why,
                 "stopped downloading the job's code from a node; using a coordinator instead"
             );
-            // By this the member has a turn for us.
+            // Closing the stream frees our download slot at the coordinator.
             drop(pieces);
-            (first, pieces) = self.ask(member, address).await?;
+            (piece, pieces) = self.open_stream(member, address).await?;
         }
-        let late = |_| format!("coordinator {address} does not respond");
+        let timed_out = |_| format!("coordinator {address} does not respond");
         loop {
-            self.part.take(first).await?;
+            self.part.append(piece).await?;
             if self.part.is_whole() {
                 return Ok(());
             }
-            first = next(timeout(PIECE, pieces.message()).await.map_err(late)?)?;
+            piece =
+                expect_piece(timeout(PIECE_TIMEOUT, pieces.message()).await.map_err(timed_out)?)?;
         }
     }
 
-    /// Asks a member for the rest.
-    async fn ask(
+    /// Requests the rest of the bundle from a coordinator. Returns the first piece and the stream.
+    async fn open_stream(
         &mut self,
         member: MemberId,
         address: &str,
     ) -> Result<(TreePiece, Streaming<TreePiece>), Failure> {
-        let through = self.context.cluster.relay_for(address);
-        let client =
-            link::client_by(through.as_deref(), member, address, &self.context.cluster.tls);
+        let relay = self.context.cluster.relay_for(address);
+        let client = link::client_by(relay.as_deref(), member, address, &self.context.cluster.tls);
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
             job_id: self.job.0,
@@ -167,41 +179,43 @@ impl Fetch<'_> {
             from_nodes: self.from_nodes,
             name: self.name.clone(),
         };
-        let answer = timeout(PIECE, client.fetch_tree(request)).await;
-        let answer = answer.map_err(|_| format!("coordinator {address} does not respond"))?;
+        let response = timeout(PIECE_TIMEOUT, client.fetch_tree(request)).await;
+        let response = response.map_err(|_| format!("coordinator {address} does not respond"))?;
         let failure = |status: Status| match status.code() {
             tonic::Code::DataLoss => Failure::Lost(status.message().into()),
             _ => Failure::Other(link::describe_status(&status)),
         };
-        let mut pieces = answer.map_err(failure)?.into_inner();
+        let mut pieces = response.map_err(failure)?.into_inner();
         self.from_nodes = false;
-        // It sends to a few nodes at a time: the first piece comes with our turn. One that is gone
-        // does not answer pings.
-        Ok((next(pieces.message().await)?, pieces))
+        // No timeout: the coordinator serves a few nodes at a time, and sends the first piece when
+        // a slot is free. Keepalive pings detect a dead coordinator.
+        Ok((expect_piece(pieces.message().await)?, pieces))
     }
 
-    /// Reads on from another node, unless the member that has named it finds time before.
+    /// Downloads the rest from another node, unless the coordinator gets a free slot first.
     async fn read_from_node(
         &mut self,
         source: &TreeSource,
-        member: &mut Streaming<TreePiece>,
+        coordinator: &mut Streaming<TreePiece>,
     ) -> Result<(), String> {
-        let asked = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
-        if let Err(FetchError::Unreached) = asked {
-            self.context.trees.stay_alone();
+        let response = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
+        if let Err(FetchError::Unreached) = response {
+            self.context.trees.avoid_peers();
         }
-        let mut pieces = asked.map_err(|error| error.to_string())?;
-        let mut until = Instant::now() + PATIENCE;
+        let mut pieces = response.map_err(|error| error.to_string())?;
+        let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
         while !self.part.is_whole() {
             let piece = tokio::select! {
-                piece = timeout(NODE_PIECE, pieces.message()) => piece,
-                () = finds_time(member) => return Err("the coordinator has capacity again".into()),
+                piece = timeout(NODE_PIECE_TIMEOUT, pieces.message()) => piece,
+                () = wait_for_slot(coordinator) => {
+                    return Err("the coordinator has capacity again".into());
+                }
             };
-            let piece = next(piece.map_err(|_| "the download stalled")?)?;
+            let piece = expect_piece(piece.map_err(|_| "the download stalled")?)?;
             if !piece.data.is_empty() {
-                self.part.take(piece).await?;
-                until = Instant::now() + PATIENCE;
-            } else if Instant::now() > until {
+                self.part.append(piece).await?;
+                deadline = Instant::now() + PROGRESS_TIMEOUT;
+            } else if Instant::now() > deadline {
                 return Err("the source node is not receiving any data".into());
             }
         }
@@ -209,17 +223,17 @@ impl Fetch<'_> {
     }
 }
 
-/// The next piece of a stream that is not at its end.
-fn next(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
+/// Unwraps the next piece; the end of the stream is an error.
+fn expect_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
     piece
         .map_err(|status| link::describe_status(&status))?
         .ok_or_else(|| "the stream closed early".into())
 }
 
-/// Waits until the member that has sent us to another node has time itself. One that is gone never
-/// has.
-async fn finds_time(member: &mut Streaming<TreePiece>) {
-    if !matches!(member.message().await, Ok(Some(_))) {
+/// Waits until the coordinator that redirected this node has a free slot. Never returns if its
+/// stream fails.
+async fn wait_for_slot(coordinator: &mut Streaming<TreePiece>) {
+    if !matches!(coordinator.message().await, Ok(Some(_))) {
         std::future::pending().await
     }
 }

@@ -1,7 +1,7 @@
 //! Collects outputs and undeclared files from the working directory, records how long the node
 //! keeps them, and queues the outputs for copying.
 
-use super::{Stage, Staged, Waiting, copy_queue};
+use super::{Stage, StageFuture, StagedAssignment, copy_queue};
 use crate::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
@@ -23,32 +23,35 @@ impl Stage for Collect {
         "outputs"
     }
 
-    fn concerns(&self, launch: &LaunchSpec) -> bool {
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
         collects(launch)
     }
 
-    fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
+    fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             collect(staged).await;
             Vec::new()
         })
     }
 
-    /// The plan is still there if saving took too long, or was skipped after a reboot.
-    fn release<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, ()> {
+    /// Collects the outputs if the plan still exists: saving timed out, or was skipped after a
+    /// reboot.
+    fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            if staged.home.join(PLAN).exists() {
+            if staged.shim_path.join(PLAN).exists() {
                 collect(staged).await;
             }
         })
     }
 }
 
-async fn collect(staged: &Staged) {
+async fn collect(staged: &StagedAssignment) {
     let Some(key) = copy_queue::Key::of(staged) else { return };
     let mut record = new_record(staged);
-    let home = staged.home.clone();
-    let plan = spawn_blocking(move || Plan::read(&home).filter(|plan| has_work(plan, &home))).await;
+    let shim_path = staged.shim_path.clone();
+    let plan =
+        spawn_blocking(move || Plan::read(&shim_path).filter(|plan| has_work(plan, &shim_path)))
+            .await;
     if let Ok(Some(plan)) = plan {
         let directory = Path::new(&plan.destination).join(&plan.undeclared_name);
         let mut notes = run_collector(staged, &plan, &directory).await.unwrap_or_else(|error| {
@@ -56,7 +59,7 @@ async fn collect(staged: &Staged) {
             let names = names.chain(plan.searched.as_ref().map(|_| &plan.undeclared_name));
             names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
         });
-        let mut note = |name: &str| short(&notes.remove(name).unwrap_or_default());
+        let mut note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
         record.outputs.iter_mut().for_each(|output| output.note = note(&output.name));
         let note = note(&plan.undeclared_name);
         if is_empty(&directory) && note.is_empty() {
@@ -78,11 +81,11 @@ async fn collect(staged: &Staged) {
             tracing::warn!(job = %key.job, %error, "cannot write the record of a job's outputs");
         }
     }
-    let _ = fs::remove_file(staged.home.join(PLAN));
+    let _ = fs::remove_file(staged.shim_path.join(PLAN));
 }
 
-/// The record of an attempt that ends now, without notes and copies.
-pub(super) fn new_record(staged: &Staged) -> Record {
+/// A new record for an attempt that has just finished, without notes or copies.
+pub(super) fn new_record(staged: &StagedAssignment) -> Record {
     let output = |spec: &OutputSpec| KeptOutput { name: spec.id.to_string(), ..Default::default() };
     Record {
         until_wall_ms: wall_ms().saturating_add(staged.launch.output.keep_ms.min(ENDED_LIFE_MS)),
@@ -93,8 +96,8 @@ pub(super) fn new_record(staged: &Staged) -> Record {
     }
 }
 
-/// Keeps what an earlier agent, or another assignment of the gang, has noted. Earlier copies do
-/// not count, since files may have been added.
+/// Merges in the notes of an earlier agent, or of another assignment of the gang. Earlier copies
+/// are not kept, since files may have been added.
 fn merged(mut record: Record, stored: Option<Record>) -> Record {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.note.is_empty()) {
@@ -104,25 +107,29 @@ fn merged(mut record: Record, stored: Option<Record>) -> Record {
     record
 }
 
-/// Cuts a message to the length that a record holds.
-pub(super) fn short(text: &str) -> String {
+/// Truncates a message to the length that a record can hold.
+pub(super) fn truncate_note(text: &str) -> String {
     text[..text.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].to_string()
 }
 
-async fn run_collector(staged: &Staged, plan: &Plan, undeclared: &Path) -> io::Result<Notes> {
+async fn run_collector(
+    staged: &StagedAssignment,
+    plan: &Plan,
+    undeclared: &Path,
+) -> io::Result<Notes> {
     // Only the agent can create entries here. Without the directory, declared outputs are still
     // collected, and the collector reports the files that it could not keep.
-    let made = make_dir(undeclared, 0o700);
+    let created = make_dir(undeclared, 0o700);
     let _ = fs::set_permissions(&plan.destination, fs::Permissions::from_mode(0o711));
-    if let (Ok(()), Some((uid, gid, _))) = (made, &plan.identity) {
+    if let (Ok(()), Some((uid, gid, _))) = (created, &plan.identity) {
         lchown(undeclared, Some(*uid), Some(*gid))?;
     }
     let mut command = Command::new(&staged.context.program);
-    command.arg("collect-outputs").arg(&staged.home).current_dir("/").env_clear();
-    let ended = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
-    if !ended.status.success() {
-        let cause = String::from_utf8_lossy(&ended.stderr);
-        return Err(io::Error::other(format!("{} ({})", cause.trim(), ended.status)));
+    command.arg("collect-outputs").arg(&staged.shim_path).current_dir("/").env_clear();
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    if !output.status.success() {
+        let cause = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("{} ({})", cause.trim(), output.status)));
     }
-    Ok(serde_json::from_slice(&ended.stdout)?)
+    Ok(serde_json::from_slice(&output.stdout)?)
 }

@@ -4,7 +4,7 @@
 //! leaves it when all copies exist, or when the node no longer has its outputs.
 
 use super::outputs::{Outcome, copy_missing};
-use super::{Context, Staged};
+use super::{Context, StagedAssignment};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
 
 /// How often the queue is read.
-const POLL: Duration = Duration::from_secs(1);
-/// The first and the longest pause between two tries for one attempt, in milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The initial and the maximum delay between retries for one attempt, in milliseconds.
 const RETRY_MS: (u64, u64) = (2_000, 300_000);
 
 /// An attempt with outputs on this node.
@@ -31,7 +31,7 @@ pub(super) struct Key {
 
 impl Key {
     /// The first task of an assignment. Jobs with outputs have only one.
-    pub(super) fn of(staged: &Staged) -> Option<Key> {
+    pub(super) fn of(staged: &StagedAssignment) -> Option<Key> {
         let (task, attempt) = staged.orders.chain.tasks().next()?;
         Some(Key { job: staged.orders.assignment.job, task, attempt })
     }
@@ -39,7 +39,8 @@ impl Key {
     fn parse(name: &str) -> Option<Key> {
         let (job, rest) = name.split_once('.')?;
         let (task, attempt) = rest.split_once('.')?;
-        let (job, attempt) = (JobId(job.parse().ok()?), AttemptNumber(attempt.parse().ok()?));
+        let job = JobId(job.parse().ok()?);
+        let attempt = AttemptNumber(attempt.parse().ok()?);
         Some(Key { job, task: task.parse().ok()?, attempt })
     }
 
@@ -63,8 +64,8 @@ impl Key {
     }
 }
 
-/// Queues an output whose copies the coordinators have lost. `record` is that of its attempt.
-/// Blocks.
+/// Queues an output whose copies the coordinators have lost. `record` is used if its attempt has no
+/// stored record. Blocks.
 pub(crate) fn copy_again(
     paths: &Paths,
     (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
@@ -86,13 +87,13 @@ pub(crate) fn copy_again(
 pub(super) async fn run(context: Arc<Context>) {
     let mut retries = std::collections::BTreeMap::<Key, (Instant, Backoff)>::new();
     loop {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let paths = context.paths.clone();
         let queued = tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
         retries.retain(|key, _| queued.binary_search(key).is_ok());
         for key in queued {
-            let first = || (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
-            let (due, backoff) = retries.entry(key).or_insert_with(first);
+            let initial = || (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
+            let (due, backoff) = retries.entry(key).or_insert_with(initial);
             if *due <= Instant::now() && retry(&context, key).await {
                 *due = Instant::now() + backoff.next(rand::random());
             }
@@ -100,7 +101,8 @@ pub(super) async fn run(context: Arc<Context>) {
     }
 }
 
-/// Tries an attempt's missing copies. Returns false if its assignment is still doing that itself.
+/// Retries an attempt's missing copies. Returns false if its assignment still exists, and so makes
+/// the copies itself.
 async fn retry(context: &Context, key: Key) -> bool {
     let Some(mut record) = Record::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);

@@ -16,15 +16,15 @@ use yard_runtime::download::{Kind, Page, Remote, RemoteError};
 
 /// How long a call is retried while it makes no progress.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// How long one answer, or one piece of a file, may take.
-const ANSWER: Duration = Duration::from_secs(30);
+/// How long one response, or one piece of a file, may take.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a call is repeated.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The connection to one coordinator at a time.
 pub(super) struct Coordinators<'a> {
     context: &'a Context,
-    turn: Cell<usize>,
+    index: Cell<usize>,
     client: RefCell<Option<link::Client>>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct TaskOutput<'a> {
     pub(super) nodes: Vec<String>,
 }
 
-/// A call that failed for good.
+/// A call that failed and will not be retried.
 #[derive(Debug)]
 pub(super) struct CallError {
     code: Code,
@@ -45,37 +45,38 @@ pub(super) struct CallError {
 impl<'a> Coordinators<'a> {
     pub(super) fn new(context: &'a Context) -> Coordinators<'a> {
         // Nodes that start together spread over the coordinators.
-        let turn = Cell::new(usize::from(rand::random::<u16>()));
-        Coordinators { context, turn, client: RefCell::new(None) }
+        let index = Cell::new(usize::from(rand::random::<u16>()));
+        Coordinators { context, index, client: RefCell::new(None) }
     }
 
     pub(super) async fn sources(&self, place: &InputPlace) -> Result<InputSources, CallError> {
-        let until = Instant::now() + RETRY_FOR;
-        self.call(until, async |mut client| client.describe_input(place.clone()).await).await
+        let deadline = Instant::now() + RETRY_FOR;
+        self.call(deadline, async |mut client| client.describe_input(place.clone()).await).await
     }
 
     async fn call<T>(
         &self,
-        until: Instant,
+        deadline: Instant,
         call: impl AsyncFn(link::Client) -> Result<Response<T>, Status>,
     ) -> Result<T, CallError> {
         loop {
-            let answer = async { call(self.client()?).await };
-            match within(answer).await {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(status) => self.before_retry(&status, until).await?,
+            let response = async { call(self.client()?).await };
+            match with_timeout(response).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) => self.before_retry(&status, deadline).await?,
             }
         }
     }
 
     /// Moves on to the next coordinator, unless a retry is pointless or too late.
-    async fn before_retry(&self, status: &Status, until: Instant) -> Result<(), CallError> {
-        let (code, message) = (status.code(), status.message().to_string());
-        if is_final(code) || Instant::now() >= until {
+    async fn before_retry(&self, status: &Status, deadline: Instant) -> Result<(), CallError> {
+        let code = status.code();
+        let message = status.message().to_string();
+        if is_final(code) || Instant::now() >= deadline {
             return Err(CallError { code, message });
         }
         self.client.take();
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
         Ok(())
     }
 
@@ -84,19 +85,19 @@ impl<'a> Coordinators<'a> {
             return Ok(client);
         }
         let members = self.context.cluster.rosters.watch().borrow().members.clone();
-        self.turn.set(self.turn.get() + 1);
-        let member = members.get(self.turn.get() % members.len().max(1));
+        self.index.set(self.index.get() + 1);
+        let member = members.get(self.index.get() % members.len().max(1));
         let (id, address) = member.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
-        let through = self.context.cluster.relay_for(address);
-        let client = link::client_by(through.as_deref(), *id, address, &self.context.cluster.tls);
+        let relay = self.context.cluster.relay_for(address);
+        let client = link::client_by(relay.as_deref(), *id, address, &self.context.cluster.tls);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(self.client.borrow_mut().insert(client).clone())
     }
 }
 
-async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded("the coordinator does not respond");
-    timeout(ANSWER, call).await.map_err(late)?
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let timed_out = |_| Status::deadline_exceeded("the coordinator does not respond");
+    timeout(RESPONSE_TIMEOUT, call).await.map_err(timed_out)?
 }
 
 /// Whether every coordinator would give the same answer, now and later.
@@ -111,30 +112,30 @@ impl TaskOutput<'_> {
     }
 
     /// The next piece of a file. A stream that breaks is opened again at the same offset.
-    async fn next_piece(&self, file: &mut Reading) -> Result<Option<Bytes>, CallError> {
-        let until = Instant::now() + RETRY_FOR;
+    async fn next_piece(&self, file: &mut FileStream) -> Result<Option<Bytes>, CallError> {
+        let deadline = Instant::now() + RETRY_FOR;
         loop {
             let Some(pieces) = &mut file.pieces else {
                 let request = &file.request;
                 let open =
                     async |mut client: link::Client| client.read_input(request.clone()).await;
-                file.pieces = Some(self.coordinators.call(until, open).await?);
+                file.pieces = Some(self.coordinators.call(deadline, open).await?);
                 continue;
             };
-            match within(pieces.message()).await {
+            match with_timeout(pieces.message()).await {
                 Ok(piece) => {
                     let data = piece.map(|piece| piece.data);
                     file.request.offset += data.as_ref().map_or(0, |data| data.len() as u64);
                     return Ok(data);
                 }
-                Err(status) => self.coordinators.before_retry(&status, until).await?,
+                Err(status) => self.coordinators.before_retry(&status, deadline).await?,
             }
             file.pieces = None;
         }
     }
 }
 
-struct Reading {
+struct FileStream {
     request: ReadInputRequest,
     pieces: Option<Streaming<v1::ReadFileResponse>>,
 }
@@ -156,9 +157,9 @@ impl Remote for TaskOutput<'_> {
         let place = self.place(node, path);
         let request = ListInputRequest { place, after_name: after.into(), entries_max };
         let list = async |mut client: link::Client| client.list_input(request.clone()).await;
-        let answer = self.coordinators.call(Instant::now() + RETRY_FOR, list).await?;
-        let more = answer.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(Page { entries: answer.entries.into_iter().map(named_kind).collect(), more })
+        let response = self.coordinators.call(Instant::now() + RETRY_FOR, list).await?;
+        let more = response.page.is_some_and(|page| !page.next_key.is_empty());
+        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more })
     }
 
     fn read(
@@ -168,10 +169,10 @@ impl Remote for TaskOutput<'_> {
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, CallError>> {
         let request = ReadInputRequest { place: self.place(node, path), offset };
-        let next = move |mut file: Reading| async move {
+        let next = move |mut file: FileStream| async move {
             Ok::<_, CallError>(self.next_piece(&mut file).await?.map(|data| (data, file)))
         };
-        stream::try_unfold(Reading { request, pieces: None }, next).boxed_local()
+        stream::try_unfold(FileStream { request, pieces: None }, next).boxed_local()
     }
 }
 

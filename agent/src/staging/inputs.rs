@@ -1,11 +1,11 @@
-//! Inputs that are outputs of other jobs: downloaded into the directory of the shim before there
-//! is a shim, and removed with it.
+//! The stage that downloads inputs that are outputs of other jobs. They are stored in the shim's
+//! directory before the shim starts, and removed with it.
 //!
 //! **Invariants.** Only the agent can enter the directory while it is written; the job's user gets
 //! it in `yard_agent_shim::prepare`. The ranks start with a complete input, or not at all.
 
 use super::input_source::{CallError, Coordinators, TaskOutput};
-use super::{Context, Stage, Staged, Waiting};
+use super::{Context, Stage, StageFuture, StagedAssignment};
 use crate::driver::PreflightFailure;
 use nix::unistd::geteuid;
 use std::fs::{self, Permissions};
@@ -36,62 +36,74 @@ impl Stage for Inputs {
         "outputs of other jobs"
     }
 
-    fn concerns(&self, launch: &LaunchSpec) -> bool {
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
         launch.inputs.iter().any(|input| input.job.is_some())
     }
 
-    fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
-        let (context, home) = (staged.context.clone(), staged.home.clone());
-        let (job, inputs) = (staged.orders.assignment.job, staged.launch.inputs.clone());
+    fn fetch<'a>(
+        &'a self,
+        staged: &'a StagedAssignment,
+    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+        let context = staged.context.clone();
+        let shim_path = staged.shim_path.clone();
+        let job = staged.orders.assignment.job;
+        let inputs = staged.launch.inputs.clone();
         Box::pin(async move {
-            let (runtime, unwanted) = (tokio::runtime::Handle::current(), CancellationToken::new());
-            let _guard = unwanted.clone().drop_guard();
-            // On a thread of its own: the files are written with blocking calls.
+            let runtime = tokio::runtime::Handle::current();
+            let cancel = CancellationToken::new();
+            let _guard = cancel.clone().drop_guard();
+            // Use a blocking thread, because the files are written with blocking calls.
             let work = move || {
-                runtime.block_on(unwanted.run_until_cancelled(bring(&context, job, &inputs, &home)))
+                runtime.block_on(
+                    cancel.run_until_cancelled(download_inputs(&context, job, &inputs, &shim_path)),
+                )
             };
-            let done = tokio::task::spawn_blocking(work).await.ok().flatten();
-            done.unwrap_or_else(|| Err(transient("the download was interrupted".into())))
+            let result = tokio::task::spawn_blocking(work).await.ok().flatten();
+            result.unwrap_or_else(|| Err(transient("the download was interrupted".into())))
         })
     }
 }
 
-async fn bring(
+async fn download_inputs(
     context: &Context,
     job: JobId,
     inputs: &[InputSpec],
-    home: &Path,
+    shim_path: &Path,
 ) -> Result<(), PreflightFailure> {
-    let local = |error: io::Error| transient(format!("cannot store the job's inputs: {error}"));
-    make_private(&home.join(JOB_INPUTS)).map_err(local)?;
-    let (coordinators, mut notes) = (Coordinators::new(context), Vec::new());
+    let storage_error =
+        |error: io::Error| transient(format!("cannot store the job's inputs: {error}"));
+    make_private(&shim_path.join(JOB_INPUTS)).map_err(storage_error)?;
+    let coordinators = Coordinators::new(context);
+    let mut notes = Vec::new();
     for input in inputs {
         let Some(producer) = input.job else { continue };
-        let what = format!("inputs.{}: {} of job {producer}", input.id, input.path);
+        let label = format!("inputs.{}: {} of job {producer}", input.id, input.path);
         let place = InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
-        let to = job_input_path(home, input);
-        to.parent().map_or(Ok(()), make_readable).map_err(local)?;
+        let destination = job_input_path(shim_path, input);
+        destination.parent().map_or(Ok(()), make_readable).map_err(storage_error)?;
         let source = Source { coordinators: &coordinators, path: output_and_path(&input.path).1 };
-        match source.all_tasks(place, &to).await {
+        match source.all_tasks(place, &destination).await {
             Ok(report) => {
-                notes.push(format!("{what}: downloaded {} files", report.files));
-                notes.extend(report.notes.iter().take(LINES_MAX).map(|n| format!("{what}: {n}")));
+                notes.push(format!("{label}: downloaded {} files", report.files));
+                notes.extend(
+                    report.notes.iter().take(LINES_MAX).map(|note| format!("{label}: {note}")),
+                );
             }
             Err(Problem::Absent(why)) if input.optional => {
-                // Of the tasks of an array, some may have been downloaded.
-                let _ = fs::remove_dir_all(&to);
-                notes.push(format!("{what} is optional, and skipped: {why}"));
+                // For an array job, some tasks may already have been downloaded.
+                let _ = fs::remove_dir_all(&destination);
+                notes.push(format!("{label} is optional, and skipped: {why}"));
             }
             Err(Problem::Absent(why) | Problem::Incomplete(why)) => {
-                let why = format!("{what} cannot be used: {why}");
+                let why = format!("{label} cannot be used: {why}");
                 return Err(PreflightFailure { step: PrepareStep::Setup, why });
             }
             Err(Problem::Transient(why)) => {
-                return Err(transient(format!("{what} cannot be downloaded: {why}")));
+                return Err(transient(format!("{label} cannot be downloaded: {why}")));
             }
         }
     }
-    fs::write(home.join(JOB_INPUT_NOTES), notes.join("\n")).map_err(local)
+    fs::write(shim_path.join(JOB_INPUT_NOTES), notes.join("\n")).map_err(storage_error)
 }
 
 /// A failure that another attempt, perhaps on another node, may not have.
@@ -103,7 +115,7 @@ fn transient(why: String) -> PreflightFailure {
 enum Problem {
     /// It does not exist, or is empty.
     Absent(String),
-    /// All or a part of it is lost, or may not be read.
+    /// All or part of it is lost, or access is denied.
     Incomplete(String),
     /// The cluster or this node failed.
     Transient(String),
@@ -140,39 +152,41 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Downloads a single task to `to`, and each of several to `to/INDEX`.
-    async fn all_tasks(&self, place: InputPlace, to: &Path) -> Result<Report, Problem> {
+    /// Downloads the output of a single task to `destination`, or those of an array to
+    /// `destination/INDEX`.
+    async fn all_tasks(&self, place: InputPlace, destination: &Path) -> Result<Report, Problem> {
         let sources = self.coordinators.sources(&place).await?;
-        let mut all = Report::default();
+        let mut total = Report::default();
         if sources.tasks.is_empty() {
-            all = self.task(place.clone(), sources.nodes, to, false).await?;
+            total = self.task(place.clone(), sources.nodes, destination, false).await?;
         } else {
-            make_readable(to).map_err(|error| Problem::Transient(error.to_string()))?;
+            make_readable(destination).map_err(|error| Problem::Transient(error.to_string()))?;
         }
         for task in sources.tasks {
             let place = InputPlace { task: Some(task), ..place.clone() };
-            let one = async {
+            let task_download = async {
                 let nodes = self.coordinators.sources(&place).await?.nodes;
-                self.task(place.clone(), nodes, &to.join(task.to_string()), true).await
+                self.task(place.clone(), nodes, &destination.join(task.to_string()), true).await
             };
-            let named = |why: String| format!("task {task}: {why}");
-            let report = one.await.map_err(|problem| match problem {
-                Problem::Absent(why) => Problem::Absent(named(why)),
-                Problem::Incomplete(why) => Problem::Incomplete(named(why)),
-                Problem::Transient(why) => Problem::Transient(named(why)),
+            let with_task = |why: String| format!("task {task}: {why}");
+            let report = task_download.await.map_err(|problem| match problem {
+                Problem::Absent(why) => Problem::Absent(with_task(why)),
+                Problem::Incomplete(why) => Problem::Incomplete(with_task(why)),
+                Problem::Transient(why) => Problem::Transient(with_task(why)),
             })?;
-            all.files += report.files;
-            all.notes.extend(report.notes.into_iter().take(LINES_MAX).map(named));
+            total.files += report.files;
+            total.notes.extend(report.notes.into_iter().take(LINES_MAX).map(with_task));
         }
-        Ok(all)
+        Ok(total)
     }
 
-    /// Downloads one task. With `is_directory`, a single file is stored within `to`.
+    /// Downloads one task's output. With `is_directory`, a single file is stored inside
+    /// `destination`.
     async fn task(
         &self,
         place: InputPlace,
         nodes: Vec<String>,
-        to: &Path,
+        destination: &Path,
         is_directory: bool,
     ) -> Result<Report, Problem> {
         if nodes.is_empty() {
@@ -181,42 +195,45 @@ impl Source<'_> {
         let output = TaskOutput { coordinators: self.coordinators, place, nodes };
         // Every node has a directory for the output, so one that is not found has been lost.
         let root = locate(&output, "").await?;
-        let found = match locate(&output, self.path).await {
+        let entry = match locate(&output, self.path).await {
             Err(DownloadError::NotFound(why)) if root.missing.is_empty() => {
                 return Err(Problem::Absent(why));
             }
-            found => found?,
+            entry => entry?,
         };
-        let free = to.parent().map(|above| disk::free_beyond(above, DISK_RESERVE_PERCENT));
+        let free =
+            destination.parent().map(|parent| disk::free_beyond(parent, DISK_RESERVE_PERCENT));
         let options = Options { for_job: true, bytes_max: free };
-        if found.kind != Kind::Directory {
-            let mut to = to.to_path_buf();
+        if entry.kind != Kind::Directory {
+            let mut destination = destination.to_path_buf();
             if is_directory {
-                make_readable(&to).map_err(|error| Problem::Transient(error.to_string()))?;
-                to.push(Path::new(self.path).file_name().unwrap_or_default());
+                make_readable(&destination)
+                    .map_err(|error| Problem::Transient(error.to_string()))?;
+                destination.push(Path::new(self.path).file_name().unwrap_or_default());
             }
-            download_file(&output, &found, &to, options).await?;
+            download_file(&output, &entry, &destination, options).await?;
             return Ok(Report { files: 1, ..Report::default() });
         }
-        let report = download(&output, &found, to, options).await?;
+        let report = download(&output, &entry, destination, options).await?;
         match report.missing.len() {
             0 if report.files == 0 => Err(Problem::Absent("it is empty".into())),
             0 => Ok(report),
             count => {
-                let named = report.missing[..count.min(LINES_MAX)].join("; ");
-                let more = if count > LINES_MAX { "; and more" } else { "" };
-                Err(Problem::Incomplete(format!("it is incomplete; missing: {named}{more}")))
+                let missing = report.missing[..count.min(LINES_MAX)].join("; ");
+                let suffix = if count > LINES_MAX { "; and more" } else { "" };
+                Err(Problem::Incomplete(format!("it is incomplete; missing: {missing}{suffix}")))
             }
         }
     }
 }
 
-/// Makes the directory of all inputs. After a restart of the agent it may exist already.
+/// Creates the parent directory of all inputs. After an agent restart, it may already exist.
 fn make_private(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    match path.symlink_metadata()?.uid() == geteuid().as_raw() {
-        true => Ok(()),
-        false => Err(io::Error::other("the directory already belongs to the job")),
+    if path.symlink_metadata()?.uid() == geteuid().as_raw() {
+        Ok(())
+    } else {
+        Err(io::Error::other("the directory already belongs to the job"))
     }
 }
 

@@ -1,11 +1,11 @@
-//! Stages: what an assignment needs from elsewhere before it has a shim, and owes to elsewhere
-//! after its last rank.
+//! Stages: the transfers that fetch an assignment's data before its shim starts, and save its data
+//! after its last rank exits.
 //!
-//! They run in the agent, since they speak to coordinators and outlive shims, and they may wait.
-//! What is quick, or a program of the job's user, is a step of `yard_agent_shim::prepare`: it finds
-//! what its stage has brought.
+//! Stages run in the agent, because they call coordinators, may block for long, and outlive the
+//! shim. Work that is quick, or runs as the job's user, is instead a step of
+//! `yard_agent_shim::prepare`, which uses the data that the stage has fetched.
 //!
-//! **A stage** is a file of this directory and its line in [`STAGES`].
+//! To add a stage, add a file to this directory and an entry to [`STAGES`].
 
 mod code;
 mod collect;
@@ -35,9 +35,10 @@ use yard_agent_images::Images;
 use yard_agent_shim::launch::{Assignment, Orders};
 use yard_core::launch::LaunchSpec;
 
-/// In the order in which they bring; they save and release in reverse. Volumes need secrets, and
-/// the others may lie on volumes. Other nodes wait for the image of this one. Outputs are collected
-/// first and copied last, since copying may wait for a coordinator until the time is over.
+/// The stages in fetch order; they save and release in reverse. Volumes need secrets, and later
+/// stages may read from volumes. The image comes next, since other nodes wait for its layers.
+/// Outputs are collected first and copied last, since copying may wait for a coordinator until the
+/// deadline.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::Outputs,
     &secrets::Secrets,
@@ -48,9 +49,9 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &collect::Collect,
 ];
 
-/// Those that have something to do for an assignment.
+/// The stages that apply to an assignment.
 fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dyn Stage> {
-    STAGES.iter().copied().filter(|stage| stage.concerns(launch))
+    STAGES.iter().copied().filter(|stage| stage.applies_to(launch))
 }
 
 /// Whether any stage applies to an assignment. Older coordinators send no launch spec.
@@ -61,9 +62,9 @@ pub fn needs_staging(assignment: &Assignment) -> bool {
 }
 
 /// The future of a stage.
-pub(crate) type Waiting<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type StageFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What stages use of the agent.
+/// The parts of the agent that stages use.
 pub(crate) struct Context {
     /// The node's name.
     pub(crate) name: String,
@@ -73,7 +74,7 @@ pub(crate) struct Context {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
     pub(crate) trees: Arc<Trees>,
-    /// None: this node creates no accounts.
+    /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
     /// The groups that jobs do not get.
     pub(crate) dropped_groups: Vec<String>,
@@ -82,40 +83,44 @@ pub(crate) struct Context {
     pub(crate) file_server: Arc<FileServer>,
 }
 
-/// An assignment on its way in or out.
-pub(crate) struct Staged {
+/// The assignment that a stage works on.
+pub(crate) struct StagedAssignment {
     pub(crate) orders: Orders,
     pub(crate) launch: LaunchSpec,
-    /// The directory of its shim, where steps look for what a stage has brought.
-    pub(crate) home: PathBuf,
+    /// The directory of its shim, where prepare steps find the fetched data.
+    pub(crate) shim_path: PathBuf,
     pub(crate) context: Arc<Context>,
 }
 
-/// Something that comes from elsewhere, or goes there.
+/// One kind of data that is fetched for an assignment, or saved after it.
 pub(crate) trait Stage: Send + Sync {
-    /// As people read it: "preparing: code, 4 s".
+    /// The name that users see, as in "preparing: code, 4 s".
     fn name(&self) -> &'static str;
 
-    /// Whether it has anything to do for an assignment.
-    fn concerns(&self, launch: &LaunchSpec) -> bool;
+    /// Whether the stage has any work for an assignment.
+    fn applies_to(&self, launch: &LaunchSpec) -> bool;
 
-    /// Brings it. There is no shim yet; dropped if the assignment is not wanted any more.
-    fn bring<'a>(&'a self, _: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
+    /// Fetches the data, before the shim starts. The future is dropped if the assignment is
+    /// released first.
+    fn fetch<'a>(
+        &'a self,
+        _: &'a StagedAssignment,
+    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Saves what the ranks have left. No process is left, and whoever needs it waits. Returns
-    /// what could not be saved, for people.
-    fn save<'a>(&'a self, _: &'a Staged) -> Waiting<'a, Vec<String>> {
+    /// Saves the data that the ranks wrote. All processes have exited, and the assignment is not
+    /// reported as reaped until this returns. Returns a message for each loss.
+    fn save<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async { Vec::new() })
     }
 
     /// Called when [`Stage::save`] was cancelled at its deadline.
-    fn save_timed_out(&self, _: &Staged) {}
+    fn save_timed_out(&self, _: &StagedAssignment) {}
 
-    /// Lets go of it. No process of the assignment is left. Called also after a crash, and for what
-    /// was brought in part: it may be gone already.
-    fn release<'a>(&'a self, _: &'a Staged) -> Waiting<'a, ()> {
+    /// Releases the data, after all processes have exited. Must tolerate data that is incomplete or
+    /// already gone, since it also runs after a crash or an interrupted fetch.
+    fn release<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async {})
     }
 }

@@ -1,7 +1,7 @@
-//! Volumes of a job: mounted once on the node, for all that use them. Where they appear is made by
-//! the step of the same name, in the job's own mount namespace.
+//! The stage that mounts a job's volumes on the node, once for all jobs that use them. The prepare
+//! step of the same name then binds them into the job's mount namespace.
 
-use super::{Stage, Staged, Waiting, secrets};
+use super::{Stage, StageFuture, StagedAssignment, secrets};
 use crate::driver::PreflightFailure;
 use crate::volume_health::{JobLog, describe_error};
 use std::path::Path;
@@ -18,7 +18,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
 use yard_core::launch::{LaunchSpec, MountSpec};
 
-/// How many of the files that were not uploaded a message names.
+/// The maximum number of files that a message about failed uploads names.
 const LOST_FILES_SHOWN: usize = 10;
 
 pub(super) struct Mounts;
@@ -28,21 +28,26 @@ impl Stage for Mounts {
         "mounts"
     }
 
-    fn concerns(&self, launch: &LaunchSpec) -> bool {
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
         !launch.mounts.is_empty()
     }
 
-    fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
+    fn fetch<'a>(
+        &'a self,
+        staged: &'a StagedAssignment,
+    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
         Box::pin(async move {
             let root = staged.context.paths.root();
             // Mount points have no symlinks, but the configured directory may.
-            let real = root.canonicalize().unwrap_or_else(|_| root.into());
-            let covers = |spec: &&MountSpec| {
+            let real_root = root.canonicalize().unwrap_or_else(|_| root.into());
+            let hides_agent_files = |spec: &&MountSpec| {
                 let target = Path::new(&*spec.target);
-                let overlaps = |own: &Path| own.starts_with(target) || target.starts_with(own);
-                target.is_absolute() && (overlaps(root) || overlaps(&real))
+                let overlaps = |agent_dir: &Path| {
+                    agent_dir.starts_with(target) || target.starts_with(agent_dir)
+                };
+                target.is_absolute() && (overlaps(root) || overlaps(&real_root))
             };
-            if let Some(spec) = staged.launch.mounts.iter().find(covers) {
+            if let Some(spec) = staged.launch.mounts.iter().find(hides_agent_files) {
                 let why = format!(
                     "mounts: {}: the path would hide the agent's own files on this node; \
                      mount it elsewhere",
@@ -50,36 +55,39 @@ impl Stage for Mounts {
                 );
                 return Err(PreflightFailure { step: PrepareStep::Setup, why });
             }
-            let secrets = match staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
-                true => secrets::fetch(staged, PrepareStep::Mount).await?,
-                false => Values(Vec::new()),
+            let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
+                secrets::fetch_all(staged, PrepareStep::Mount).await?
+            } else {
+                Values(Vec::new())
             };
-            let brought = bring(staged, secrets).await;
-            brought.map_err(|Failure { why, is_of_job }| {
+            let result = mount_volumes(staged, secrets).await;
+            result.map_err(|Failure { why, is_of_job }| {
                 let step = if is_of_job { PrepareStep::Setup } else { PrepareStep::Mount };
                 PreflightFailure { step, why }
             })
         })
     }
 
-    /// A server has all of it when the end is told, and whoever reads there then finds it.
-    fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
+    /// Flushes the writable volumes, so that their servers have all data before the assignment is
+    /// reported as reaped.
+    fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let mut lost = Vec::new();
             let log = last_log(staged);
             for (bind, directory) in mounted(staged) {
-                let losses = match bind.read_only {
-                    true => Vec::new(),
-                    false => flush_volume(staged, &directory).await,
+                let losses = if bind.read_only {
+                    Vec::new()
+                } else {
+                    flush_volume(staged, &directory).await
                 };
-                let at = shown(&bind);
+                let target_path = display_path(&bind);
                 let losses: Vec<_> =
-                    losses.iter().map(|it| format!("mounts: {at}: {it}")).collect();
+                    losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(log) = &log {
                     if let Some(note) = limitation(&directory)
                         && log.tail_contains("Input/output error")
                     {
-                        log.append(&format!("mounts: {at}: note: {note}"));
+                        log.append(&format!("mounts: {target_path}: note: {note}"));
                     }
                     losses.iter().for_each(|loss| log.append(loss));
                 }
@@ -89,21 +97,23 @@ impl Stage for Mounts {
         })
     }
 
-    fn save_timed_out(&self, staged: &Staged) {
+    fn save_timed_out(&self, staged: &StagedAssignment) {
         let Some(log) = last_log(staged) else { return };
         for (bind, directory) in mounted(staged).filter(|(bind, _)| !bind.read_only) {
-            let at = shown(&bind);
-            log.append(&format!("mounts: {at}: the flush timed out; recent writes may be lost"));
+            let target_path = display_path(&bind);
+            log.append(&format!(
+                "mounts: {target_path}: the flush timed out; recent writes may be lost"
+            ));
             if let Some(files) = lost_files(&directory) {
-                log.append(&format!("mounts: {at}: {files}"));
+                log.append(&format!("mounts: {target_path}: {files}"));
             }
         }
     }
 
-    fn release<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, ()> {
+    fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            // Without it, nothing was mounted.
-            let Some(binds) = read(&staged.home) else { return };
+            // Without the record of binds, nothing was mounted.
+            let Some(binds) = read_binds(&staged.shim_path) else { return };
             let user = tag(staged.orders.id);
             for bind in binds.all.iter().rev() {
                 if let Source::Volume(directory) = &bind.source {
@@ -116,7 +126,7 @@ impl Stage for Mounts {
 }
 
 /// Flushes a volume. Returns the reasons why its server may lack writes of the job.
-async fn flush_volume(staged: &Staged, directory: &str) -> Vec<String> {
+async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
     let flushed = flush(&staged.context.program, directory).await;
     let mut errors = client_errors(directory, &tag(staged.orders.id));
     errors.retain(|error| !error.is_retried() || flushed.is_err());
@@ -127,18 +137,19 @@ async fn flush_volume(staged: &Staged, directory: &str) -> Vec<String> {
     losses
 }
 
-/// Names the files of a volume that are not uploaded; none if there are none.
+/// A message that names the files of a volume that were not uploaded, if there are any.
 fn lost_files(directory: &str) -> Option<String> {
     let pending = pending_files(directory);
     let names = pending.iter().take(LOST_FILES_SHOWN).map(|name| name.escape_debug().to_string());
-    let (names, count) = (names.collect::<Vec<String>>().join(", "), pending.len());
-    let more = if count > LOST_FILES_SHOWN { ", ..." } else { "" };
-    (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{more}"))
+    let names = names.collect::<Vec<String>>().join(", ");
+    let count = pending.len();
+    let suffix = if count > LOST_FILES_SHOWN { ", ..." } else { "" };
+    (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
 
-/// The mounts of an assignment that have a client, each with the directory of its volume.
-fn mounted(staged: &Staged) -> impl Iterator<Item = (Bind, String)> + use<> {
-    let binds = read(&staged.home).into_iter().flat_map(|binds| binds.all);
+/// The assignment's binds of volumes that the node mounts, each with its volume's directory.
+fn mounted(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
+    let binds = read_binds(&staged.shim_path).into_iter().flat_map(|binds| binds.all);
     binds.filter_map(|bind| match &bind.source {
         Source::Volume(directory) => {
             let directory = directory.clone();
@@ -149,29 +160,29 @@ fn mounted(staged: &Staged) -> impl Iterator<Item = (Bind, String)> + use<> {
 }
 
 /// The path of a mount as the job wrote it.
-fn shown(bind: &Bind) -> &str {
+fn display_path(bind: &Bind) -> &str {
     let relative = bind.target.strip_prefix(ROOT).and_then(|rest| rest.strip_prefix('/'));
     relative.unwrap_or(&bind.target)
 }
 
 /// The log of an assignment's last task.
-fn last_log(staged: &Staged) -> Option<JobLog> {
+fn last_log(staged: &StagedAssignment) -> Option<JobLog> {
     let last = staged.orders.chain.tasks().count().checked_sub(1)?;
     JobLog::of(&staged.context.paths, &staged.orders, last)
 }
 
-async fn bring(staged: &Staged, secrets: Values) -> Result<(), Failure> {
+async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(), Failure> {
     let login = staged.orders.assignment.login.clone();
     let dropped_groups = staged.orders.settings.dropped_groups.clone();
-    // The name service may take its time.
+    // The account lookup can block.
     let account = move || login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
     let account = tokio::task::spawn_blocking(account).await.map_err(|error| error.to_string())?;
     let identity = account.map_err(|error| error.to_string())?;
-    let own = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-    let owner = identity.as_ref().map_or(own, |identity| (identity.uid, identity.gid));
-    let groups = identity.map_or_else(|| vec![own.1], |identity| identity.groups);
+    let agent_ids = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    let owner = identity.as_ref().map_or(agent_ids, |identity| (identity.uid, identity.gid));
+    let groups = identity.map_or_else(|| vec![agent_ids.1], |identity| identity.groups);
     let scratch = staged.context.paths.scratch(staged.orders.assignment.job, staged.orders.id);
-    // The other mounts are those of the pool.
+    // Mounts that the job did not request come from its pool.
     let job = JobSpec::from_json(&staged.orders.assignment.spec).ok();
     let requested = job.iter().flat_map(|job| &job.mounts);
     let requested: Vec<&str> = requested.map(|mount| mount.path.as_str()).collect();
@@ -188,9 +199,9 @@ async fn bring(staged: &Staged, secrets: Values) -> Result<(), Failure> {
         volumes.extend(order.map(|order| (&spec.target, order)));
         binds.all.push(bind(spec, source, requested.contains(&&*spec.target)));
     }
-    // Before anything is mounted: by it, all is found that is to be let go of.
+    // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
-    let written = std::fs::write(staged.home.join(BINDS), bytes);
+    let written = std::fs::write(staged.shim_path.join(BINDS), bytes);
     written.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
     for (target, order) in volumes {
         let mounted = staged.context.volumes.mount(&staged.context.program, &order).await;
@@ -202,9 +213,9 @@ async fn bring(staged: &Staged, secrets: Values) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where a job finds a volume, and how it is mounted on the node; none: it needs no mount there.
+/// The bind source of a volume, and the order that mounts it on the node, if it needs one.
 fn source_of(
-    staged: &Staged,
+    staged: &StagedAssignment,
     spec: &MountSpec,
     owner: (u32, u32),
     secrets: &Values,
@@ -219,9 +230,9 @@ fn source_of(
         return Ok((source, None));
     }
     let credentials = credentials(spec, secrets)?;
-    let owner_alone = kind.is_of_user.then_some(owner);
-    let user_alone = kind.uploads_late(spec).then(|| tag(staged.orders.id));
-    let key = key(spec, credentials.as_deref(), (owner_alone, user_alone));
+    let exclusive_owner = kind.is_of_user.then_some(owner);
+    let exclusive_assignment = kind.uploads_late(spec).then(|| tag(staged.orders.id));
+    let key = key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
     let paths = &staged.context.paths;
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
@@ -231,34 +242,35 @@ fn source_of(
     let groups = staged.orders.settings.cgroups().group(GROUP, &GroupLimits::default());
     let groups = groups.map_err(|error| error.to_string())?;
     let groups = groups.v2().into_iter().chain(groups.v1());
-    let groups = groups.map(|at| at.to_string_lossy().into_owned()).collect();
+    let groups = groups.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let wanted = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
-    let task = Task::Mount(Box::new(wanted));
+    let request = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
+    let task = Task::Mount(Box::new(request));
     let order = Order { directory: directory.clone(), user: tag(staged.orders.id), task };
     Ok((Source::Volume(directory), Some(order)))
 }
 
-/// What the secret of a volume holds.
+/// The credentials in a volume's secret, if it has one.
 fn credentials(spec: &MountSpec, secrets: &Values) -> Result<Option<String>, String> {
     let Some(name) = &spec.secret else { return Ok(None) };
-    let found = secrets.0.iter().find(|secret| *secret.name == **name);
-    let text = found.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
+    let value = secrets.0.iter().find(|secret| *secret.name == **name);
+    let text = value.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
     text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
 
 fn bind(spec: &MountSpec, source: Source, is_required: bool) -> Bind {
-    let target = match spec.target.starts_with('/') {
-        true => spec.target.to_string(),
-        false => format!("{ROOT}/{}", spec.target),
+    let target = if spec.target.starts_with('/') {
+        spec.target.to_string()
+    } else {
+        format!("{ROOT}/{}", spec.target)
     };
     let sub = spec.sub.as_deref().map(str::to_string);
     Bind { source, sub, target, read_only: spec.read_only, is_required }
 }
 
-/// The volume on which the job finds a path; none: it is the node's own.
-pub(super) fn volume_of(staged: &Staged, path: &str) -> Option<OnVolume> {
-    let mut binds = read(&staged.home)?.all.into_iter();
+/// The volume that holds `path`, as the job sees it; `None` if no mount covers it, or a tmpfs does.
+pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<OnVolume> {
+    let mut binds = read_binds(&staged.shim_path)?.all.into_iter();
     let Bind { source, sub, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let sub = sub.as_deref().unwrap_or(".");
@@ -270,6 +282,6 @@ pub(super) fn volume_of(staged: &Staged, path: &str) -> Option<OnVolume> {
     Some(OnVolume { target, mount, path })
 }
 
-fn read(home: &Path) -> Option<Binds> {
-    minicbor::decode(&std::fs::read(home.join(BINDS)).ok()?).ok()
+fn read_binds(shim_path: &Path) -> Option<Binds> {
+    minicbor::decode(&std::fs::read(shim_path.join(BINDS)).ok()?).ok()
 }

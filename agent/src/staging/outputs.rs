@@ -1,12 +1,12 @@
 //! Copies outputs to two coordinators, in case their node is lost. An output that is too large
 //! stays on the node only.
 //!
-//! The attempt does not end while no coordinator is reachable. Copies that are still missing when
-//! it ends are left to the [`super::copy_queue`].
+//! While no coordinator is reachable, the attempt's end is delayed, up to the save deadline. Copies
+//! that are still missing then are left to the [`super::copy_queue`].
 
-use super::collect::{new_record, short};
+use super::collect::{new_record, truncate_note};
 use super::copy_queue::Key;
-use super::{Context, Stage, Staged, Waiting};
+use super::{Context, Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
 use crate::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
@@ -37,7 +37,7 @@ use yard_runtime::backoff::Backoff;
 
 /// How long it may take to read one output, and to send it to one coordinator.
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// How long a coordinator that has just started may not know an attempt yet.
+/// How long a restarted coordinator may need to catch up and learn of an attempt.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 pub(super) struct Outputs;
@@ -45,9 +45,10 @@ pub(super) struct Outputs;
 /// The result of one round of copies, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
-    /// All copies exist that can.
+    /// Every copy that can be made exists.
     Done,
-    /// Some are missing, and waiting a few seconds will not change that, or one copy exists.
+    /// Some copies are missing, but not worth waiting for: the failure will persist, or one copy
+    /// already exists.
     Later,
     /// An output has no copy, and a coordinator does not know the attempt.
     Unknown,
@@ -60,21 +61,22 @@ impl Stage for Outputs {
         "copies of outputs"
     }
 
-    fn concerns(&self, launch: &LaunchSpec) -> bool {
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
         kept(launch).next().is_some()
     }
 
-    /// The caller drops this when the time for saving is over.
-    fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
+    /// The caller drops this future at the save deadline.
+    fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = Key::of(staged) else { return Vec::new() };
             let stored = Record::read(&key.directory(&staged.context.paths));
             let mut record = stored.unwrap_or_else(|| new_record(staged));
-            let (mut backoff, mut unreachable) = (Backoff::new(100, 2_000), Instant::now());
+            let mut backoff = Backoff::new(100, 2_000);
+            let mut last_unreachable = Instant::now();
             loop {
                 match copy_missing(&staged.context, key, &mut record).await {
-                    Outcome::Unreachable => unreachable = Instant::now(),
-                    Outcome::Unknown if unreachable.elapsed() < CATCH_UP => {}
+                    Outcome::Unreachable => last_unreachable = Instant::now(),
+                    Outcome::Unknown if last_unreachable.elapsed() < CATCH_UP => {}
                     Outcome::Done | Outcome::Later | Outcome::Unknown => return Vec::new(),
                 }
                 sleep(backoff.next(rand::random())).await;
@@ -91,12 +93,14 @@ pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Recor
         outcome = outcome.max(copy(context, key, record, &mut output).await);
         record.outputs[position] = output;
     }
-    let (paths, new) = (context.paths.clone(), record.clone());
+    let paths = context.paths.clone();
+    let new = record.clone();
     let store = move || {
         let stored = Record::update(&key.directory(&paths), |stored| {
             let Some(mut stored) = stored else { return new };
             for (old, new) in stored.outputs.iter_mut().zip(new.outputs) {
-                (old.holders, old.copy_problem) = (new.holders, new.copy_problem);
+                old.holders = new.holders;
+                old.copy_problem = new.copy_problem;
             }
             stored
         });
@@ -116,17 +120,17 @@ pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Recor
 /// Sends one output to coordinators that lack it, until enough of them have it.
 async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
     let members = context.cluster.rosters.watch().borrow().members.clone();
-    let wanted = members.len().clamp(1, LOG_REPLICAS);
+    let copies_wanted = members.len().clamp(1, LOG_REPLICAS);
     output.holders.retain(|holder| members.iter().any(|(id, _)| id == holder));
-    let from = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
-    if output.holders.len() >= wanted || !is_copied(&from).await {
+    let directory = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
+    if output.holders.len() >= copies_wanted || !should_copy(&directory).await {
         return Outcome::Done;
     }
-    let packed = timeout(TIMEOUT, pack(context, record.login.as_deref(), &from)).await;
+    let packed = timeout(TIMEOUT, pack(context, record.login.as_deref(), &directory)).await;
     let archive = match packed.unwrap_or_else(|_| Err("reading it took too long".into())) {
         Ok(archive) => Arc::new(archive),
         Err(cause) => {
-            output.copy_problem = short(&cause);
+            output.copy_problem = truncate_note(&cause);
             return Outcome::Later;
         }
     };
@@ -141,22 +145,23 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
         name: output.name.clone(),
         evacuated: None,
     };
-    // A coordinator that answers with a refusal ends the wait for those that do not answer.
+    // Keep the best outcome: one coordinator's refusal ends the wait for unreachable ones.
     let mut outcome = Outcome::Unreachable;
     for member in log_replica_members(key.job, members.iter().map(|(id, _)| *id)) {
-        let lacks = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
-        let Some((_, address)) = members.iter().find(lacks) else { continue };
+        let lacks_copy = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
+        let Some((_, address)) = members.iter().find(lacks_copy) else { continue };
         let sent = timeout(TIMEOUT, send(context, (member, address), head.clone(), &archive)).await;
         match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(()) => output.holders.push(member),
             Err(status) => {
-                let (failure, problem) = explain(&status);
+                let (failure, problem) = classify_failure(&status);
                 if failure <= outcome {
-                    (outcome, output.copy_problem) = (failure, short(&problem));
+                    outcome = failure;
+                    output.copy_problem = truncate_note(&problem);
                 }
             }
         }
-        if output.holders.len() >= wanted {
+        if output.holders.len() >= copies_wanted {
             output.copy_problem.clear();
             return Outcome::Done;
         }
@@ -165,15 +170,15 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
 }
 
 /// Whether an output has files, and is within the limits for copies.
-async fn is_copied(directory: &Path) -> bool {
+async fn should_copy(directory: &Path) -> bool {
     let directory = directory.to_path_buf();
     let size = spawn_blocking(move || size_of(&directory)).await;
     let DirectorySize { bytes, files } = size.unwrap_or(DirectorySize { bytes: 0, files: 1 });
     bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
 }
 
-/// What a failed upload means, and its description for users.
-fn explain(status: &Status) -> (Outcome, String) {
+/// The outcome of a failed upload, and its description for users.
+fn classify_failure(status: &Status) -> (Outcome, String) {
     let text = link::describe_status(status);
     match status.code() {
         Code::ResourceExhausted => {
@@ -188,8 +193,8 @@ fn explain(status: &Status) -> (Outcome, String) {
     }
 }
 
-/// Writes the archive of an output to an unnamed file. It is read as the job's user.
-async fn pack(context: &Context, login: Option<&str>, from: &Path) -> Result<File, String> {
+/// Writes the archive of an output to an unlinked file. The output is read as the job's user.
+async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Result<File, String> {
     let failed = |error: std::io::Error| format!("cannot write its archive: {error}");
     let path = context.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -198,13 +203,14 @@ async fn pack(context: &Context, login: Option<&str>, from: &Path) -> Result<Fil
     let _ = std::fs::remove_file(&path);
     let mut command = Command::new(&context.program);
     let account = helper_argument(login.unwrap_or_default(), &context.dropped_groups);
-    command.arg("pack").arg(account).arg(from).current_dir("/").env_clear();
+    command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(Stdio::piped());
-    let running = command.kill_on_drop(true).spawn().map_err(failed)?;
-    let ended = running.wait_with_output().await.map_err(failed)?;
-    match ended.status.success() {
-        true => Ok(file),
-        false => Err(String::from_utf8_lossy(&ended.stderr).trim().into()),
+    let child = command.kill_on_drop(true).spawn().map_err(failed)?;
+    let output = child.wait_with_output().await.map_err(failed)?;
+    if output.status.success() {
+        Ok(file)
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().into())
     }
 }
 
@@ -214,12 +220,14 @@ async fn send(
     head: OutputHead,
     archive: &Arc<File>,
 ) -> Result<(), Status> {
-    let through = context.cluster.relay_for(address);
-    let client = link::client_by(through.as_deref(), member, address, &context.cluster.tls);
+    let relay = context.cluster.relay_for(address);
+    let client = link::client_by(relay.as_deref(), member, address, &context.cluster.tls);
     let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (archive, (out, queue)) = (Arc::clone(archive), mpsc::channel(STREAM_QUEUE_LEN_MAX));
+    let archive = Arc::clone(archive);
+    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let read = spawn_blocking(move || {
-        let (mut next, mut offset) = (Some(What::Head(head)), 0);
+        let mut next = Some(What::Head(head));
+        let mut offset = 0;
         while let Some(what) = next {
             // If the coordinator stops reading, its answer gives the reason.
             if out.blocking_send(PutOutputRequest { what: Some(what) }).is_err() {

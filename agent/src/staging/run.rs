@@ -1,7 +1,7 @@
-//! Carries out the stages of assignments, as the driver asks: each assignment by itself, and one
-//! stage after the other.
+//! Runs the stages that the driver orders: assignments concurrently, and the stages of each in
+//! sequence.
 
-use super::{Context, Staged, stages_of};
+use super::{Context, StagedAssignment, stages_of};
 use crate::driver::{PreflightFailure, StageOrder};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,36 +20,38 @@ use yard_common::cause::PrepareStep;
 use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 
-/// Stages that take longer are told.
-const LONG: Duration = Duration::from_millis(500);
+/// A stage that takes longer is reported as slow.
+const SLOW_STAGE: Duration = Duration::from_millis(500);
 
-/// Works until it is told to stop. What is half done then, the next agent does again.
+/// Runs until `stop` is cancelled. The next agent repeats any unfinished work.
 pub(crate) async fn run(
     context: Arc<Context>,
     mut orders: mpsc::Receiver<StageOrder>,
     stop: CancellationToken,
 ) {
-    let (paths, program) = (context.paths.clone(), context.program.clone());
+    let paths = context.paths.clone();
+    let program = context.program.clone();
     let mut runner = Runner {
         context,
         tasks: JoinSet::new(),
-        bringing: BTreeMap::new(),
+        fetching: BTreeMap::new(),
         saving: BTreeMap::new(),
     };
     runner.tasks.spawn(super::copy_queue::run(runner.context.clone()));
     runner.tasks.spawn(async move {
-        let known = paths.clone();
-        let sweep = move || secret_files::sweep(known.root(), |id| known.shim(id).exists());
-        // Both are of assignments that this agent does not know.
+        let sweep_paths = paths.clone();
+        let sweep =
+            move || secret_files::sweep(sweep_paths.root(), |id| sweep_paths.shim(id).exists());
+        // Both sweeps remove leftovers of assignments that this agent does not know.
         let _ = tokio::task::spawn_blocking(sweep).await;
         mounts::sweep(&paths, &program).await;
     });
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            Some(order) = orders.recv() => runner.begin(order),
-            Some(ended) = runner.tasks.join_next() => {
-                if let Err(error) = ended && let Ok(panic) = error.try_into_panic() {
+            Some(order) = orders.recv() => runner.start_order(order),
+            Some(result) = runner.tasks.join_next() => {
+                if let Err(error) = result && let Ok(panic) = error.try_into_panic() {
                     std::panic::resume_unwind(panic);
                 }
             }
@@ -61,53 +63,54 @@ pub(crate) async fn run(
 struct Runner {
     context: Arc<Context>,
     tasks: JoinSet<()>,
-    /// How to end what brings something, and to hear that it has ended.
-    bringing: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
-    /// Until when what is saved must be.
+    /// For each fetch, a token that cancels it, and a channel that closes when its task has exited.
+    fetching: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
+    /// The deadline of each save.
     saving: BTreeMap<AssignmentId, watch::Sender<Instant>>,
 }
 
 impl Runner {
-    fn begin(&mut self, order: StageOrder) {
+    fn start_order(&mut self, order: StageOrder) {
         let context = self.context.clone();
         match order {
             StageOrder::Bring(id) => {
-                let (cancelled, (over, ended)) = (CancellationToken::new(), oneshot::channel());
-                self.bringing.insert(id, (cancelled.clone(), ended));
+                let cancel = CancellationToken::new();
+                let (done_tx, done_rx) = oneshot::channel();
+                self.fetching.insert(id, (cancel.clone(), done_rx));
                 self.tasks.spawn(async move {
-                    let _over = over;
+                    let _done_tx = done_tx;
                     tokio::select! {
-                        () = cancelled.cancelled() => {}
-                        outcome = bring(&context, id) => {
-                            // A driver that has ended has no use for it.
+                        () = cancel.cancelled() => {}
+                        outcome = fetch(&context, id) => {
+                            // An error means that the driver has stopped.
                             let _ = context.driver.brought(id, outcome).await;
                         }
                     }
                 });
             }
             StageOrder::Save { id, within_ms } => {
-                let end = Instant::now() + Duration::from_millis(within_ms);
-                if let Some(known) = self.saving.get(&id) {
-                    known.send_modify(|known| *known = end.min(*known));
+                let deadline = Instant::now() + Duration::from_millis(within_ms);
+                if let Some(deadline_tx) = self.saving.get(&id) {
+                    deadline_tx.send_modify(|current| *current = deadline.min(*current));
                     return;
                 }
-                let (known, end) = watch::channel(end);
-                self.saving.insert(id, known);
+                let (deadline_tx, deadline) = watch::channel(deadline);
+                self.saving.insert(id, deadline_tx);
                 self.tasks.spawn(async move {
-                    let lost = save(&context, id, end).await;
+                    let lost = save(&context, id, deadline).await;
                     let _ = context.driver.saved(id, lost).await;
                 });
             }
             StageOrder::LetGo(id) => {
                 self.saving.remove(&id);
-                let bringing = self.bringing.remove(&id);
+                let fetching = self.fetching.remove(&id);
                 self.tasks.spawn(async move {
-                    if let Some((cancelled, ended)) = bringing {
-                        cancelled.cancel();
-                        // It answers nothing, and is gone with the end of its task.
-                        let _ = ended.await;
+                    if let Some((cancel, done_rx)) = fetching {
+                        cancel.cancel();
+                        // Nothing is ever sent: the channel closes when the task exits.
+                        let _ = done_rx.await;
                     }
-                    let_go(&context, id).await;
+                    release(&context, id).await;
                     let _ = context.driver.let_go(id).await;
                 });
             }
@@ -115,39 +118,40 @@ impl Runner {
     }
 }
 
-async fn bring(context: &Arc<Context>, id: AssignmentId) -> Result<(), PreflightFailure> {
-    let staged = staged(context, id)?;
-    // First: stages give files to the account.
+async fn fetch(context: &Arc<Context>, id: AssignmentId) -> Result<(), PreflightFailure> {
+    let staged = load_assignment(context, id)?;
+    // Create the account first, because stages make it the owner of files.
     if let (Some(accounts), Some(login)) = (&context.accounts, &staged.orders.assignment.login) {
         let failure = |why| PreflightFailure { step: PrepareStep::Account, why };
         accounts.ensure(login).await.map_err(failure)?;
     }
     for stage in stages_of(&staged.launch) {
-        let (since_ms, mut brought) = (sys::wall_ms(), stage.bring(&staged));
-        match timeout(LONG, &mut brought).await {
+        let since_ms = sys::wall_ms();
+        let mut pending = stage.fetch(&staged);
+        match timeout(SLOW_STAGE, &mut pending).await {
             Ok(outcome) => outcome?,
             Err(_) => {
                 let _ = context.driver.brings(id, stage.name(), since_ms).await;
-                brought.await?;
+                pending.await?;
             }
         }
     }
     Ok(())
 }
 
-/// Saves what ranks have left. Returns what is not saved, for people.
+/// Runs the save stages. Returns a message for each loss.
 async fn save(
     context: &Arc<Context>,
     id: AssignmentId,
-    mut end: watch::Receiver<Instant>,
+    mut deadline: watch::Receiver<Instant>,
 ) -> Vec<String> {
-    // Without its orders nothing was brought, and nothing ran.
-    let Ok(staged) = staged(context, id) else { return Vec::new() };
+    // Without readable orders, nothing was fetched and nothing ran.
+    let Ok(staged) = load_assignment(context, id) else { return Vec::new() };
     let mut lost = Vec::new();
     for stage in stages_of(&staged.launch).rev() {
         tokio::select! {
-            more = stage.save(&staged) => lost.extend(more),
-            () = passed(&mut end) => {
+            losses = stage.save(&staged) => lost.extend(losses),
+            () = wait_for_deadline(&mut deadline) => {
                 stage.save_timed_out(&staged);
                 lost.push(format!("{}: timed out before everything was saved", stage.name()));
             }
@@ -156,34 +160,38 @@ async fn save(
     lost
 }
 
-/// Waits for a moment that may be brought forward.
-async fn passed(end: &mut watch::Receiver<Instant>) {
+/// Waits for a deadline that may be moved earlier.
+async fn wait_for_deadline(deadline: &mut watch::Receiver<Instant>) {
     loop {
-        let at = *end.borrow_and_update();
+        let current = *deadline.borrow_and_update();
         tokio::select! {
-            () = sleep_until(at) => return,
-            Ok(()) = end.changed() => {}
+            () = sleep_until(current) => return,
+            Ok(()) = deadline.changed() => {}
         }
     }
 }
 
-async fn let_go(context: &Arc<Context>, id: AssignmentId) {
-    // What cannot be read was never brought.
-    let Ok(staged) = staged(context, id) else { return };
+async fn release(context: &Arc<Context>, id: AssignmentId) {
+    // Without readable orders, nothing was fetched.
+    let Ok(staged) = load_assignment(context, id) else { return };
     for stage in stages_of(&staged.launch).rev() {
         stage.release(&staged).await;
     }
 }
 
-fn staged(context: &Arc<Context>, id: AssignmentId) -> Result<Staged, PreflightFailure> {
-    let home = context.paths.shim(id);
-    let read = read(&home).and_then(|orders| Ok((orders.assignment.launch()?, orders)));
+fn load_assignment(
+    context: &Arc<Context>,
+    id: AssignmentId,
+) -> Result<StagedAssignment, PreflightFailure> {
+    let shim_path = context.paths.shim(id);
+    let loaded =
+        read_orders(&shim_path).and_then(|orders| Ok((orders.assignment.launch()?, orders)));
     let (launch, orders) =
-        read.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })?;
-    Ok(Staged { orders, launch, home, context: context.clone() })
+        loaded.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })?;
+    Ok(StagedAssignment { orders, launch, shim_path, context: context.clone() })
 }
 
-fn read(home: &Path) -> Result<Orders, PrepareError> {
-    let bytes = std::fs::read(home.join(DETAIL));
+fn read_orders(shim_path: &Path) -> Result<Orders, PrepareError> {
+    let bytes = std::fs::read(shim_path.join(DETAIL));
     Orders::from_bytes(&bytes.map_err(|error| PrepareError::Details(error.to_string()))?)
 }

@@ -1,8 +1,9 @@
-//! Streams of code on the disk of the node: each is fetched once, however many assignments wait for
-//! it, and kept for the next ones within a budget. Other nodes read them here.
+//! The node's cache of code bundles, called trees in the code. Each is downloaded once, however
+//! many assignments wait for it, and kept for later jobs within a size limit. Other nodes can
+//! download from this cache.
 //!
-//! None is flushed, so that no job waits for the disk: after a boot, what was kept before it is
-//! removed.
+//! Bundles are not flushed, so that no job waits for the disk. After a reboot they may therefore be
+//! damaged, and are removed.
 
 pub(crate) mod part;
 
@@ -22,115 +23,122 @@ use yard_agent_base::{disk, process};
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files::{FileError, private_folder};
 
-/// How long other nodes can open a stream after it is whole: members send nobody later than within
-/// seconds, and a connection may take some.
-const MOMENT: Duration = Duration::from_secs(30);
-/// How long no other node is asked after one was not reached: where a firewall is between nodes,
-/// that costs time at each job.
-const ALONE: Duration = Duration::from_secs(600);
+/// How long other nodes can still open a bundle after its download completes. Coordinators redirect
+/// nodes here for a few more seconds, and connecting takes some more.
+const SHARE_AFTER_COMPLETE: Duration = Duration::from_secs(30);
+/// How long peers are avoided after one was unreachable. With a firewall between nodes, every job
+/// would otherwise wait for the timeout.
+const AVOID_PEERS_FOR: Duration = Duration::from_secs(600);
 
-/// What the node has.
+/// The cache of code bundles.
 #[derive(Debug)]
 pub(crate) struct Trees {
-    /// Of this boot, within the folder of all.
-    folder: PathBuf,
-    turns: std::sync::Mutex<BTreeMap<Hash, Arc<Mutex<()>>>>,
-    /// How the names of files end that are not whole yet. Each agent has its own end.
-    part: String,
-    /// What other nodes may read, by the secret names of it.
-    shown: std::sync::Mutex<BTreeMap<Hash, Shown>>,
-    /// Until when no other node is asked.
-    alone_until: std::sync::Mutex<Option<Instant>>,
+    /// The cache directory of this boot; its parent holds those of all boots.
+    directory: PathBuf,
+    download_locks: std::sync::Mutex<BTreeMap<Hash, Arc<Mutex<()>>>>,
+    /// The extension of partial downloads. It is random, so that it differs between agent
+    /// processes.
+    partial_extension: String,
+    /// The bundles that other nodes may read, by their secret names.
+    shared_bundles: std::sync::Mutex<BTreeMap<Hash, SharedBundle>>,
+    /// The time until which peers are not used as sources.
+    avoid_peers_until: std::sync::Mutex<Option<Instant>>,
 }
 
-/// A stream that other nodes may read.
+/// A bundle that other nodes may read.
 #[derive(Debug)]
-enum Shown {
-    /// It comes in.
-    Coming(Readable),
-    /// This tree is whole since then.
-    Whole(Hash, Instant),
+enum SharedBundle {
+    /// The download is in progress.
+    Partial(Readable),
+    /// The download of the bundle with this hash completed at this time.
+    Complete(Hash, Instant),
 }
 
-fn lock<T>(what: &std::sync::Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Trees {
     pub(crate) fn new(paths: &Paths) -> Trees {
-        // An agent that cannot read it does not start.
+        // The fallback is never used: an agent that cannot read the boot id does not start.
         let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
-        let folder = paths.trees().join(boot);
+        let directory = paths.trees().join(boot);
         Trees {
-            folder,
-            turns: Default::default(),
-            part: format!("{:016x}.part", rand::random::<u64>()),
-            shown: Default::default(),
-            alone_until: Default::default(),
+            directory,
+            download_locks: Default::default(),
+            partial_extension: format!("{:016x}.part", rand::random::<u64>()),
+            shared_bundles: Default::default(),
+            avoid_peers_until: Default::default(),
         }
     }
 
-    /// Whoever has the turn fetches; the others find it there.
-    pub(crate) async fn turn(&self, tree: Hash) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = lock(&self.turns);
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            Arc::clone(turns.entry(tree).or_default())
+    /// Locks a bundle, so that one task downloads it while the others wait and then find it cached.
+    pub(crate) async fn lock_download(&self, tree: Hash) -> OwnedMutexGuard<()> {
+        let mutex = {
+            let mut download_locks = lock(&self.download_locks);
+            download_locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+            Arc::clone(download_locks.entry(tree).or_default())
         };
-        turn.lock_owned().await
+        mutex.lock_owned().await
     }
 
-    /// Makes the folder.
-    pub(crate) fn make_folder(&self) -> Result<(), FileError> {
-        // Code of everybody lies there, and is for nobody but root.
-        private_folder(&self.folder)
+    /// Creates the cache directory.
+    pub(crate) fn create_directory(&self) -> Result<(), FileError> {
+        // It holds the code of all users, so only the agent may read it.
+        private_folder(&self.directory)
     }
 
-    /// Removes what was kept before the machine was started. Blocks.
-    pub(crate) fn remove_old(&self) {
-        let all = self.folder.parent().and_then(|all| std::fs::read_dir(all).ok());
-        for entry in all.into_iter().flatten().flatten() {
+    /// Removes the caches of earlier boots. Blocks.
+    pub(crate) fn remove_earlier_boots(&self) {
+        let boots = self.directory.parent().and_then(|boots| std::fs::read_dir(boots).ok());
+        for entry in boots.into_iter().flatten().flatten() {
             let path = entry.path();
-            if path != self.folder && std::fs::remove_dir_all(&path).is_err() {
-                // Agents of before kept the streams themselves there.
+            if path != self.directory && std::fs::remove_dir_all(&path).is_err() {
+                // Older agents stored bundles directly in the parent directory.
                 let _ = std::fs::remove_file(path);
             }
         }
     }
 
-    /// Where a stream is while it comes in.
-    pub(crate) fn part(&self, tree: Hash) -> PathBuf {
-        self.path(tree).with_extension(&self.part)
+    /// The path of a bundle during its download.
+    pub(crate) fn partial_path(&self, tree: Hash) -> PathBuf {
+        self.path(tree).with_extension(&self.partial_extension)
     }
 
-    /// Where a stream is once it is whole.
+    /// The path of a complete bundle.
     pub(crate) fn path(&self, tree: Hash) -> PathBuf {
-        self.folder.join(hex(&tree))
+        self.directory.join(hex(&tree))
     }
 
-    /// Lets other nodes that know its name read a stream that comes in.
-    pub(crate) fn show(&self, name: Hash, coming: Readable) {
-        let mut all = lock(&self.shown);
-        all.retain(|_, one| !matches!(one, Shown::Whole(_, since) if since.elapsed() > MOMENT));
-        all.insert(name, Shown::Coming(coming));
+    /// Shares a download in progress with the nodes that know its secret name.
+    pub(crate) fn show(&self, name: Hash, partial: Readable) {
+        let mut shared = lock(&self.shared_bundles);
+        shared.retain(|_, entry| match entry {
+            SharedBundle::Partial(_) => true,
+            SharedBundle::Complete(_, since) => since.elapsed() <= SHARE_AFTER_COMPLETE,
+        });
+        shared.insert(name, SharedBundle::Partial(partial));
     }
 
-    /// The same for a moment longer: it is whole.
-    pub(crate) fn show_whole(&self, name: Hash, tree: Hash) {
-        lock(&self.shown).insert(name, Shown::Whole(tree, Instant::now()));
+    /// Keeps sharing a completed download for `SHARE_AFTER_COMPLETE`.
+    pub(crate) fn share_complete(&self, name: Hash, tree: Hash) {
+        lock(&self.shared_bundles).insert(name, SharedBundle::Complete(tree, Instant::now()));
     }
 
-    /// One comes in no more.
-    pub(crate) fn hide(&self, name: Hash) {
-        lock(&self.shown).retain(|one, shown| *one != name || matches!(shown, Shown::Whole(..)));
+    /// Stops sharing a download, unless it has completed.
+    pub(crate) fn unshare_partial(&self, name: Hash) {
+        lock(&self.shared_bundles)
+            .retain(|key, entry| *key != name || matches!(entry, SharedBundle::Complete(..)));
     }
 
-    /// A stream for another node; none: there is nothing of this name here.
+    /// Opens a bundle for another node; `None` if nothing is shared under this name.
     pub(crate) fn open(&self, name: Hash) -> Option<Readable> {
-        let tree = match lock(&self.shown).get(&name)? {
-            Shown::Coming(coming) => return Some(coming.clone()),
-            Shown::Whole(_, since) if since.elapsed() > MOMENT => return None,
-            Shown::Whole(tree, _) => *tree,
+        let tree = match lock(&self.shared_bundles).get(&name)? {
+            SharedBundle::Partial(partial) => return Some(partial.clone()),
+            SharedBundle::Complete(_, since) if since.elapsed() > SHARE_AFTER_COMPLETE => {
+                return None;
+            }
+            SharedBundle::Complete(tree, _) => *tree,
         };
         let file = File::open(self.path(tree)).ok()?;
         let size = file.metadata().ok()?.len();
@@ -138,49 +146,52 @@ impl Trees {
         Some(Readable { file: Arc::new(file), progress })
     }
 
-    /// Whether other nodes may be asked.
-    pub(crate) fn asks_nodes(&self) -> bool {
-        lock(&self.alone_until).is_none_or(|until| Instant::now() >= until)
+    /// Whether other nodes may be used as sources.
+    pub(crate) fn may_use_peers(&self) -> bool {
+        lock(&self.avoid_peers_until).is_none_or(|until| Instant::now() >= until)
     }
 
-    /// One of them was not reached.
-    pub(crate) fn stay_alone(&self) {
-        *lock(&self.alone_until) = Some(Instant::now() + ALONE);
+    /// Stops using other nodes as sources for a while, after one was unreachable.
+    pub(crate) fn avoid_peers(&self) {
+        *lock(&self.avoid_peers_until) = Some(Instant::now() + AVOID_PEERS_FOR);
     }
 
-    /// Gives an assignment a stream, which it has then whatever goes here. Blocks.
-    pub(crate) fn give(&self, tree: Hash, to: &Path) -> io::Result<()> {
+    /// Hard-links a bundle to `destination`, so that eviction does not affect the assignment. Then
+    /// evicts bundles over the size limit. Blocks.
+    pub(crate) fn link_to(&self, tree: Hash, destination: &Path) -> io::Result<()> {
         let path = self.path(tree);
-        // An agent before may have been here.
-        let _ = std::fs::remove_file(to);
-        std::fs::hard_link(&path, to)?;
-        // Unless that works, it goes earlier than others.
+        // An earlier agent may have created the link already.
+        let _ = std::fs::remove_file(destination);
+        std::fs::hard_link(&path, destination)?;
+        // Mark it as recently used. If that fails, it is merely evicted sooner.
         let _ = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
-        self.shrink(TREES_BYTES_MAX);
+        self.evict(TREES_BYTES_MAX);
         Ok(())
     }
 
-    /// Removes streams beyond the budget, the one that was used longest ago first.
-    fn shrink(&self, bytes_max: u64) {
-        let bytes_max = if disk::shortage(&self.folder).is_some() { 0 } else { bytes_max };
-        let found = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let (whole, parts): (Vec<_>, Vec<_>) =
-            found.map(|entry| entry.path()).partition(|path| path.extension().is_none());
-        let is_own = |path: &&PathBuf| path.as_os_str().as_bytes().ends_with(self.part.as_bytes());
-        for left in parts.iter().filter(|path| !is_own(path)) {
-            // By an agent that was killed while it came in.
-            let _ = std::fs::remove_file(left);
+    /// Evicts the least recently used bundles until the rest fit into `bytes_max`.
+    fn evict(&self, bytes_max: u64) {
+        let bytes_max = if disk::shortage(&self.directory).is_some() { 0 } else { bytes_max };
+        let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let (complete, parts): (Vec<_>, Vec<_>) =
+            entries.map(|entry| entry.path()).partition(|path| path.extension().is_none());
+        let is_own = |path: &&PathBuf| {
+            path.as_os_str().as_bytes().ends_with(self.partial_extension.as_bytes())
+        };
+        for stale in parts.iter().filter(|path| !is_own(path)) {
+            // Left by an agent that was killed during the download.
+            let _ = std::fs::remove_file(stale);
         }
-        let age_of = |path: PathBuf| {
+        let with_age = |path: PathBuf| {
             let metadata = path.metadata().ok()?;
             Some((metadata.modified().ok()?, metadata.len(), path))
         };
-        let mut found: Vec<_> = whole.into_iter().filter_map(age_of).collect();
-        found.sort();
-        let mut bytes = found.iter().fold(0, |sum: u64, (_, len, _)| sum.saturating_add(*len));
-        // The one that was just given.
-        found.pop();
-        for (_, len, path) in found {
+        let mut entries: Vec<_> = complete.into_iter().filter_map(with_age).collect();
+        entries.sort();
+        let mut bytes = entries.iter().fold(0, |sum: u64, (_, len, _)| sum.saturating_add(*len));
+        // Keep the most recently used bundle, which was just linked.
+        entries.pop();
+        for (_, len, path) in entries {
             if bytes <= bytes_max {
                 break;
             }
@@ -196,17 +207,18 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn what_was_used_longest_ago_goes_first_and_stays_with_whoever_has_it() {
-        let place = tempfile::tempdir().unwrap();
-        let trees = Trees::new(&Paths::new(place.path()));
-        let before = place.path().join("trees/0123");
-        std::fs::create_dir_all(&before).unwrap();
-        trees.make_folder().unwrap();
-        trees.remove_old();
-        assert!(!before.exists(), "of another boot");
-        let (left, coming) = (trees.path([4; 32]).with_extension("1.part"), trees.part([5; 32]));
-        std::fs::write(&left, [0; 100]).unwrap();
-        std::fs::write(&coming, [0; 100]).unwrap();
+    fn eviction_is_least_recently_used_and_spares_linked_copies() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let trees = Trees::new(&Paths::new(temp_dir.path()));
+        let earlier_boot = temp_dir.path().join("trees/0123");
+        std::fs::create_dir_all(&earlier_boot).unwrap();
+        trees.create_directory().unwrap();
+        trees.remove_earlier_boots();
+        assert!(!earlier_boot.exists(), "the cache of an earlier boot is removed");
+        let stale = trees.path([4; 32]).with_extension("1.part");
+        let partial = trees.partial_path([5; 32]);
+        std::fs::write(&stale, [0; 100]).unwrap();
+        std::fs::write(&partial, [0; 100]).unwrap();
         for tree in [1, 2, 3] {
             let path = trees.path([tree; 32]);
             std::fs::write(&path, [0; 100]).unwrap();
@@ -214,15 +226,15 @@ mod tests {
             let file = File::open(&path).unwrap();
             file.set_modified(SystemTime::now() - age).unwrap();
         }
-        let given = place.path().join("code");
-        trees.give([1; 32], &given).unwrap();
-        trees.shrink(200);
-        let is_there = |tree| trees.path([tree; 32]).exists();
-        assert!(is_there(1) && !is_there(2) && is_there(3));
-        assert!(!left.exists() && coming.exists(), "an agent before has left it");
-        trees.shrink(0);
-        assert!(is_there(1) && !is_there(3), "the last one used is in use");
+        let link = temp_dir.path().join("code");
+        trees.link_to([1; 32], &link).unwrap();
+        trees.evict(200);
+        let is_cached = |tree| trees.path([tree; 32]).exists();
+        assert!(is_cached(1) && !is_cached(2) && is_cached(3));
+        assert!(!stale.exists() && partial.exists(), "only the stale partial download is removed");
+        trees.evict(0);
+        assert!(is_cached(1) && !is_cached(3), "the most recently used bundle stays");
         std::fs::remove_file(trees.path([1; 32])).unwrap();
-        assert_eq!(given.metadata().unwrap().len(), 100);
+        assert_eq!(link.metadata().unwrap().len(), 100);
     }
 }
