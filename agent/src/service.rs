@@ -38,40 +38,40 @@ use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::{Outcome, Signal, Signals, Tasks};
 use yard_runtime::tls::TlsError;
 
-/// How long tasks may take to end.
+/// How long background tasks may take to stop.
 const GRACE: Duration = Duration::from_secs(3);
-/// How long the driver may take to show that it lives.
+/// How long the driver may take to answer a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of a process whose storage failed (`EX_SOFTWARE`).
 const STORAGE_EXIT: u8 = 70;
-/// The exit code of a process whose directory is not that of a node: to start it again does not
-/// help (`EX_DATAERR`).
+/// The exit code if the directory does not belong to a node, so that a restart cannot help
+/// (`EX_DATAERR`).
 pub const EXIT_DIRECTORY: u8 = 65;
 
 /// Why an agent cannot start or continue.
 #[derive(Debug, Error)]
 pub enum ServiceError {
-    /// It is no node yet.
+    /// The machine has not joined a cluster.
     #[error("{} does not belong to a node yet; run `yard agent join` first", .0.display())]
     NotJoined(PathBuf),
     /// Another agent uses the directory.
     #[error("the agent's directory is in use")]
     InUse(#[source] FileError),
-    /// What ran under a directory that was put back cannot be ended.
+    /// The jobs that a restored directory has no record of cannot be killed.
     #[error("cannot kill the untracked jobs on this node")]
     Clear(#[from] KillAllError),
-    /// The boot has no id.
+    /// The boot id cannot be read.
     #[error("cannot read the boot id")]
     Boot(#[source] io::Error),
-    /// A file of the agent's own failed.
+    /// One of the agent's files cannot be read or written.
     #[error("cannot read or save the node's state")]
     NodeFiles(#[from] NodeFilesError),
-    /// The certificate is of somebody else.
+    /// The certificate belongs to another principal.
     #[error("the certificate is for {found}, but this node is {expected}")]
     Mixed {
-        /// Of the certificate.
+        /// The principal in the certificate.
         found: Principal,
-        /// Of the node's file.
+        /// The principal in the node file.
         expected: Principal,
     },
     /// The certificate cannot be used.
@@ -80,21 +80,21 @@ pub enum ServiceError {
     /// The driver failed.
     #[error("the agent cannot continue")]
     Driver(#[from] DriverError),
-    /// The machine cannot be described.
+    /// Hardware detection failed.
     #[error("cannot detect this node's hardware")]
     Inventory(#[from] InventoryError),
-    /// There can be no thread.
+    /// A thread cannot be spawned.
     #[error("cannot start a thread")]
     Threads(#[source] io::Error),
-    /// Signals cannot be taken over.
+    /// The signal handlers cannot be installed.
     #[error("cannot install signal handlers")]
     Signals(#[source] io::Error),
-    /// A task ended that never should.
+    /// A background task exited unexpectedly.
     #[error("the background task {name:?} {}", describe_outcome(.outcome))]
     Task {
-        /// Which.
+        /// The task's name.
         name: &'static str,
-        /// How.
+        /// How it exited.
         outcome: Outcome,
     },
 }
@@ -141,7 +141,8 @@ pub struct Handle {
 
 fn load_identity(node_files: &NodeFiles, node: &NodeFile) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.folder()).map_err(NodeFilesError::from)?;
-    let (found, expected) = (identity.peer().principal, Principal::Node(node.node));
+    let found = identity.peer().principal;
+    let expected = Principal::Node(node.node);
     if found != expected {
         return Err(ServiceError::Mixed { found, expected });
     }
@@ -149,7 +150,7 @@ fn load_identity(node_files: &NodeFiles, node: &NodeFile) -> Result<Identity, Se
 }
 
 impl Handle {
-    /// The node's number.
+    /// The node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node.node
@@ -161,7 +162,7 @@ impl Handle {
         &self.node.name
     }
 
-    /// Whether a majority of members answers for the node now.
+    /// Whether the node currently holds a lease from a majority of the coordinators.
     #[must_use]
     pub fn holds_lease(&self) -> bool {
         held_now(&self.shared.held.borrow()).is_some()
@@ -169,11 +170,11 @@ impl Handle {
 
     /// Whether the driver, on which all other tasks depend, responds.
     pub async fn is_alive(&self) -> bool {
-        let answered = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.shares()).await;
-        matches!(answered, Ok(Ok(_)))
+        let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.shares()).await;
+        matches!(response, Ok(Ok(_)))
     }
 
-    /// Waits until the agent cannot continue. [`Handle::abandon`] then says why.
+    /// Waits until the agent cannot continue. Pass the result to [`Handle::abandon`].
     pub async fn ended(&mut self) -> Ended {
         loop {
             let ended = tokio::select! {
@@ -192,10 +193,10 @@ impl Handle {
         }
     }
 
-    /// Reads the certificate again, as it is on disk.
+    /// Reloads the certificate from disk.
     ///
     /// # Errors
-    /// If it cannot be used; the old one then stays.
+    /// If the certificate is unusable; the old one then stays in use.
     pub fn reload(&self) -> Result<(), ServiceError> {
         let identity = load_identity(&self.shared.node_files, &self.node)?;
         match certificate::use_it(&self.shared.cluster.tls, &self.certificates, &identity) {
@@ -212,7 +213,7 @@ impl Handle {
         self.shut_down().await
     }
 
-    /// Stops after [`Handle::ended`], and says why it ended.
+    /// Shuts down after [`Handle::ended`], and returns the error that stopped the agent.
     pub async fn abandon(self, ended: Ended) -> ServiceError {
         let stopped = self.shut_down().await;
         match (ended.0, stopped) {
@@ -276,7 +277,7 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
             Err(ServiceError::Driver(DriverError::Older { heard })) => {
                 reset::run(&options, heard).await?;
             }
-            ended => return ended,
+            result => return result,
         }
     }
 }
@@ -293,9 +294,10 @@ async fn serve(
             signal = signals.next() => match signal {
                 Signal::Stop => {
                     manager.stopping();
-                    return match shutdown::is_in_progress().await {
-                        true => handle.go_down(manager).await,
-                        false => handle.leave().await,
+                    return if shutdown::is_in_progress().await {
+                        handle.go_down(manager).await
+                    } else {
+                        handle.leave().await
                     };
                 }
                 Signal::Reload => {

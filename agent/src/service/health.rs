@@ -33,9 +33,9 @@ impl std::str::FromStr for XidRule {
 /// Reads the section.
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
-    let path = "the path of libnvidia-ml.so.1";
+    let expected = "the path of libnvidia-ml.so.1";
     section.about("Path of the NVML library; default: the system's library search path");
-    options.library = section.optional::<PathBuf>("nvml", path);
+    options.library = section.optional::<PathBuf>("nvml", expected);
     section.about("Interval between GPU health checks, in milliseconds");
     let every_ms = u64::try_from(options.every.as_millis()).unwrap_or(u64::MAX);
     options.every = Duration::from_millis(section.number("every_ms", every_ms, EVERY_MS));
@@ -54,20 +54,20 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options.dev_dir = section.path("dev_dir", &options.dev_dir);
     section.about("Program that creates /dev/nvidia-uvm if it is missing");
     options.nvidia_modprobe = section.path("nvidia_modprobe", &options.nvidia_modprobe);
-    let mut seen = std::collections::BTreeMap::new();
-    // Of two rules for one number the last one counts.
-    seen.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
-    options.rules = Rules::new(seen).unwrap_or_default();
+    let mut actions = std::collections::BTreeMap::new();
+    // If two rules name the same XID, the last one wins.
+    actions.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
+    options.rules = Rules::new(actions).unwrap_or_default();
     options
 }
 
-/// Which assignments are checked. `fake`: the GPUs are made up.
+/// Decides which assignments are checked, and creates the queue of check requests.
 pub(super) fn checks(
     options: &health::Options,
-    fake: bool,
+    has_fake_gpus: bool,
 ) -> (Option<Checks>, mpsc::Receiver<Check>) {
     let (queue, requests) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
     let all = !options.command.is_empty();
-    let gpus = options.before_jobs && !fake;
-    ((all || gpus).then_some(Checks { all, queue }), requests)
+    let checks_gpu_jobs = options.before_jobs && !has_fake_gpus;
+    ((all || checks_gpu_jobs).then_some(Checks { all, queue }), requests)
 }

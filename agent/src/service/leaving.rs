@@ -1,4 +1,4 @@
-//! Agents that stop on purpose, or with their machine, and come back.
+//! Planned stops of the agent or its node, and the end of the maintenance window after a restart.
 
 use super::{GRACE, Handle, ServiceError};
 use crate::cloud;
@@ -16,9 +16,9 @@ use yard_core::lease::times::maintenance_until_ms;
 use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long the members may take to grant that the agent leaves.
+/// How long the coordinators may take to grant a maintenance window.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long they may take to take back what was granted.
+/// How long the coordinators may take to end a maintenance window.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster may take to order jobs to stop when the machine shuts down.
 const STOP_ORDER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,23 +26,23 @@ const STOP_ORDER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Handle {
-    /// Leaves on purpose: the coordinator is asked not to give the node up for a while, and what
-    /// runs goes on.
+    /// Performs a planned stop: requests a maintenance window, during which the node is not marked
+    /// `Lost`. Jobs keep running.
     ///
     /// # Errors
-    /// If storage fails. That nothing was granted is no error: the node then has its lease, and
-    /// its ranks their deadlines.
+    /// If storage fails. It is not an error if no window is granted: the node's lease and the
+    /// deadlines of its ranks then apply as usual.
     pub async fn leave(mut self) -> Result<(), ServiceError> {
-        // First: it would take back what is said now.
+        // Stop this task first, or it could end the window that is requested next.
         self.stop_maintenance_task().await;
-        let left = self.announce_leave().await;
-        let ended = self.shut_down().await;
-        left.and(ended)
+        let announced = self.announce_leave().await;
+        let stopped = self.shut_down().await;
+        announced.and(stopped)
     }
 
-    /// Leaves as the machine goes down: the cluster ends what runs here, so that a whole gang has
-    /// the time to save its work, and has it run elsewhere. Returns when that is done, at most
-    /// after the time that the agent may be away.
+    /// Stops because the node is shutting down. The cluster stops this node's jobs, so that each
+    /// whole gang has time to checkpoint, and reschedules them. Returns when they have stopped, or
+    /// at the latest after `maintenance_ms`.
     ///
     /// # Errors
     /// If storage fails.
@@ -53,7 +53,7 @@ impl Handle {
             cloud::report_shutdown_notice(&self.shared.cluster, settings).await;
         }
         let go_down = Ask::GoDown { for_ms: self.maintenance_ms };
-        let ended = match maintenance::ask(&self.shared.cluster, go_down, LEAVE_TIMEOUT).await {
+        let drained = match maintenance::ask(&self.shared.cluster, go_down, LEAVE_TIMEOUT).await {
             Ok(()) => self.wait_until_idle(manager).await,
             Err(error) => {
                 tracing::warn!(
@@ -64,21 +64,20 @@ impl Handle {
             }
         };
         let stopped = self.shut_down().await;
-        ended.and(stopped)
+        drained.and(stopped)
     }
 
-    /// Waits until nothing runs here, and the cluster knows.
+    /// Waits until the node has no assignments and the cluster has acknowledged their exits.
     async fn wait_until_idle(&self, manager: &Manager) -> Result<(), ServiceError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let (_, shares) = self.driver.shares().await?;
-            // Coordinators of the version before end nothing.
-            let is_stopping =
-                shares.iter().any(|share| share.stops) || begun.elapsed() < STOP_ORDER_TIMEOUT;
-            let has_time = begun.elapsed() < Duration::from_millis(self.maintenance_ms);
-            if shares.is_empty() || !is_stopping || !has_time {
-                let left = shares.len();
-                tracing::info!(left, "the node is shutting down");
+            let (_, statuses) = self.driver.shares().await?;
+            // Coordinators of the previous version send no stop orders.
+            let is_stopping = statuses.iter().any(|status| status.stops)
+                || started_at.elapsed() < STOP_ORDER_TIMEOUT;
+            let has_time = started_at.elapsed() < Duration::from_millis(self.maintenance_ms);
+            if statuses.is_empty() || !is_stopping || !has_time {
+                tracing::info!(left = statuses.len(), "the node is shutting down");
                 return Ok(());
             }
             manager.needs(GRACE + POLL_INTERVAL * 10);
@@ -87,14 +86,14 @@ impl Handle {
     }
 
     async fn announce_leave(&self) -> Result<(), ServiceError> {
-        let (_, shares) = self.driver.shares().await?;
-        let runs = |state| match state {
+        let (_, statuses) = self.driver.shares().await?;
+        let is_active = |state| match state {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
         };
-        let has_ranks = shares.iter().any(|share| runs(share.state));
-        let asked_ms = boot_ms();
-        // Before: it may be granted, and the answer lost.
+        let has_ranks = statuses.iter().any(|status| is_active(status.state));
+        let requested_ms = boot_ms();
+        // Record this first: the window may be granted even if the response is lost.
         self.shared.node_files.save_away()?;
         let leave = Ask::Leave { for_ms: self.maintenance_ms };
         if let Err(error) = maintenance::ask(&self.shared.cluster, leave, LEAVE_TIMEOUT).await {
@@ -102,7 +101,7 @@ impl Handle {
             return Ok(());
         }
         if has_ranks {
-            let maintenance_ms = maintenance_until_ms(asked_ms, self.maintenance_ms);
+            let maintenance_ms = maintenance_until_ms(requested_ms, self.maintenance_ms);
             let held = *self.shared.held.borrow();
             self.driver.lease(Lease { maintenance_ms, ..held }).await?;
         }
@@ -131,29 +130,27 @@ pub(super) async fn manage_maintenance(
     Ok(())
 }
 
-/// Says that the agent is back, and gives back what was granted if no rank counts on it. Not before
-/// it holds its lease, which members may have promised away meanwhile: work comes at once, and a
-/// node without a lease is given up.
+/// Reports that the agent is back, and ends the maintenance window unless ranks depend on it. Waits
+/// for a lease first, because the coordinators may meanwhile have promised not to renew it: the
+/// node gets work immediately, and would be marked `Lost` without a lease.
 async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), Fatal> {
     let mut held = shared.held.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        // An error: the agent ends.
-        holds = held.wait_for(|lease| held_now(lease).is_some()) => {
-            if holds.is_err() {
+        // An error means that the agent is stopping.
+        acquired = held.wait_for(|lease| held_now(lease).is_some()) => {
+            if acquired.is_err() {
                 return Ok(());
             }
         }
     }
-    let what = match shared.driver.found_maintenance_ms() > boot_ms() {
-        true => Ask::Back,
-        false => Ask::End,
-    };
-    let asked = tokio::select! {
+    let request =
+        if shared.driver.found_maintenance_ms() > boot_ms() { Ask::Back } else { Ask::End };
+    let response = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        asked = maintenance::ask(&shared.cluster, what, RETURN_TIMEOUT) => asked,
+        response = maintenance::ask(&shared.cluster, request, RETURN_TIMEOUT) => response,
     };
-    if let Err(error) = asked {
+    if let Err(error) = response {
         tracing::warn!(%error, "cannot end maintenance; it continues until it expires");
     }
     Ok(shared.node_files.remove_away()?)

@@ -1,4 +1,4 @@
-//! Settings of an agent, from its configuration file. Who it is stands in its directory instead.
+//! The agent's settings, from its configuration file. Its identity is stored in its directory.
 
 use super::power_off;
 use crate::health::{self, OwnProcesses};
@@ -31,91 +31,93 @@ use yard_common::spec::text::{AbsPath, LabelKey, LabelValue, Name};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::identity::Identity;
 
-/// Bytes of a host name, as DNS has it.
+/// The maximum length of a DNS host name.
 const HOST_BYTES_MAX: usize = 253;
-/// Where agents listen for each other unless asked otherwise.
+/// The default port for connections between agents.
 const PEER_PORT: u16 = 7_101;
-/// Bytes of the path of a program that mounts volumes: nodes tell others of it.
+/// The maximum length of a volume program's path, which is part of the node's inventory.
 const PROGRAM_BYTES_MAX: usize = 128;
-/// How long an agent may be away unless asked otherwise, in milliseconds.
+/// The default maintenance window for a planned stop, in milliseconds.
 const MAINTENANCE_MS: u64 = 120_000;
 
-/// Where machines of a cloud get what they are and may: Azure, AWS, Google and others; Azure's host
-/// agent; AWS for containers; AWS by version 6.
-const METADATA: [&str; 4] = ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254"];
+/// The addresses of cloud metadata services, which hand out credentials. In order: Azure, AWS,
+/// Google Cloud and others; Azure's host agent; AWS containers; AWS over IPv6.
+const METADATA_ADDRESSES: [&str; 4] =
+    ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254"];
 
-/// What an agent needs to know. Who it is stands in its directory, since it has joined.
+/// The settings of an agent. Its identity is stored in its directory when it joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The agent's directory; absolute.
     pub directory: PathBuf,
-    /// Our own program, which runs as `PROGRAM shim DIR`.
+    /// The `yard` executable, which also runs as the shim.
     pub program: PathBuf,
-    /// The version of our program.
+    /// The version of that executable.
     pub version: String,
-    /// Where members may be beside those that it knows: `host:port`.
+    /// Coordinators to try in addition to the known ones, as `host:port`.
     pub coordinators: Vec<String>,
-    /// Address that other nodes reach this one by; none: its host name.
+    /// The address at which other nodes reach this one; `None`: its host name.
     pub address: Option<String>,
-    /// Where it listens for the agents of other nodes; none: nowhere.
+    /// The address to listen on for other agents; `None` disables the listener.
     pub listen: Option<SocketAddr>,
     /// Labels, sorted by key.
     pub labels: Vec<(String, String)>,
-    /// Memory that jobs do not get; none: as much as suits the machine.
+    /// Memory withheld from jobs; `None`: a default based on the node's size.
     pub memory_reserve: Option<Bytes>,
     /// Resources to report instead of the detected ones.
     pub offered: inventory::Offered,
-    /// Pretend to have so many GPUs, which may be none: for `yard dev` alone.
+    /// The number of fake GPUs to report, which may be zero; `None`: detect the real ones.
     pub gpus_fake: Option<u16>,
     /// `PATH` of jobs.
     pub job_path: String,
-    /// Where the shims of gangs meet if all nodes are on this machine.
+    /// The rendezvous directory of a gang's shims, if all nodes share this machine.
     pub gang_dir: Option<PathBuf>,
-    /// A directory that all nodes see, for what the ranks of a job share.
+    /// A directory shared by all nodes, for files that the ranks of a job share.
     pub shared_dir: Option<PathBuf>,
     /// Programs that mount volumes of the kind `custom`, by name, sorted.
     pub volume_programs: Vec<(String, String)>,
-    /// Name of its control group; none: `yard-` and the node's name, and outside of the usual
-    /// directory something that tells its own. `none` uses no groups.
+    /// The name of the agent's cgroup; the string `none` disables cgroups. The default is
+    /// `yard-NODE`, followed by a hash of `directory` if that is not the default one.
     pub cgroup: Option<String>,
     /// Run jobs whose owner has no login as the agent's own account, even if that is root: for
     /// machines that belong to one person, as with `yard dev`.
     pub jobs_as_agent: bool,
-    /// Whole CPUs are a job's own, and parts of one are so much time. If not, they are a weight.
+    /// Whether whole CPUs are exclusive to a job, and fractional ones a CPU quota. Otherwise a CPU
+    /// request is only a weight.
     pub cpus_bound: bool,
-    /// Accounts with the rights of root that jobs may run as.
+    /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
-    /// The groups that jobs do not get; none: the default, which depends on the kind of node.
+    /// Groups that are dropped from jobs; `None`: the default, which depends on the kind of node.
     pub dropped_groups: Option<Vec<String>>,
     /// When and how the node powers off without coordinators.
     pub power_off: power_off::Options,
     /// Whether, and with which uids, the accounts of jobs are created.
     pub accounts: accounts::Options,
-    /// Addresses that jobs may not reach, but to ask for names.
+    /// Addresses that jobs may not reach, except for DNS queries.
     pub refused_addresses: Vec<IpAddr>,
-    /// How long it may be away when it is stopped on purpose.
+    /// The maintenance window to request at a planned stop, in milliseconds.
     pub maintenance_ms: u64,
-    /// Whose notices it follows; none: no cloud is asked anything.
+    /// The cloud whose maintenance notices are followed, if any.
     pub cloud: Option<cloud::Settings>,
-    /// How its health is looked at.
+    /// The settings of health checks.
     pub health: health::Options,
-    /// How the setup of its pool runs.
+    /// The settings for running the pool's setup.
     pub setup: setup::Options,
-    /// What images, packages and copies of inputs may take of the disk; none: a part of it.
+    /// Disk space for cached images, packages and inputs; `None`: a fraction of the disk.
     pub cache_size: Option<Bytes>,
     /// Where packages of jobs come from.
     pub packages: packages::Settings,
-    /// How it gets images.
+    /// The settings for pulling images.
     pub images: images::Settings,
     /// The proxy for buckets.
     pub volume_proxy: Proxy,
 }
 
 impl Options {
-    /// Where an agent's directory is unless somebody says otherwise.
+    /// The default data directory of an agent.
     pub const DIRECTORY: &str = "/var/lib/yard/agent";
 
-    /// An agent with this directory and program, and defaults for the rest.
+    /// The default settings, with this directory and executable.
     #[must_use]
     pub fn new(directory: PathBuf, program: PathBuf) -> Options {
         Options {
@@ -141,7 +143,10 @@ impl Options {
             dropped_groups: None,
             power_off: power_off::Options::default(),
             accounts: accounts::Options::default(),
-            refused_addresses: METADATA.iter().filter_map(|text| text.parse().ok()).collect(),
+            refused_addresses: METADATA_ADDRESSES
+                .iter()
+                .filter_map(|text| text.parse().ok())
+                .collect(),
             maintenance_ms: MAINTENANCE_MS,
             cloud: None,
             health: health::Options::default(),
@@ -155,7 +160,7 @@ impl Options {
     /// Reads a configuration file.
     ///
     /// # Errors
-    /// If it cannot be read, or has problems; all of them are told.
+    /// If the file cannot be read or is invalid. The error lists every problem.
     pub fn read(path: &Path, program: PathBuf) -> Result<Options, ConfigError> {
         config::read(path, |root| Some(Options::build(root, program)))
     }
@@ -179,8 +184,8 @@ impl Options {
         let directory = root.path("directory", Path::new(Options::DIRECTORY));
         let mut options = Options::new(directory, program);
         root.about("Additional coordinators to try; those learned from the cluster are remembered");
-        let members = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
-        options.coordinators = members.into_iter().map(|member| member.0).collect();
+        let coordinators = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
+        options.coordinators = coordinators.into_iter().map(|coordinator| coordinator.0).collect();
         root.about("Address at which other nodes of a gang reach this one; default: the host name");
         let address = root.optional::<Host>("address", "a host name or address, without port");
         options.address = address.map(|host| host.0);
@@ -203,10 +208,10 @@ impl Options {
         root.about("Programs that mount volumes of the kind custom, as root");
         let form = "\"name=/path/of/program\"";
         let programs = root.list::<VolumeProgram>("volume_programs", VOLUME_PROGRAMS_MAX, form);
-        options.volume_programs = programs.into_iter().map(|one| one.0).collect();
+        options.volume_programs = programs.into_iter().map(|entry| entry.0).collect();
         options.volume_programs.sort();
-        let twice = options.volume_programs.windows(2).find(|pair| pair[0].0 == pair[1].0);
-        if let Some(name) = twice.map(|pair| pair[0].0.clone()) {
+        let duplicate = options.volume_programs.windows(2).find(|pair| pair[0].0 == pair[1].0);
+        if let Some(name) = duplicate.map(|pair| pair[0].0.clone()) {
             root.refuse("volume_programs", &name, "two programs have this name", "rename one");
         }
         root.about("The cgroup that the agent creates; default: named after the node");
@@ -242,19 +247,19 @@ impl Options {
         options
     }
 
-    /// Listens for the agents of other nodes, or says why not: a node does without, and only gangs
-    /// that need it cannot have it. None: its gangs are on one machine, and need no port.
+    /// Binds the listener for other agents. A failure is not fatal: it only excludes the node from
+    /// gangs that need the port. Returns `None` if `gang_dir` is set, since no port is needed then.
     pub(super) async fn listen_for_peers(
         &self,
-        own: &Identity,
+        identity: &Identity,
     ) -> Option<Result<Listener, String>> {
         if self.gang_dir.is_some() {
             return None;
         }
-        let Some(at) = self.listen else { return Some(Err("listen is \"none\"".into())) };
-        Some(Listener::bind(at, own).await.map_err(|error| {
-            tracing::warn!(%at, %error, "cannot listen for the agents of other nodes");
-            format!("{at}: {error}")
+        let Some(address) = self.listen else { return Some(Err("listen is \"none\"".into())) };
+        Some(Listener::bind(address, identity).await.map_err(|error| {
+            tracing::warn!(at = %address, %error, "cannot listen for the agents of other nodes");
+            format!("{address}: {error}")
         }))
     }
 
@@ -314,7 +319,7 @@ impl Options {
         }
     }
 
-    /// What looks after packages and copies of inputs.
+    /// The manager of the cache of packages and inputs.
     pub(super) fn cache(&self) -> cache::Keeper {
         cache::Keeper::new(&Paths::new(&self.directory), self.cache_size.map(|size| size.0))
     }
@@ -333,9 +338,10 @@ impl Options {
         }
     }
 
-    /// How people get to volumes: as the accounts that jobs run as here.
+    /// Temporary mounts for users' access to volumes, under the same accounts as their jobs.
     pub(super) fn visits(&self, node: &NodeFile, cgroups: &Support) -> Visits {
-        let (as_agent, roots) = (self.jobs_as_agent, self.root_logins.clone());
+        let as_agent = self.jobs_as_agent;
+        let roots = self.root_logins.clone();
         let dropped_groups = self.dropped_groups(node);
         let policy = AccountPolicy { node: node.name.clone(), as_agent, roots, dropped_groups };
         Visits::new(policy, cgroups.clone(), self.volume_programs.clone())
@@ -350,13 +356,15 @@ impl Options {
         cgroups
     }
 
-    /// The control groups that the machine has for the agent of a node, whatever it does with them.
+    /// The cgroup hierarchies available to the agent of `node`, including controllers that its
+    /// settings leave unused.
     #[must_use]
     pub fn all_cgroups(&self, node: Option<&str>) -> Support {
         self.group_name(node).map_or_else(Support::none, |name| Support::detect(&name))
     }
 
-    /// The name of its control groups; none: it uses none, or is no node yet.
+    /// The name of the agent's cgroup; `None` if cgroups are disabled, or the name depends on a
+    /// node that has not joined yet.
     fn group_name(&self, node: Option<&str>) -> Option<String> {
         match self.cgroup.as_deref() {
             Some("none") => None,
@@ -364,22 +372,22 @@ impl Options {
             None if self.directory == Path::new(Options::DIRECTORY) => {
                 node.map(|node| format!("yard-{node}"))
             }
-            // There may be several on the machine, each of a cluster of its own, and so nodes of
-            // one name: in one group, each would end what the others run.
+            // A machine may run agents of several clusters, whose nodes can have the same name. In
+            // a shared cgroup, each agent would kill the others' jobs.
             None => node.map(|node| {
-                let place = crc32fast::hash(self.directory.as_os_str().as_bytes());
-                format!("yard-{node}-{place:08x}")
+                let directory_hash = crc32fast::hash(self.directory.as_os_str().as_bytes());
+                format!("yard-{node}-{directory_hash:08x}")
             }),
         }
     }
 
-    /// What tells its processes from others.
-    pub(super) fn ours(&self, node: &NodeFile) -> OwnProcesses {
+    /// Identifies the processes that belong to this agent.
+    pub(super) fn own_processes(&self, node: &NodeFile) -> OwnProcesses {
         OwnProcesses::new(self.group_name(Some(&node.name)), self.program.clone())
     }
 }
 
-/// Reads `gpus_fake` and `gpus`. None: the node detects its GPUs.
+/// Reads `gpus_fake` and `gpus`. Returns `None` if the node should detect its GPUs.
 fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
     root.about("Number of fake GPUs, for testing");
     let fake = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
@@ -403,7 +411,7 @@ fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered 
     inventory::Offered { cpus, memory }
 }
 
-/// None: the file does not have the setting.
+/// Returns `None` if the file does not have the setting.
 fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
     root.about("Groups that jobs do not get; default: those equivalent to root, in managed pools");
     let groups =
@@ -428,8 +436,8 @@ fn read_setup(root: &mut Section<'_>) -> setup::Options {
 /// Reads the section `[packages]`.
 fn read_packages(section: &mut Section<'_>) -> packages::Settings {
     section.about("Python package index, or a directory of wheels; default: pip's configuration");
-    let what = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
-    let index = section.optional::<Index>("index", what).map(|index| index.0);
+    let expected = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
+    let index = section.optional::<Index>("index", expected).map(|index| index.0);
     section.about("CA certificates for the index; default: the system's");
     let ca = section.optional::<AbsPath>("ca", "an absolute path");
     packages::Settings { index, ca: ca.map(|path| path.to_string()) }
@@ -450,7 +458,7 @@ impl std::str::FromStr for GroupName {
     }
 }
 
-/// Where packages come from.
+/// A Python package index: a URL or an absolute path.
 struct Index(String);
 
 impl std::str::FromStr for Index {
@@ -459,15 +467,16 @@ impl std::str::FromStr for Index {
     fn from_str(text: &str) -> Result<Index, &'static str> {
         let text = text.trim();
         let is_url = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
-        let is_one = !text.contains(char::is_whitespace);
-        match is_one && (is_url || text.starts_with('/')) {
-            true => Ok(Index(text.into())),
-            false => Err("expected a URL or an absolute path"),
+        let is_single_word = !text.contains(char::is_whitespace);
+        if is_single_word && (is_url || text.starts_with('/')) {
+            Ok(Index(text.into()))
+        } else {
+            Err("expected a URL or an absolute path")
         }
     }
 }
 
-/// What other nodes find a machine by: ranks get it as `MASTER_ADDR`, with a port of their own.
+/// A node's host name or IP address, without a port. Ranks get it as `MASTER_ADDR`.
 struct Host(String);
 
 impl std::str::FromStr for Host {
@@ -484,16 +493,17 @@ impl std::str::FromStr for Host {
             Err(_) if text.contains(':') => return Err("a port is not allowed"),
             Err(_) => {}
         }
-        let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-        match begins && text.len() <= HOST_BYTES_MAX && text.bytes().all(legal) {
-            true => Ok(Host(text.into())),
-            false => Err("not a valid host name"),
+        let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        let has_valid_start = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+        if has_valid_start && text.len() <= HOST_BYTES_MAX && text.bytes().all(is_valid_byte) {
+            Ok(Host(text.into()))
+        } else {
+            Err("not a valid host name")
         }
     }
 }
 
-/// Where the agent listens, if it does.
+/// The `listen` setting: an address, or `none`.
 struct Listen(Option<SocketAddr>);
 
 impl std::str::FromStr for Listen {
@@ -519,7 +529,7 @@ impl std::fmt::Display for Listen {
     }
 }
 
-/// Where a coordinator listens.
+/// A coordinator's address, as `host:port`.
 struct HostPort(String);
 
 impl std::str::FromStr for HostPort {
@@ -534,13 +544,13 @@ impl std::str::FromStr for HostPort {
         if port.parse::<u16>().ok().is_none_or(|port| port == 0) {
             return Err("the port is missing or invalid");
         }
-        // Addresses of version 6 stand in brackets before a port.
+        // An IPv6 address is enclosed in brackets.
         let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         inner.unwrap_or(host).parse::<Host>().map(|_| HostPort(text.into()))
     }
 }
 
-/// A label of a configuration file: what `place.labels` of a job can name.
+/// A node label, which a job can select with `place.labels`.
 struct Label {
     key: String,
     value: String,
@@ -553,7 +563,8 @@ impl std::str::FromStr for Label {
         let (key, value) = text.split_once('=').ok_or("missing =")?;
         let key: LabelKey = key.trim().parse()?;
         let value: LabelValue = value.trim().parse()?;
-        let (key, value) = (key.to_string(), value.to_string());
+        let key = key.to_string();
+        let value = value.to_string();
         if let Some((first, second)) = value.split_once(',').filter(|(_, rest)| rest.contains('='))
         {
             let second = second.trim();
@@ -563,7 +574,7 @@ impl std::str::FromStr for Label {
     }
 }
 
-/// A program that mounts volumes, behind the name that they know it by.
+/// An entry of `volume_programs`: the program's name and its path.
 struct VolumeProgram((String, String));
 
 impl std::str::FromStr for VolumeProgram {
@@ -571,7 +582,8 @@ impl std::str::FromStr for VolumeProgram {
 
     fn from_str(text: &str) -> Result<VolumeProgram, String> {
         let (name, path) = text.split_once('=').ok_or("missing =")?;
-        let (name, path): (Name, AbsPath) = (name.trim().parse()?, path.trim().parse()?);
+        let name: Name = name.trim().parse()?;
+        let path: AbsPath = path.trim().parse()?;
         if path.as_str().len() > PROGRAM_BYTES_MAX {
             return Err(format!("the path is longer than {PROGRAM_BYTES_MAX} bytes"));
         }
@@ -585,14 +597,14 @@ mod tests {
     use yard_health::{Action, Rules};
 
     #[test]
-    fn programs_of_volumes_have_one_name_each() {
-        let told = |text: &str| read(text).map(|options| options.volume_programs);
-        let programs = told("volume_programs = [\"b=/b\", \"a=/a\"]").unwrap();
+    fn volume_programs_need_unique_names_and_valid_paths() {
+        let parse_programs = |text: &str| read(text).map(|options| options.volume_programs);
+        let programs = parse_programs("volume_programs = [\"b=/b\", \"a=/a\"]").unwrap();
         assert_eq!(programs, [("a".into(), "/a".into()), ("b".into(), "/b".into())]);
         let long = format!("volume_programs = [\"a=/{}\"]", "x".repeat(PROGRAM_BYTES_MAX));
         for bad in ["volume_programs = [\"a=/a\", \"a=/b\"]", &long, "volume_programs = [\"a=b\"]"]
         {
-            assert!(told(bad).is_err(), "{bad}");
+            assert!(parse_programs(bad).is_err(), "{bad}");
         }
     }
 
@@ -604,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_of_one_machine_have_control_groups_of_their_own() {
+    fn agents_on_one_machine_get_distinct_cgroups() {
         let name = |text: &str| read(text).unwrap().group_name(Some("n1"));
         assert_eq!(name("").as_deref(), Some("yard-n1"));
         let names = ["", "directory = \"/srv/a\"\n", "directory = \"/srv/b\"\n"].map(name);
@@ -612,31 +624,32 @@ mod tests {
         assert_eq!(different.len(), names.len(), "{names:?}");
         assert_eq!(name("cgroup = \"own\"\n").as_deref(), Some("own"));
         assert_eq!(name("cgroup = \"none\"\n"), None);
-        assert_eq!(read("").unwrap().group_name(None), None, "it is no node yet");
+        assert_eq!(read("").unwrap().group_name(None), None, "the machine has not joined");
     }
 
     #[test]
     fn a_file_is_read_and_an_empty_one_has_defaults() {
-        let bare = read("").unwrap();
+        let defaults = read("").unwrap();
         let directory = PathBuf::from(Options::DIRECTORY);
-        assert_eq!(bare, Options::new(directory, "/usr/bin/yard".into()));
+        assert_eq!(defaults, Options::new(directory, "/usr/bin/yard".into()));
         let text = "directory = \"/d\"\ncoordinators = [\"a:1\", \"b:2\"]\naddress = \"n\"\n\
                     labels = [\"rack=7\", \"disk = fast\"]\ngpus_fake = 2\ncgroup = \"none\"\n\
                     [health]\nevery_ms = 500\ncommand = [\"/c\", \"-x\"]\n\
                     xids = [\"13=restart\"]\n";
-        let found = read(text).unwrap();
-        assert_eq!(found.coordinators, ["a:1", "b:2"]);
-        let labels = [("disk", "fast"), ("rack", "7")].map(|(k, v)| (k.into(), v.into()));
-        assert_eq!((found.labels, found.gpus_fake), (labels.into(), Some(2)));
-        assert_eq!(found.health.every.as_millis(), 500);
-        assert_eq!(found.health.command, ["/c", "-x"]);
+        let options = read(text).unwrap();
+        assert_eq!(options.coordinators, ["a:1", "b:2"]);
+        let labels =
+            [("disk", "fast"), ("rack", "7")].map(|(key, value)| (key.into(), value.into()));
+        assert_eq!((options.labels, options.gpus_fake), (labels.into(), Some(2)));
+        assert_eq!(options.health.every.as_millis(), 500);
+        assert_eq!(options.health.command, ["/c", "-x"]);
         let rules = Rules::new([(13, Action::Restart)]).unwrap();
-        assert_eq!(found.health.rules, rules);
+        assert_eq!(options.health.rules, rules);
         assert_eq!(read("gpus = false\n").unwrap().gpus_fake, Some(0));
     }
 
     #[test]
-    fn what_jobs_and_other_nodes_use_is_what_they_can_name() {
+    fn malformed_values_are_rejected_with_their_line() {
         for (good, bad) in [
             ("address = \"gpu-7.example.org\"", "address = \"10.0.0.17:7100\""),
             ("address = \"10.0.0.17\"", "address = \"http://gpu-7\""),
@@ -665,18 +678,18 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_says_what_it_is_for() {
-        let silent: Vec<_> =
-            Options::settings().into_iter().filter(|one| one.about.is_empty()).collect();
-        assert_eq!(silent, [], "say it with Section::about");
+    fn every_setting_has_a_description() {
+        let undocumented: Vec<_> =
+            Options::settings().into_iter().filter(|setting| setting.about.is_empty()).collect();
+        assert_eq!(undocumented, [], "describe them with Section::about");
     }
 
     #[test]
-    fn every_problem_of_a_file_is_told() {
+    fn every_problem_of_a_file_is_reported() {
         let text = "labels = [\"rack\"]\ngpus_fake = 999\nmaintenance_ms = 5\nadress = \"n\"\n\
                     [health]\nevery_ms = 1\nxids = [\"13=kill\"]\n";
         let error = read(text).unwrap_err();
-        let fields: Vec<_> = error.problems().iter().map(|one| &*one.field).collect();
+        let fields: Vec<_> = error.problems().iter().map(|problem| &*problem.field).collect();
         assert_eq!(
             fields,
             ["labels", "gpus_fake", "maintenance_ms", "adress", "health.every_ms", "health.xids"]

@@ -1,8 +1,8 @@
 //! Powers off an idle VM that has lost its cluster, because then no provider would delete it
 //! (docs/adr/0085).
 //!
-//! **Invariants.** Without `power_off_command`, which only the first boot of a VM sets by default,
-//! nothing here runs. Whatever cannot be checked keeps the node on.
+//! **Invariants.** Nothing here runs without `power_off_command`, which by default only a VM's
+//! first-boot script sets. If a condition cannot be checked, the node stays on.
 
 use crate::limits::{POWER_OFF_AFTER_MS_MAX, REBOOT_ARGUMENTS_MAX};
 use crate::session::{Shared, output};
@@ -17,13 +17,13 @@ use yard_agent_sys::boot_ms;
 use yard_runtime::config::Section;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The default of `power_off_after_ms`. The first-boot script has the same.
+/// The default of `power_off_after_ms`. The first-boot script uses the same value.
 const AFTER_MS: u64 = 3_600_000;
 /// How long an agent tries to reach the coordinators after its start, or after a pause of the VM.
 const RECONNECT_MS: u64 = 60_000;
 /// The longest interval between two checks.
 const CHECK_MS: u64 = 30_000;
-/// When the command is repeated, if the node is still on.
+/// The delay before the command is repeated, if the node is still on.
 const REPEAT: Duration = Duration::from_secs(5 * 60);
 
 /// The settings `power_off_command` and `power_off_after_ms`.
@@ -64,7 +64,7 @@ struct Outage {
     observed_ms: u64,
 }
 
-/// What the node would lose.
+/// The work and data that a power-off would lose.
 #[derive(Clone, Debug, Default)]
 struct Holdings {
     /// Assignments that run, or whose results the cluster has not acknowledged.
@@ -76,7 +76,7 @@ struct Holdings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     Wait,
-    /// The time is over, and the node stays on for this reason.
+    /// The timeout has expired, but the node stays on for this reason.
     StayOn(String),
     PowerOff,
 }
@@ -99,7 +99,7 @@ fn decide(after_ms: u64, outage: Outage, holdings: Holdings) -> Decision {
     }
 }
 
-/// Checks the node until it is stopped.
+/// Monitors the node until `stop` is cancelled.
 pub(super) async fn run(shared: Arc<Shared>, options: Options, stop: CancellationToken) {
     stop.run_until_cancelled(monitor(&shared, &options)).await;
 }
@@ -157,10 +157,10 @@ fn stored_lease_ms(shared: &Shared) -> u64 {
 
 async fn holdings(shared: &Shared) -> Holdings {
     match shared.driver.shares().await {
-        Ok((_, shares)) if shares.is_empty() => {
+        Ok((_, statuses)) if statuses.is_empty() => {
             Holdings { assignments: 0, only_copy: output::only_copy(shared).await }
         }
-        Ok((_, shares)) => Holdings { assignments: shares.len(), only_copy: None },
+        Ok((_, statuses)) => Holdings { assignments: statuses.len(), only_copy: None },
         // The agent is exiting, and jobs may still run.
         Err(_) => Holdings { assignments: 1, only_copy: None },
     }
@@ -175,7 +175,7 @@ async fn power_off(command: &[String]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn after(total_ms: u64, observed_ms: u64, holdings: Holdings) -> Decision {
+    fn decide_after(total_ms: u64, observed_ms: u64, holdings: Holdings) -> Decision {
         decide(AFTER_MS, Outage { total_ms, observed_ms }, holdings)
     }
 
@@ -187,17 +187,17 @@ mod tests {
     #[test]
     fn a_restarted_agent_continues_the_count_but_tries_to_reconnect_first() {
         let idle = Holdings::default;
-        assert_eq!(after(AFTER_MS - 1, AFTER_MS - 1, idle()), Decision::Wait);
-        assert_eq!(after(AFTER_MS, RECONNECT_MS, idle()), Decision::PowerOff);
-        assert_eq!(after(9 * AFTER_MS, RECONNECT_MS - 1, idle()), Decision::Wait);
+        assert_eq!(decide_after(AFTER_MS - 1, AFTER_MS - 1, idle()), Decision::Wait);
+        assert_eq!(decide_after(AFTER_MS, RECONNECT_MS, idle()), Decision::PowerOff);
+        assert_eq!(decide_after(9 * AFTER_MS, RECONNECT_MS - 1, idle()), Decision::Wait);
     }
 
     #[test]
     fn a_job_or_an_only_copy_keeps_the_node_on() {
         let busy = Holdings { assignments: 1, only_copy: None };
-        assert!(matches!(after(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
-        let holder = Holdings { assignments: 0, only_copy: Some("logs".into()) };
+        assert!(matches!(decide_after(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
+        let with_only_copy = Holdings { assignments: 0, only_copy: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());
-        assert_eq!(after(u64::MAX, u64::MAX, holder), expected);
+        assert_eq!(decide_after(u64::MAX, u64::MAX, with_only_copy), expected);
     }
 }

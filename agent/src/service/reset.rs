@@ -1,9 +1,9 @@
-//! Reset of an agent whose directory was put back to an earlier time.
+//! Resets an agent whose directory was restored to an earlier state.
 //!
-//! What it finds there may have ended long ago, and what runs may be missing. So all of it ends
-//! here, and the cluster is told that the machine has booted: it then ends every attempt that it
-//! believes to be here, and gives work again. Each step may be repeated: until the last one is
-//! done, the next agent finds out the same.
+//! Such a directory may list assignments that finished long ago, and lack some that are running. So
+//! all jobs are killed, and the agent reports a new boot id. The cluster then ends every attempt
+//! that it has on this node, and assigns new work. Every step is idempotent: until the last one
+//! completes, the next agent detects the same problem and repeats the reset.
 
 use super::{Options, ServiceError};
 use crate::kill_all::kill_all;
@@ -17,7 +17,8 @@ use yard_core::agent::PersistentState;
 /// Clears the stored state, so that the next agent continues after the last report that the cluster
 /// has received.
 pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
-    let (options, directory) = (options.clone(), options.directory.clone());
+    let options = options.clone();
+    let directory = options.directory.clone();
     tracing::error!(
         directory = %directory.display(),
         heard = %last_received,
@@ -27,15 +28,15 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     let work = move || {
         let node_files = NodeFiles::new(&directory);
         let Some(node) = node_files.node()? else { return Err(ServiceError::NotJoined(directory)) };
-        let ended = kill_all(&directory, &options.all_cgroups(Some(&node.name)))?;
+        let killed = kill_all(&directory, &options.all_cgroups(Some(&node.name)))?;
         let boot = process::boot_id().map_err(ServiceError::Boot)?;
         node_files.save_boot(&BootFile { boot, told: boot.renamed(rand::random()) })?;
-        // It may have left since, and the cluster waits for its word.
+        // The agent may have requested maintenance after the backup; the next one must end it.
         node_files.save_away()?;
         let store = Paths::new(&directory).store();
         Store::replace(&store, &PersistentState::new(boot, node.fence(), last_received))
             .map_err(crate::driver::DriverError::Store)?;
-        tracing::warn!(ended, "node state reset");
+        tracing::warn!(ended = killed, "node state reset");
         Ok(())
     };
     tokio::task::spawn_blocking(work).await.expect("the work does not panic")

@@ -16,7 +16,7 @@ use yard_core::stall::StallReport;
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
-/// Before the first sample, and after one that could not be taken.
+/// The delay before the first sample, and after a failed one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
@@ -24,22 +24,27 @@ pub(super) async fn run(
     series: mpsc::Sender<Sampled>,
     stop: CancellationToken,
 ) {
-    let mut next = RETRY_DELAY;
+    let mut delay = RETRY_DELAY;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(next) => {}
+            () = sleep(delay) => {}
         }
-        // Whoever waits for the driver hears of its end.
-        let Ok((_, shares)) = shared.driver.shares().await else { return };
-        publish_delays(&shared, &shares);
-        let running = |share: &AssignmentStatus| {
-            let runs = share.state == AssignmentState::Running;
-            runs.then_some(Running { id: share.id, position: share.ended, silent: share.silent })
+        // Another task reports that the driver has stopped.
+        let Ok((_, statuses)) = shared.driver.shares().await else { return };
+        publish_delays(&shared, &statuses);
+        let running = |status: &AssignmentStatus| {
+            let is_running = status.state == AssignmentState::Running;
+            is_running.then_some(Running {
+                id: status.id,
+                position: status.ended,
+                silent: status.silent,
+            })
         };
-        let running: Vec<Running> = shares.iter().filter_map(running).collect();
+        let running: Vec<Running> = statuses.iter().filter_map(running).collect();
         let gpus = gpus(&shared.facts.borrow());
-        let (paths, samples) = (shared.paths.clone(), shared.samples.clone());
+        let paths = shared.paths.clone();
+        let samples = shared.samples.clone();
         let taken = tokio::task::spawn_blocking(move || {
             (samples.take(&paths, &running, &gpus), samples.all(&gpus))
         });
@@ -47,7 +52,7 @@ pub(super) async fn run(
             Ok(taken) => taken,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
-                next = RETRY_DELAY;
+                delay = RETRY_DELAY;
                 continue;
             }
         };
@@ -68,25 +73,25 @@ pub(super) async fn run(
                 return;
             }
         }
-        next = taken.next;
+        delay = taken.next;
     }
 }
 
-/// Publishes what assignments wait for, if that has changed.
-fn publish_delays(shared: &Shared, shares: &[AssignmentStatus]) {
-    let place = |share: &AssignmentStatus| {
-        let AssignmentId { allocation, group } = share.id;
-        (share.job.0, allocation.0, group.into(), shared.name.clone())
+/// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
+fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
+    let identifiers = |status: &AssignmentStatus| {
+        let AssignmentId { allocation, group } = status.id;
+        (status.job.0, allocation.0, group.into(), shared.name.clone())
     };
-    let stuck = |share: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node) = place(share);
-        let text = share.stuck.clone()?;
+    let stuck = |status: &AssignmentStatus| {
+        let (job_id, allocation_id, group, node) = identifiers(status);
+        let text = status.stuck.clone()?;
         Some(v1::StuckProcesses { job_id, allocation_id, group, text, node })
     };
-    let preparing = |share: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node) = place(share);
-        let (step, since_wall_ms) = share.preparing.clone()?;
-        let (done_bytes, total_bytes) = shared.images.progress(share.id).unwrap_or_default();
+    let preparing = |status: &AssignmentStatus| {
+        let (job_id, allocation_id, group, node) = identifiers(status);
+        let (step, since_wall_ms) = status.preparing.clone()?;
+        let (done_bytes, total_bytes) = shared.images.progress(status.id).unwrap_or_default();
         Some(v1::PreparingStep {
             job_id,
             allocation_id,
@@ -99,8 +104,8 @@ fn publish_delays(shared: &Shared, shares: &[AssignmentStatus]) {
         })
     };
     let delays = Delays {
-        stuck: shares.iter().filter_map(stuck).take(STUCK_TOLD_MAX).collect(),
-        preparing: shares.iter().filter_map(preparing).take(STUCK_TOLD_MAX).collect(),
+        stuck: statuses.iter().filter_map(stuck).take(STUCK_TOLD_MAX).collect(),
+        preparing: statuses.iter().filter_map(preparing).take(STUCK_TOLD_MAX).collect(),
     };
     shared.delays.send_if_modified(|old| {
         let has_changed = *old != delays;
@@ -109,11 +114,12 @@ fn publish_delays(shared: &Shared, shares: &[AssignmentStatus]) {
     });
 }
 
-/// What the GPUs of the machine do, as last looked at.
+/// The usage of the node's GPUs at the last probe.
 fn gpus(facts: &v1::NodeFacts) -> Gpus {
-    let of = |gpu: &v1::GpuFacts| {
-        let (busy_percent, used_bytes) = (gpu.busy_percent, gpu.memory_used_bytes);
+    let usage_by_uuid = |gpu: &v1::GpuFacts| {
+        let busy_percent = gpu.busy_percent;
+        let used_bytes = gpu.memory_used_bytes;
         (gpu.uuid.clone(), Gpu { busy_percent, used_bytes, is_part: !gpu.parent_uuid.is_empty() })
     };
-    facts.gpus.iter().map(of).collect()
+    facts.gpus.iter().map(usage_by_uuid).collect()
 }

@@ -213,7 +213,7 @@ struct LeaseHandles {
     arbiter: Arbiter,
 }
 
-/// What exists of an agent while it starts.
+/// The parts of the agent that exist while it starts.
 struct Startup {
     node: NodeFile,
     node_files: NodeFiles,
@@ -224,7 +224,7 @@ struct Startup {
     certificates: watch::Sender<u64>,
     fatal: mpsc::Sender<Fatal>,
     lock: FolderLock,
-    /// The listener for other agents, or why there is none; `None`: no port is needed.
+    /// The listener for other agents, or the reason why there is none; `None` if no port is needed.
     listener: Option<Result<Listener, String>>,
 }
 
@@ -286,12 +286,14 @@ impl Startup {
     ) -> Result<Inspection, ServiceError> {
         let boot = self.node_files.boot(process::boot_id().map_err(ServiceError::Boot)?)?;
         let settings = options.inventory(&self.node, boot, self.peer_port());
-        let probe = inventory_report::probe(&settings, &options.health, options.ours(&self.node));
+        let probe =
+            inventory_report::probe(&settings, &options.health, options.own_processes(&self.node));
         let probe = probe.map_err(ServiceError::Threads)?;
         let round = probe.watch().fresh().await;
         let gpu_nodes = round.found.numa_nodes();
         let scan = inventory_report::scan(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
-        let (node, gpus) = (&self.node.name, round.finding.to_string());
+        let node = &self.node.name;
+        let gpus = round.finding.to_string();
         tracing::info!(
             target: LOG_TARGET,
             node,
@@ -370,7 +372,8 @@ impl Startup {
         shared: &Shared,
         status: watch::Sender<Vec<v1::ServedDirectory>>,
     ) {
-        let (cgroups, port) = (self.cgroups.clone(), self.peer_port());
+        let cgroups = self.cgroups.clone();
+        let port = self.peer_port();
         let wanted = shared.file_server.wanted.subscribe();
         let keeper = file_server::Keeper::new(&shared.paths, cgroups, &port, wanted, status);
         self.tasks.spawn("file server", keeper.run(self.tasks.token()));
@@ -492,7 +495,8 @@ impl Startup {
         let eviction =
             cache::enforce_budget(shared.cache.clone(), move || images.spared(), stop.clone());
         self.tasks.spawn("cache", eviction);
-        let (images, cluster) = (shared.images.clone(), shared.cluster.clone());
+        let images = shared.images.clone();
+        let cluster = shared.cluster.clone();
         self.tasks.spawn("images", PoolImages { images, cluster, results }.run(stop));
     }
 }
