@@ -15,8 +15,8 @@ use yard_core::command::{Capability, Inventory, capability};
 use yard_proto::{internal, v1};
 
 pub(super) fn inventory(name: &str) -> Inventory {
-    let device = |at| GpuDevice {
-        uuid: format!("GPU-{name:0>34}-{at}"),
+    let device = |index| GpuDevice {
+        uuid: format!("GPU-{name:0>34}-{index}"),
         model: "h100".into(),
         memory: Bytes(80 << 30),
         mig: None,
@@ -46,11 +46,11 @@ pub(super) fn inventory(name: &str) -> Inventory {
     }
 }
 
-/// What a shim would know.
+/// The state of a simulated shim.
 struct Shim {
     duration_ms: u64,
     usage: UsageReport,
-    /// The tasks to run, and how many of them have started.
+    /// The number of tasks to run, and of those that have started.
     len: u32,
     started: u32,
     /// When the running task exits.
@@ -58,7 +58,7 @@ struct Shim {
 }
 
 impl Shim {
-    /// Ends the running task, and starts the next.
+    /// Finishes the running task, and starts the next unless the assignment was `stopped`.
     fn advance(&mut self, stopped: bool) -> Vec<ShimEvent> {
         let endings = vec![Ending { status: ExitCause::Exited(0), stopped, rank: None }];
         let ended =
@@ -99,7 +99,7 @@ impl Machine {
         }
     }
 
-    /// GPU readings, which on real hardware differ in every report.
+    /// The node's facts. Real GPU readings differ in every report; here only the timestamp does.
     pub(super) fn facts(&self) -> v1::NodeFacts {
         let gpus = self.inventory.devices.iter().map(|device| v1::GpuFacts {
             uuid: device.uuid.clone(),
@@ -184,7 +184,9 @@ impl Machine {
             Action::SignalStop(id) | Action::Kill(id) => {
                 return Some((
                     id,
-                    self.shims.get_mut(&id).map_or(vec![ShimEvent::Reaped], |it| it.advance(true)),
+                    self.shims
+                        .get_mut(&id)
+                        .map_or(vec![ShimEvent::Reaped], |shim| shim.advance(true)),
                 ));
             }
             Action::Release(id) => drop(self.shims.remove(&id)),

@@ -1,8 +1,8 @@
 //! Simulated agents, for benchmarks: thousands fit into one process.
 //!
-//! Certificates, connections, lease renewal, the search for the leader, the automaton and metric
-//! uploads are the agent's own. Hardware and processes are fake, and assignments are not stored.
-//! The node serves neither logs nor its peers.
+//! They use the real code for certificates, connections, lease renewal, leader discovery, the
+//! automaton and metric uploads. Hardware and processes are fake, and assignments are not
+//! persisted. A simulated node serves no logs, and accepts no connections from other nodes.
 
 mod machine;
 mod stream;
@@ -32,17 +32,18 @@ use yard_runtime::identity::{KeyRequest, Token};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, first_contact};
 
-/// A busy coordinator refuses connections without a certificate.
+/// Joins are retried, because a busy coordinator refuses clients that have no certificate yet.
 const JOIN_RETRIES: u32 = 50;
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
 /// How often running jobs are sampled.
-const SAMPLE: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a simulated agent has stopped.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// A node with 64 CPUs and 8 GPUs. A task runs for as many milliseconds as the name of its job ends
-/// with, such as `train-5000`, and otherwise until it is stopped.
+/// A simulated node with 64 CPUs and 8 GPUs. If a job's name ends with a number, as in
+/// `train-5000`, its tasks run for that many milliseconds; otherwise they run until they are
+/// stopped.
 #[derive(Debug)]
 pub struct SimulatedAgent {
     cluster: Arc<Cluster>,
@@ -61,7 +62,8 @@ impl SimulatedAgent {
         name: &str,
         directory: &Path,
     ) -> Result<SimulatedAgent, Error> {
-        let (key, inventory) = (KeyRequest::new()?, machine::inventory(name));
+        let key = KeyRequest::new()?;
+        let inventory = machine::inventory(name);
         let request = JoinRequest {
             request_id: convert::request_id_bytes(RequestId::from_u128(rand::random())),
             token_id: convert::token_id_bytes(token.id),
@@ -101,13 +103,14 @@ impl SimulatedAgent {
     /// Runs until an error that would stop a real agent.
     pub async fn run(self) -> Error {
         let SimulatedAgent { cluster, holder, inventory } = self;
-        let (held, (new_leases, queue)) =
-            (watch::Sender::new(not_held(holder.lease())), mpsc::channel(1));
+        let held = watch::Sender::new(not_held(holder.lease()));
+        let (new_leases, queue) = mpsc::channel(1);
         let machine = Machine::new(inventory);
         let running = machine.usage.subscribe();
         let mut node =
             Node { cluster: &cluster, machine, held: held.subscribe(), new_leases, terms: None };
-        let (terms, leader_relay) = (watch::channel(None).1, watch::channel(None).1);
+        let terms = watch::channel(None).1;
+        let leader_relay = watch::channel(None).1;
         let renewer = LeaseRenewer {
             holder,
             cluster: cluster.clone(),
@@ -124,13 +127,14 @@ impl SimulatedAgent {
 }
 
 async fn upload_samples(cluster: Arc<Cluster>, running: watch::Receiver<Vec<UsageReport>>) {
-    let (mut series, mut uploader) = (SystemSeries::default(), Uploader::default());
+    let mut series = SystemSeries::default();
+    let mut uploader = Uploader::default();
     let mut due = None;
     loop {
-        tokio::time::sleep(SAMPLE).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         series.add(&running.borrow(), yard_agent_sys::wall_ms());
         due = due.into_iter().chain([Instant::now() + sample_delay(&cluster)]).min();
-        if due.take_if(|due| *due < Instant::now() + SAMPLE).is_none() {
+        if due.take_if(|due| *due < Instant::now() + SAMPLE_INTERVAL).is_none() {
             continue;
         }
         let mut request = PutMetricsRequest::default();

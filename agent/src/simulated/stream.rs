@@ -29,7 +29,7 @@ pub(super) struct Node<'a> {
 
 struct Stream {
     out: mpsc::Sender<AgentMessage>,
-    /// Batches of reports so far.
+    /// The number of report batches sent so far.
     sent: u64,
 }
 
@@ -41,21 +41,21 @@ impl Stream {
 
 impl StreamHandler for Node<'_> {
     async fn serve(&mut self, route: &Route, welcomed: &mut Option<Instant>) -> StreamError {
-        let Err(error) = self.work(route, welcomed).await;
+        let Err(error) = self.run_stream(route, welcomed).await;
         error
     }
 }
 
 impl Node<'_> {
-    async fn work(
+    async fn run_stream(
         &mut self,
         route: &Route,
         welcomed: &mut Option<Instant>,
     ) -> Result<Infallible, StreamError> {
         let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut stream = Stream { out, sent: 0 };
-        let (Ping { held_lease_id, fence, .. }, inventory) =
-            (self.ping(0)?, self.machine.inventory.to_payload()?);
+        let Ping { held_lease_id, fence, .. } = self.ping(0)?;
+        let inventory = self.machine.inventory.to_payload()?;
         stream
             .send(Out::Hello(Hello {
                 inventory,
@@ -68,8 +68,9 @@ impl Node<'_> {
         let failed = |status| StreamError::Status(Box::new(status));
         let mut inbound =
             Box::pin(stream::open(self.cluster, route, queue)).await?.map_err(failed)?;
-        let [mut received, mut facts_due] = [Instant::now(); 2];
-        let mut beats = self.cluster.connections.interval_ms.subscribe();
+        let mut received = Instant::now();
+        let mut facts_due = received;
+        let mut heartbeats = self.cluster.connections.interval_ms.subscribe();
         loop {
             let interval = self.cluster.connections.interval();
             let timer_ms = self.machine.timer_ms().map(|ms| ms.saturating_sub(boot_ms()));
@@ -84,7 +85,7 @@ impl Node<'_> {
                     received = Instant::now();
                     welcomed.get_or_insert(received);
                 }
-                Ok(()) = beats.changed() => {
+                Ok(()) = heartbeats.changed() => {
                     let pinged = Instant::now();
                     if pinged > received + SILENT_INTERVALS * interval {
                         return Err(StreamError::Silent);
@@ -119,8 +120,8 @@ impl Node<'_> {
         Ok(Ping { held_lease_id, sent, fence: self.machine.agent.kept().fence.to_payload()? })
     }
 
-    async fn on_message(&mut self, what: In, stream: &Stream) -> Result<(), StreamError> {
-        match what {
+    async fn on_message(&mut self, received: In, stream: &Stream) -> Result<(), StreamError> {
+        match received {
             In::Welcome(welcome) => {
                 self.cluster.learn_lease(welcome.lease_ms);
                 self.machine.unsent.clear();
@@ -129,16 +130,20 @@ impl Node<'_> {
             In::Goodbye(goodbye) => return Err(StreamError::Goodbye(goodbye)),
             In::Reported(up_to) => self.machine.step(Input::Acknowledged(Sequence(up_to.sequence))),
             In::Desired(message) => {
-                let set = Desired::from_payload(&message.payload)?;
+                let desired = Desired::from_payload(&message.payload)?;
                 for detail in &message.details {
-                    let mut all = set.assignments.iter();
-                    let own = all.find(|one| one.id.allocation.0 == detail.allocation_id);
-                    own.into_iter().for_each(|assignment| self.machine.add(assignment, detail));
+                    let assignment = desired
+                        .assignments
+                        .iter()
+                        .find(|assignment| assignment.id.allocation.0 == detail.allocation_id);
+                    if let Some(assignment) = assignment {
+                        self.machine.add(assignment, detail);
+                    }
                 }
-                if set.lease > self.held.borrow().id {
-                    self.new_leases.send(set.lease).await.map_err(|_| StreamError::Closed)?;
+                if desired.lease > self.held.borrow().id {
+                    self.new_leases.send(desired.lease).await.map_err(|_| StreamError::Closed)?;
                 }
-                self.machine.step(Input::Desired(set));
+                self.machine.step(Input::Desired(desired));
             }
             In::Terms(message) => {
                 let terms = Terms::from_payload(&message.payload)?;
