@@ -21,12 +21,13 @@ use yard_runtime::config::Section;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
 /// Derived uids. Neither distributions nor systemd allocate from this range, and it fits an `i32`.
-const DERIVED: Range<u32> = 0x7000_0000..0x7ffe_0000;
+const DERIVED_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 /// Lower uids belong to system accounts.
 const UID_MIN: u32 = 1_000;
 /// The longest name that `useradd` accepts.
 const LOGIN_BYTES_MAX: usize = 32;
-/// Keeps a user without a login away from accounts of the image, which may have `sudo`.
+/// The prefix of default logins. It keeps users out of the accounts of the machine image, which may
+/// have `sudo`.
 const PREFIX: &str = "yard-";
 
 /// The settings `create_accounts` and `account_ids`.
@@ -44,9 +45,10 @@ impl Options {
         let create = root.flag("create_accounts", false);
         root.about("UIDs of created accounts; default: derived from the login");
         let mut ids = BTreeMap::new();
-        for Pin(login, uid) in root.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
+        for PinnedUid(login, uid) in root.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
             if ids.contains_key(&login) || ids.values().any(|other| *other == uid) {
-                let (entry, fix) = (format!("{login}={uid}"), "give each login one UID of its own");
+                let entry = format!("{login}={uid}");
+                let fix = "give each login one UID of its own";
                 root.refuse("account_ids", &entry, "the login or the UID appears twice", fix);
             }
             ids.insert(login, uid);
@@ -55,7 +57,7 @@ impl Options {
     }
 }
 
-/// The creator of a node's accounts.
+/// Creates the accounts of a node.
 #[derive(Debug)]
 pub(crate) struct Accounts {
     ids: BTreeMap<String, u32>,
@@ -64,25 +66,26 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    /// None: this node creates no accounts.
+    /// Returns `None` if this node creates no accounts.
     pub(crate) fn new(options: &Options) -> Option<Arc<Accounts>> {
         let accounts = || Accounts { ids: options.ids.clone(), creating: Mutex::new(()) };
         options.create.then(accounts).map(Arc::new)
     }
 
-    /// Creates an account unless it exists. The error is for the job's owner.
+    /// Creates an account unless it exists. The error message is addressed to the job's owner.
     pub(crate) async fn ensure(self: &Arc<Self>, login: &str) -> Result<(), String> {
-        let (accounts, name) = (self.clone(), login.to_string());
-        let done = tokio::task::spawn_blocking(move || accounts.ensure_blocking(&name)).await;
-        let done = done.unwrap_or_else(|error| Err(error.to_string()));
-        done.map_err(|why| format!("cannot provide the account {login}: {why}"))
+        let accounts = self.clone();
+        let name = login.to_string();
+        let result = tokio::task::spawn_blocking(move || accounts.ensure_blocking(&name)).await;
+        let result = result.unwrap_or_else(|error| Err(error.to_string()));
+        result.map_err(|why| format!("cannot provide the account {login}: {why}"))
     }
 
     fn ensure_blocking(&self, login: &str) -> Result<(), String> {
         let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        let lookup = |errno| format!("the name service failed: {errno}");
+        let lookup_error = |errno| format!("the name service failed: {errno}");
         let pinned = self.ids.get(login).copied();
-        if let Some(user) = User::from_name(login).map_err(lookup)? {
+        if let Some(user) = User::from_name(login).map_err(lookup_error)? {
             return check_existing(user.uid.as_raw(), pinned);
         }
         if !is_valid_login(login) {
@@ -92,13 +95,13 @@ impl Accounts {
             ));
         }
         let uid = pinned.unwrap_or_else(|| derived_uid(login));
-        if let Some(other) = User::from_uid(Uid::from_raw(uid)).map_err(lookup)? {
+        if let Some(other) = User::from_uid(Uid::from_raw(uid)).map_err(lookup_error)? {
             return Err(format!(
                 "its UID {uid} belongs to {}; set another in account_ids in agent.toml",
                 other.name
             ));
         }
-        // The home comes first: an account that exists is not completed later.
+        // Create the home first: once the account exists, no later call would create it.
         let home = Path::new("/home").join(login);
         create_home(&home, uid)?;
         add_user(login, uid, &home)?;
@@ -107,7 +110,7 @@ impl Accounts {
     }
 }
 
-/// The login of a user who has none.
+/// The default login for a user who has none configured.
 pub(crate) fn default_login(user: &str) -> String {
     let plain = format!("{PREFIX}{user}");
     if is_valid_login(&plain) {
@@ -118,16 +121,17 @@ pub(crate) fn default_login(user: &str) -> String {
 }
 
 /// An entry of `account_ids`.
-struct Pin(String, u32);
+struct PinnedUid(String, u32);
 
-impl FromStr for Pin {
+impl FromStr for PinnedUid {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Pin, &'static str> {
+    fn from_str(text: &str) -> Result<PinnedUid, &'static str> {
         let (login, uid) = text.split_once('=').ok_or("missing =")?;
-        let (login, uid) = (login.trim(), uid.trim().parse().ok().filter(|uid| !is_system(*uid)));
+        let login = login.trim();
+        let uid = uid.trim().parse().ok().filter(|uid| !is_system(*uid));
         match (is_valid_login(login), uid) {
-            (true, Some(uid)) => Ok(Pin(login.into(), uid)),
+            (true, Some(uid)) => Ok(PinnedUid(login.into(), uid)),
             (false, _) => Err("not a valid name for a new account"),
             (true, None) => Err("expected a UID from 1000 to 2147483647, except 65533 to 65535"),
         }
@@ -139,16 +143,18 @@ fn is_system(uid: u32) -> bool {
 }
 
 fn is_valid_login(login: &str) -> bool {
-    let first = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
-    let rest = |byte: u8| first(byte) || byte.is_ascii_digit() || b".-".contains(&byte);
-    let is_valid = login.bytes().next().is_some_and(first) && login.bytes().all(rest);
+    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
+    let is_valid_byte =
+        |byte: u8| is_valid_first(byte) || byte.is_ascii_digit() || b".-".contains(&byte);
+    let is_valid =
+        login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
     is_valid && login.len() <= LOGIN_BYTES_MAX && login != "root"
 }
 
 /// This function must never change: files on shared volumes are owned by its results.
 fn derived_uid(login: &str) -> u32 {
     let [a, b, c, d, ..] = hash(login);
-    DERIVED.start + u32::from_be_bytes([a, b, c, d]) % (DERIVED.end - DERIVED.start)
+    DERIVED_UIDS.start + u32::from_be_bytes([a, b, c, d]) % (DERIVED_UIDS.end - DERIVED_UIDS.start)
 }
 
 fn hash(text: &str) -> Hash {
@@ -157,7 +163,8 @@ fn hash(text: &str) -> Hash {
     hash.finish()
 }
 
-/// A login may coincide with an account that a stock image has for one of its services.
+/// Checks that an existing account is usable: a login may coincide with a system account of the
+/// machine image.
 fn check_existing(uid: u32, pinned: Option<u32>) -> Result<(), String> {
     if is_system(uid) {
         return Err(format!(
@@ -200,9 +207,10 @@ fn add_user(login: &str, uid: u32, home: &Path) -> Result<(), String> {
     }
     command.arg("--home-dir").arg(home).args(["--uid", &uid.to_string(), "--", login]);
     let output = command.output().map_err(|error| format!("cannot run useradd: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ")),
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "))
     }
 }
 
@@ -213,7 +221,7 @@ mod tests {
     #[test]
     fn uids_are_the_same_in_every_release() {
         assert_eq!(derived_uid("ann"), 2_040_094_221);
-        assert!(!is_system(DERIVED.start) && !is_system(DERIVED.end));
+        assert!(!is_system(DERIVED_UIDS.start) && !is_system(DERIVED_UIDS.end));
     }
 
     #[test]
@@ -231,9 +239,9 @@ mod tests {
             assert!(!is_valid_login(login), "{login}");
         }
         for pin in ["ann=0", "ann=999", "ann=65534", "ann=4294967295", "ann", "root=1001"] {
-            assert!(pin.parse::<Pin>().is_err(), "{pin}");
+            assert!(pin.parse::<PinnedUid>().is_err(), "{pin}");
         }
-        assert!("ann = 1000".parse::<Pin>().is_ok());
+        assert!("ann = 1000".parse::<PinnedUid>().is_ok());
         assert!(check_existing(1, None).is_err() && check_existing(1_001, Some(1_002)).is_err());
         assert!(check_existing(1_001, None).is_ok());
     }

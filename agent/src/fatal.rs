@@ -1,11 +1,11 @@
-//! Errors that end the agent.
+//! Errors that stop the agent.
 
 use yard_agent_base::node_files::NodeFilesError;
 
-/// Why a part of the agent ends all of it.
+/// An error of one task that stops the whole agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fatal {
-    /// The driver has ended; why, it says itself.
+    /// The driver has stopped. Its own result gives the cause.
     #[error("the agent's event loop has stopped")]
     Driver,
     /// A file of the agent cannot be written.

@@ -1,8 +1,9 @@
-//! `yard agent join`: a machine becomes a node.
+//! `yard agent join`: registers a machine as a node of a cluster.
 //!
-//! The token names the cluster's CAs; a server that does not show them hears nothing, the secret
-//! least of all. The request and its key are on disk before it is sent: a retry, also after a
-//! crash, asks for the very same and finds the same node. With another key it would be refused.
+//! The token pins the cluster's CAs, and nothing is sent to a server that does not present them,
+//! least of all the secret. The request and its key are stored before they are sent, so a retry,
+//! even after a crash, sends the same request and gets the same node. A retry with another key
+//! would be refused.
 
 use crate::cluster::link;
 use crate::cluster::roster::Roster;
@@ -30,36 +31,36 @@ use yard_runtime::files::{FileError, FolderLock};
 use yard_runtime::identity::{IdentityError, KeyRequest, Principal, Token, TokenKind};
 use yard_runtime::tls::{BootstrapError, ClientTls, first_contact};
 
-/// How long a member may take to let a machine in.
-const ANSWER: Duration = Duration::from_secs(15);
-/// The first and the longest wait before the next round of tries.
-const WAIT_MS: (u64, u64) = (100, 2_000);
+/// How long a coordinator may take to answer a join request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The initial and the maximum delay between rounds of attempts, in milliseconds.
+const BACKOFF_MS: (u64, u64) = (100, 2_000);
 
-/// The key of a request, beside it.
+/// The file with the private key of a pending request, next to the request's own file.
 const KEY_FILE: &str = "join.key";
 
-/// What it takes to join.
+/// The settings of `yard agent join`.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The agent's directory; absolute.
     pub directory: PathBuf,
-    /// The token.
+    /// The join token.
     pub token: Token,
-    /// Where members may be: `host:port`.
+    /// The coordinators to try, as `host:port`.
     pub addresses: Vec<String>,
-    /// The name that the node is to have.
+    /// The name to give the node.
     pub name: String,
-    /// Address that other nodes reach this one by; none: its host name.
+    /// The address at which other nodes reach this one; `None`: its host name.
     pub address: Option<String>,
     /// Labels, sorted by key.
     pub labels: Vec<(String, String)>,
-    /// Pretend to have so many GPUs: for `yard dev` alone.
+    /// The number of fake GPUs to report, for `yard dev` only.
     pub gpus_fake: Option<u16>,
     /// Resources to report instead of the detected ones.
     pub offered: inventory::Offered,
-    /// How GPUs are asked for.
+    /// The settings for probing GPUs.
     pub health: health::Options,
-    /// How long to go on when nobody answers.
+    /// How long to retry while no coordinator accepts the request.
     pub patience: Duration,
 }
 
@@ -68,9 +69,9 @@ pub struct Options {
 pub struct Joined {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Its number.
+    /// The node's id.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
 }
 
@@ -80,10 +81,10 @@ impl From<NodeFile> for Joined {
     }
 }
 
-/// Who the machine is, if it has joined.
+/// The node that an agent's directory belongs to, or `None` if the machine has not joined.
 ///
 /// # Errors
-/// If the file that says so cannot be read.
+/// If the node file cannot be read.
 pub fn joined(directory: &Path) -> Result<Option<Joined>, JoinError> {
     Ok(NodeFiles::new(directory).node()?.map(Joined::from))
 }
@@ -91,16 +92,16 @@ pub fn joined(directory: &Path) -> Result<Option<Joined>, JoinError> {
 /// Why a machine did not join.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// There can be no thread.
+    /// A thread cannot be spawned.
     #[error("cannot start a thread")]
     Threads(#[source] std::io::Error),
-    /// The token is for something else.
+    /// The token is not a join token.
     #[error("this token is not a node join token; create one with `yard node invite`")]
     OtherToken,
     /// Too many addresses, or none.
     #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
-    /// The directory is that of a node already.
+    /// The directory already belongs to a node.
     #[error(
         "{directory} belongs to node {name} of cluster {cluster}; move it away to join as a \
          new node"
@@ -113,45 +114,45 @@ pub enum JoinError {
         /// Its cluster.
         cluster: ClusterId,
     },
-    /// An agent runs there, or another one joins.
+    /// An agent or another join is using the directory.
     #[error("the agent's directory is in use")]
     InUse(#[source] FileError),
-    /// A file of the agent failed.
+    /// One of the agent's files cannot be read or written.
     #[error("cannot save the node's state")]
     NodeFiles(#[from] NodeFilesError),
-    /// The machine cannot be described.
+    /// Hardware detection failed.
     #[error("cannot detect this machine's hardware")]
     Inventory(#[from] InventoryError),
-    /// The inventory is longer than any machine's.
+    /// The inventory exceeds the message size limit.
     #[error("cannot join: this node's inventory exceeds the message size limit")]
     Payload(#[from] PayloadError),
-    /// No key.
+    /// The private key cannot be generated or saved.
     #[error("cannot generate a private key")]
     Key(#[source] IdentityError),
-    /// Whoever answers there is not the cluster of the token. The secret was not sent.
+    /// The server does not belong to the token's cluster. The secret was not sent.
     #[error("cannot verify the coordinator, so the secret was not sent")]
     Foreign(#[source] BootstrapError),
-    /// Nobody let the machine in, in all the time that was given.
+    /// No coordinator accepted the request before the deadline.
     #[error("cannot join: no coordinator accepted the request in time: {last}")]
     Nobody {
-        /// The last that was heard.
+        /// The last error.
         last: String,
     },
-    /// The cluster refuses.
-    #[error("the cluster refused the join request: {}{}", .0.message, page(&.0.reason))]
+    /// The cluster refused the request.
+    #[error("the cluster refused the join request: {}{}", .0.message, code_suffix(&.0.reason))]
     Refused(Box<Refused>),
-    /// What the cluster answered cannot be used.
+    /// The certificate in the response is unusable.
     #[error("cannot use the certificate from the coordinator")]
     Certificate(#[source] Box<dyn Error + Send + Sync>),
-    /// The answer is not whole.
+    /// The response is malformed.
     #[error("cannot read the coordinator's response: {0}")]
     Convert(#[from] ConvertError),
-    /// The answer speaks of somebody else.
+    /// The response and its certificate name different principals.
     #[error("the coordinator's response is for {found}, but the certificate is for {certified}")]
     Mixed {
-        /// Of the answer.
+        /// The principal in the response.
         found: Principal,
-        /// Of the certificate.
+        /// The principal in the certificate.
         certified: Principal,
     },
 }
@@ -162,21 +163,21 @@ impl From<CertificateError> for JoinError {
     }
 }
 
-fn page(code: &str) -> String {
+fn code_suffix(code: &str) -> String {
     if code.is_empty() { String::new() } else { format!(" ({code})") }
 }
 
-/// Joins, or finds out that the machine has joined with this token before.
+/// Joins the cluster. Returns the existing node if the machine has already joined with this token.
 ///
 /// # Errors
-/// If it did not join. It may be tried again with the same token.
+/// If the join fails. It can be retried with the same token.
 pub async fn join(options: Options) -> Result<Joined, JoinError> {
     if options.token.kind != TokenKind::Join {
         return Err(JoinError::OtherToken);
     }
     let count = options.addresses.len();
-    let legal = |address: &String| address.len() <= LABEL_BYTES_MAX + 6;
-    if count == 0 || count > MEMBERS_MAX || !options.addresses.iter().all(legal) {
+    let is_valid = |address: &String| address.len() <= LABEL_BYTES_MAX + 6;
+    if count == 0 || count > MEMBERS_MAX || !options.addresses.iter().all(is_valid) {
         return Err(JoinError::Addresses(count));
     }
     let node_files = NodeFiles::create(&options.directory)?;
@@ -185,36 +186,43 @@ pub async fn join(options: Options) -> Result<Joined, JoinError> {
         if node.token == options.token.id {
             return Ok(node.into());
         }
-        let (name, cluster) = (node.name, node.cluster);
-        return Err(JoinError::Taken { directory: options.directory, name, cluster });
+        return Err(JoinError::Taken {
+            directory: options.directory,
+            name: node.name,
+            cluster: node.cluster,
+        });
     }
-    let request = request(&node_files, &options).await?;
-    let answer = ask_all(&options, &request).await?;
-    keep(&node_files, &options, request, answer)
+    let request = load_or_create_request(&node_files, &options).await?;
+    let accepted = send_with_retries(&options, &request).await?;
+    store_identity(&node_files, &options, request, accepted)
 }
 
-/// A request to join, and the key that it is for.
+/// A join request and its private key.
 struct Request {
     file: JoinFile,
     key: KeyRequest,
 }
 
-/// The request of an earlier try with this token, or a new one, which is then on disk.
-async fn request(node_files: &NodeFiles, options: &Options) -> Result<Request, JoinError> {
-    let (token, key_file) = (options.token.id, node_files.folder().join(KEY_FILE));
-    if let Some(file) = node_files.join()?.filter(|found| found.token == token) {
-        // An earlier version left none.
+/// Loads the pending request for this token, or creates and stores a new one.
+async fn load_or_create_request(
+    node_files: &NodeFiles,
+    options: &Options,
+) -> Result<Request, JoinError> {
+    let token = options.token.id;
+    let key_file = node_files.folder().join(KEY_FILE);
+    if let Some(file) = node_files.join()?.filter(|pending| pending.token == token) {
+        // Earlier versions did not store the key.
         let key = KeyRequest::load(&key_file).or_else(|_| new_key(&key_file))?;
         return Ok(Request { file, key });
     }
-    let look = inventory::Options {
+    let scan_options = inventory::Options {
         root: options.directory.clone(),
         address: options.address.clone(),
         program: None,
         labels: options.labels.clone(),
         gpus_fake: options.gpus_fake,
         node: options.name.clone(),
-        // A later one is told by its agent, and so is what its configuration keeps back.
+        // Once it runs, the agent reports its own version and its configured memory reserve.
         version: env!("CARGO_PKG_VERSION").into(),
         memory_reserve: None,
         offered: options.offered,
@@ -224,17 +232,17 @@ async fn request(node_files: &NodeFiles, options: &Options) -> Result<Request, J
         shared_dir: None,
         volume_programs: Vec::new(),
     };
-    let ours = OwnProcesses::new(None, PathBuf::new());
-    let probe =
-        inventory_report::probe(&look, &options.health, ours).map_err(JoinError::Threads)?;
-    let found = probe.watch().fresh().await.found.clone();
-    let gpu_nodes = found.numa_nodes();
-    let facts = inventory_report::scan(&look, &Support::none(), found.devices, gpu_nodes).await?;
+    let own_processes = OwnProcesses::new(None, PathBuf::new());
+    let probe = inventory_report::probe(&scan_options, &options.health, own_processes)
+        .map_err(JoinError::Threads)?;
+    let gpus = probe.watch().fresh().await.found.clone();
+    let gpu_nodes = gpus.numa_nodes();
+    let facts =
+        inventory_report::scan(&scan_options, &Support::none(), gpus.devices, gpu_nodes).await?;
     let request = RequestId::from_u128(rand::random());
-    let (name, inventory) = (options.name.clone(), facts.inventory);
-    let file = JoinFile { token, request, name, inventory };
+    let file = JoinFile { token, request, name: options.name.clone(), inventory: facts.inventory };
     let key = new_key(&key_file)?;
-    // Last: with it the request is complete.
+    // Saved last: this file marks the request as complete.
     node_files.save_join(&file)?;
     Ok(Request { file, key })
 }
@@ -245,51 +253,55 @@ fn new_key(file: &Path) -> Result<KeyRequest, JoinError> {
     Ok(key)
 }
 
-/// What a member gave.
-struct Answer {
+/// A coordinator's response, and the TLS client that verified the coordinator.
+struct Accepted {
     response: JoinResponse,
     tls: std::sync::Arc<ClientTls>,
 }
 
-/// Why one member did not let the machine in.
+/// Why a join attempt at one coordinator failed.
 enum Failure {
-    /// It is no use to go on.
+    /// Retrying cannot help.
     Final(JoinError),
-    /// Another member, or a later time, may do.
-    Again(String),
+    /// Another coordinator, or a later attempt, may succeed.
+    Retryable(String),
 }
 
-async fn ask_all(options: &Options, request: &Request) -> Result<Answer, JoinError> {
-    let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
-    let begun = Instant::now();
+async fn send_with_retries(options: &Options, request: &Request) -> Result<Accepted, JoinError> {
+    let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
+    let started_at = Instant::now();
     loop {
         let mut last = String::new();
         for address in &options.addresses {
-            match ask(options, request, address).await {
-                Ok(answer) => return Ok(answer),
+            match send_request(options, request, address).await {
+                Ok(accepted) => return Ok(accepted),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Again(text)) => last = text,
+                Err(Failure::Retryable(text)) => last = text,
             }
         }
         let wait = backoff.next(rand::random());
-        if begun.elapsed() + wait > options.patience {
+        if started_at.elapsed() + wait > options.patience {
             return Err(JoinError::Nobody { last });
         }
         sleep(wait).await;
     }
 }
 
-async fn ask(options: &Options, request: &Request, address: &str) -> Result<Answer, Failure> {
+async fn send_request(
+    options: &Options,
+    request: &Request,
+    address: &str,
+) -> Result<Accepted, Failure> {
     let contact = first_contact(address, options.token.fingerprint).await;
     let (channel, tls) = contact.map_err(|error| match error {
         BootstrapError::Foreign { .. } => Failure::Final(JoinError::Foreign(error)),
-        BootstrapError::Unreachable { .. } => Failure::Again(error.to_string()),
+        BootstrapError::Unreachable { .. } => Failure::Retryable(error.to_string()),
     })?;
-    let message = message(options, request).map_err(Failure::Final)?;
-    let asked = timeout(ANSWER, link::bounded(channel).join(message)).await;
-    match asked {
-        Err(_) => Err(Failure::Again(format!("{address} does not respond"))),
-        Ok(Ok(response)) => Ok(Answer { response: response.into_inner(), tls }),
+    let message = join_message(options, request).map_err(Failure::Final)?;
+    let result = timeout(RESPONSE_TIMEOUT, link::bounded(channel).join(message)).await;
+    match result {
+        Err(_) => Err(Failure::Retryable(format!("{address} does not respond"))),
+        Ok(Ok(response)) => Ok(Accepted { response: response.into_inner(), tls }),
         Ok(Err(status)) => match status.code() {
             Code::Unavailable
             | Code::DeadlineExceeded
@@ -298,14 +310,14 @@ async fn ask(options: &Options, request: &Request, address: &str) -> Result<Answ
             | Code::ResourceExhausted
             | Code::Unknown
             | Code::Internal => {
-                Err(Failure::Again(format!("{address}: {}", link::describe_status(&status))))
+                Err(Failure::Retryable(format!("{address}: {}", link::describe_status(&status))))
             }
             _ => Err(Failure::Final(JoinError::Refused(Box::new(Refused::read(&status))))),
         },
     }
 }
 
-fn message(
+fn join_message(
     options: &Options,
     Request { file: request, key }: &Request,
 ) -> Result<JoinRequest, JoinError> {
@@ -320,19 +332,20 @@ fn message(
     })
 }
 
-/// Writes down who the machine is now.
-fn keep(
+/// Verifies the response, and stores the node's identity.
+fn store_identity(
     node_files: &NodeFiles,
     options: &Options,
     Request { file: request, key }: Request,
-    Answer { response, tls }: Answer,
+    Accepted { response, tls }: Accepted,
 ) -> Result<Joined, JoinError> {
     let missing = CertificateError::Missing;
     let trust = tls.learned().ok_or(missing("authority"))?;
     let certificate = response.certificate.as_ref().ok_or(missing("certificate"))?;
     let identity = certificate::complete(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
-    let (found, certified) = (Principal::Node(node), identity.peer().principal);
+    let found = Principal::Node(node);
+    let certified = identity.peer().principal;
     if found != certified {
         return Err(JoinError::Mixed { found, certified });
     }
@@ -359,10 +372,10 @@ fn keep(
         addresses: options.addresses.clone(),
         is_managed: response.is_managed,
     };
-    // Last: with it the machine has joined.
+    // Saved last: this file marks the machine as joined.
     node_files.save_node(&file)?;
     node_files.remove_join()?;
-    // The identity has the key now. A copy that stays in this folder tells nobody more.
+    // The key is now part of the identity, in the same directory, so a leftover copy is harmless.
     std::fs::remove_file(node_files.folder().join(KEY_FILE)).ok();
     Ok(file.into())
 }

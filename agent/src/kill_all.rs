@@ -1,8 +1,8 @@
-//! Kills everything that an agent without a process has left running: for machines that leave a
-//! cluster, and for clusters of one machine that are stopped as a whole.
+//! Kills all processes that a stopped agent has left running. Used when a node leaves its cluster,
+//! when an agent is reset, and when a single-machine cluster is stopped.
 //!
-//! Shims die first: what they have not recorded then counts as lost with the machine, so that no
-//! job is billed for it.
+//! Shims are killed first, so that the exits of their ranks are not recorded. Those attempts then
+//! count as lost with the node, rather than as failures of their jobs.
 
 use crate::driver::Orphans;
 use crate::file_server;
@@ -24,21 +24,21 @@ use yard_agent_shim::shim::record::History;
 use yard_agent_volumes::mounts;
 use yard_core::agent::AssignmentId;
 
-/// How long the kernel may take to end what was killed.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks at what is left.
-const LOOK: Duration = Duration::from_millis(10);
+/// How long killed processes may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between checks for remaining processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why something may still run.
+/// Why some processes may still be running.
 #[derive(Debug, Error)]
 pub enum KillAllError {
     /// The shims cannot be listed.
     #[error("cannot list the shims in {}", .0.display())]
     List(PathBuf, #[source] io::Error),
-    /// The deadlines of the shims that ended cannot be removed.
+    /// The lease file cannot be removed.
     #[error("cannot remove {}", .0.display())]
     Lease(PathBuf, #[source] io::Error),
-    /// The kernel does not end a process; it may hang in a file system.
+    /// Killed processes have not exited; they may be blocked on a file system.
     #[error(
         "{0} assignments in {path} are still running after being killed; a process may be \
          blocked on a file system",
@@ -47,72 +47,79 @@ pub enum KillAllError {
     Left(usize, PathBuf),
 }
 
-/// Kills every shim and rank of an agent's directory, and waits until they are gone. The agent
-/// itself must not run. `cgroups` are those that it used. Returns how many assignments were ended.
+/// Kills every shim and rank of an agent's directory, and waits until they have exited. The agent
+/// must not be running. `cgroups` are the hierarchies that it used. Returns the number of
+/// assignments that had processes to kill.
 ///
 /// # Errors
-/// If the directory cannot be read, or processes do not end.
+/// If the directory cannot be read, or processes do not exit.
 pub fn kill_all(directory: &Path, cgroups: &Support) -> Result<usize, KillAllError> {
-    let left = assignments(directory)?.into_iter();
-    let mut left: Vec<Left> = left.map(|(id, at)| Left::new(id, at)).collect();
-    let mut ended = end_all(&mut left);
-    let end = Instant::now() + PATIENCE;
-    while !left.is_empty() {
-        if Instant::now() > end {
-            return Err(KillAllError::Left(left.len(), directory.to_path_buf()));
+    let remaining = assignments(directory)?.into_iter();
+    let mut remaining: Vec<KillTarget> =
+        remaining.map(|(id, shim_path)| KillTarget::new(id, shim_path)).collect();
+    let mut killed = kill_round(&mut remaining);
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    while !remaining.is_empty() {
+        if Instant::now() > deadline {
+            return Err(KillAllError::Left(remaining.len(), directory.to_path_buf()));
         }
-        std::thread::sleep(LOOK);
-        ended += end_all(&mut left);
+        std::thread::sleep(POLL_INTERVAL);
+        killed += kill_round(&mut remaining);
     }
     let paths = Paths::new(directory);
     file_server::kill(&paths);
-    end_strays(directory, cgroups, end)?;
+    kill_untracked(directory, cgroups, deadline)?;
     mounts::end_all(&paths);
     secret_files::sweep(paths.root(), |_| false);
-    forget_maintenance(directory)?;
-    Ok(ended)
+    remove_lease_file(directory)?;
+    Ok(killed)
 }
 
-/// Ends the file server of an agent's directory, which outlives the agent.
+/// Kills the file server of an agent's directory, which outlives the agent.
 pub fn end_file_server(directory: &Path) {
     file_server::kill(&Paths::new(directory));
 }
 
-/// Kills what the directory does not know of: it may have been put back to an earlier time.
-fn end_strays(directory: &Path, cgroups: &Support, end: Instant) -> Result<(), KillAllError> {
+/// Kills processes that the directory has no record of, as after a restore from a backup.
+fn kill_untracked(
+    directory: &Path,
+    cgroups: &Support,
+    deadline: Instant,
+) -> Result<(), KillAllError> {
     loop {
-        let strays = match cgroups.is_there() {
-            true => cgroups.members(),
-            // Elsewhere the mark says nothing: anybody may carry it.
-            false => marked(directory),
+        let untracked = if cgroups.is_there() {
+            cgroups.members()
+        } else {
+            // Any process can forge the mark, so it is used only without cgroups.
+            marked_processes(directory)
         };
-        if strays.is_empty() {
+        if untracked.is_empty() {
             return Ok(());
         }
-        if Instant::now() > end {
-            return Err(KillAllError::Left(strays.len(), directory.to_path_buf()));
+        if Instant::now() > deadline {
+            return Err(KillAllError::Left(untracked.len(), directory.to_path_buf()));
         }
-        process::kill_all(&strays);
-        std::thread::sleep(LOOK);
+        process::kill_all(&untracked);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Ranks of this directory, and before them their shims.
-fn marked(directory: &Path) -> Vec<i32> {
+/// The pids of the ranks that carry this directory's mark, preceded by those of their shims.
+fn marked_processes(directory: &Path) -> Vec<i32> {
     let mut ranks = process::marked_below(&launch::mark_below(directory));
     let parents = ranks.iter().filter_map(|pid| Some(process::stat(*pid)?.parent));
-    let mut all: Vec<i32> = parents.filter(|pid| process::runs_as(*pid, "shim")).collect();
-    all.append(&mut ranks);
-    all
+    let mut pids: Vec<i32> = parents.filter(|pid| process::runs_as(*pid, "shim")).collect();
+    pids.append(&mut ranks);
+    pids
 }
 
-/// How many assignments of an agent's directory have a shim that lives, whether or not the agent
-/// runs.
+/// The number of assignments in an agent's directory that have a live shim, whether or not the
+/// agent is running.
 ///
 /// # Errors
 /// If the directory cannot be read.
 pub fn count_alive(directory: &Path) -> Result<usize, KillAllError> {
-    Ok(assignments(directory)?.iter().filter(|(_, at)| is_alive(at)).count())
+    Ok(assignments(directory)?.iter().filter(|(_, shim_path)| is_alive(shim_path)).count())
 }
 
 /// The assignments of an agent's directory.
@@ -129,9 +136,9 @@ fn assignments(directory: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, KillAll
     Ok(found.collect())
 }
 
-/// Nobody lives on the time that was granted when the agent left, so that the next agent can give
-/// it back.
-fn forget_maintenance(directory: &Path) -> Result<(), KillAllError> {
+/// Removes the lease file. No rank depends on the maintenance window any more, so the next agent
+/// can end it.
+fn remove_lease_file(directory: &Path) -> Result<(), KillAllError> {
     let lease = Paths::new(directory).lease();
     match std::fs::remove_file(&lease) {
         Ok(()) => Ok(()),
@@ -141,61 +148,65 @@ fn forget_maintenance(directory: &Path) -> Result<(), KillAllError> {
 }
 
 /// Whether a shim holds the lock of its directory.
-fn is_alive(at: &Path) -> bool {
-    File::open(at.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err())
+fn is_alive(shim_path: &Path) -> bool {
+    File::open(shim_path.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err())
 }
 
-/// An assignment of which something may be left.
-struct Left {
+/// An assignment that may still have processes.
+struct KillTarget {
     id: AssignmentId,
-    at: PathBuf,
+    shim_path: PathBuf,
     had_shim: bool,
-    /// What there is without its shim; none: that was not looked at yet.
+    /// Its processes after the shim's death; `None` until they are first scanned for.
     orphans: Option<Orphans>,
 }
 
-/// Kills what there is of these, and forgets those that are gone. Returns of how many of them there
-/// was something to kill.
-fn end_all(left: &mut Vec<Left>) -> usize {
-    let gone = left.extract_if(.., Left::end);
-    gone.filter(|one| one.had_shim || one.orphans.as_ref().is_some_and(Orphans::has_killed)).count()
+/// Kills the processes of these assignments, and removes those that have none left from the list.
+/// Returns how many of the removed ones had a process to kill.
+fn kill_round(remaining: &mut Vec<KillTarget>) -> usize {
+    let finished = remaining.extract_if(.., KillTarget::kill);
+    finished
+        .filter(|target| {
+            target.had_shim || target.orphans.as_ref().is_some_and(Orphans::has_killed)
+        })
+        .count()
 }
 
-impl Left {
-    fn new(id: AssignmentId, at: PathBuf) -> Left {
-        Left { id, at, had_shim: false, orphans: None }
+impl KillTarget {
+    fn new(id: AssignmentId, shim_path: PathBuf) -> KillTarget {
+        KillTarget { id, shim_path, had_shim: false, orphans: None }
     }
 
-    /// Kills what there is of it. Returns whether nothing was left.
-    fn end(&mut self) -> bool {
-        if is_alive(&self.at) {
+    /// Kills the shim, or else its orphans. Returns true once no process remains.
+    fn kill(&mut self) -> bool {
+        if is_alive(&self.shim_path) {
             self.had_shim = true;
-            if let Some(shim) = shim_of(&self.at) {
+            if let Some(shim) = shim_pid(&self.shim_path) {
                 process::kill_all(&[shim]);
             }
             return false;
         }
         if self.orphans.is_none() {
-            self.orphans = orphans(self.id, &self.at);
+            self.orphans = orphans(self.id, &self.shim_path);
         }
         // A shim that could not read its orders started nothing.
         self.orphans.as_mut().is_none_or(Orphans::kill)
     }
 }
 
-/// What a dead shim has left.
-fn orphans(id: AssignmentId, at: &Path) -> Option<Orphans> {
-    let orders = Orders::from_bytes(&std::fs::read(at.join(DETAIL)).ok()?).ok()?;
-    let history = History::read(&at.join(RECORD)).unwrap_or_default();
-    let this_boot = history.boot == Some(orders.settings.boot);
-    let mains = if this_boot { history.processes } else { Vec::new() };
+/// The orphans of a dead shim; `None` if its orders cannot be read.
+fn orphans(id: AssignmentId, shim_path: &Path) -> Option<Orphans> {
+    let orders = Orders::from_bytes(&std::fs::read(shim_path.join(DETAIL)).ok()?).ok()?;
+    let history = History::read(&shim_path.join(RECORD)).unwrap_or_default();
+    let is_same_boot = history.boot == Some(orders.settings.boot);
+    let main_processes = if is_same_boot { history.processes } else { Vec::new() };
     let group = orders.settings.cgroups().find(&tag(id));
-    Some(Orphans::new(group, launch::mark(&orders.settings, &tag(id)), mains))
+    Some(Orphans::new(group, launch::mark(&orders.settings, &tag(id)), main_processes))
 }
 
-/// Who listens on the socket of a shim.
-fn shim_of(at: &Path) -> Option<i32> {
-    let directory = File::open(at).ok()?;
+/// The pid of the process that listens on a shim's socket.
+fn shim_pid(shim_path: &Path) -> Option<i32> {
+    let directory = File::open(shim_path).ok()?;
     let stream = UnixStream::connect(short_path(&directory, SOCKET)).ok()?;
     Some(getsockopt(&stream, PeerCredentials).ok()?.pid())
 }

@@ -14,7 +14,7 @@
 //!
 //! - `subprograms`: the table of hidden sub-programs, [`run_subprogram`].
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
-//! - `kill_all` kills everything that runs when a node leaves for good; [`count_alive`] counts it.
+//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_alive`] counts them.
 //! - `session` speaks the protocol between a node and the coordinators.
 //! - `staging` fetches what an assignment needs before it starts, and saves its outputs.
 //! - `pool_images` preloads and checks the images of the node's pool.

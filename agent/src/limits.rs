@@ -1,69 +1,69 @@
-//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+//! The limits that only this crate enforces. Also re-exports the shared limits of `yard-common`.
 
 pub use yard_common::limits::*;
 
 // --- Machines --------------------------------------------------------------------------------
 
-/// Processes that stand by on a node to be the shims of its next assignments.
-/// With one CPU, starting more than one would only delay the node's first job.
+/// The number of standby shims on a node. With one CPU, starting more than one would only delay the
+/// node's first job.
 #[must_use]
 pub fn standby_shims() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
 }
-/// Requests to an agent's driver that wait; the sender waits beyond it.
+/// The capacity of the driver's request queue; senders wait when it is full.
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
-/// Accounts with the rights of root that a node may name for its jobs.
+/// Entries of `root_logins`: privileged accounts that jobs may run as.
 pub const ROOT_LOGINS_MAX: usize = 16;
 /// Entries of `dropped_groups`; a longer list is refused.
 pub const DROPPED_GROUPS_MAX: usize = 64;
-/// Addresses that a node may keep its jobs from. The programs that do so grow with them.
+/// Entries of `refused_addresses`. The BPF programs that block them grow with each entry.
 pub const REFUSED_ADDRESSES_MAX: usize = 64;
-/// How often the disk that jobs with a bound use is measured, in milliseconds, if that is quick.
+/// The minimum interval between measurements of a job that has a disk quota, in milliseconds.
 pub const DISK_LOOK_MS: u64 = 2_000;
-/// Files and directories of one assignment that the agent removes by itself when it is over. What
-/// has more is removed by a process of its own.
+/// The files and directories of a finished assignment that the agent removes in its own process.
+/// Larger trees are left to the sweep process.
 pub const CLEAN_ENTRIES_MAX: u64 = 1_000;
-/// How long it may be silent, in milliseconds, until it counts as hung.
+/// How long the sweep process may print nothing before it counts as hung, in milliseconds.
 pub const SWEEP_SILENT_MS: u64 = 300_000;
-/// When what did not go is tried again, in milliseconds.
+/// The delay before a failed removal is retried, in milliseconds.
 pub const SWEEP_AGAIN_MS: u64 = 3_600_000;
-/// How long NVML may take to answer, in milliseconds; then its GPUs count as not answering.
+/// The default timeout of NVML, in milliseconds; after it, the GPUs count as unresponsive.
 pub const GPU_PROBE_MS: u64 = 10_000;
 
-// --- Output of ranks -------------------------------------------------------------------------
+// --- Logs of ranks ---------------------------------------------------------------------------
 
-/// Assignments that were let go, and whose output was not looked at since; the oldest are not.
+/// Released assignments whose logs have not been processed yet; beyond it, the oldest are dropped.
 pub const RELEASED_MAX: usize = 1_024;
-/// Members that keep a copy of a job's output.
+/// The number of coordinators that keep a copy of a job's logs, or of an output.
 pub const LOG_REPLICAS: usize = 2;
-/// Bytes that an agent sends to a member in one round of copies, which are two seconds apart; the
-/// rest goes with the next.
+/// Log bytes that an agent sends to a coordinator in one replication round. Rounds are two seconds
+/// apart, and the next one sends the rest.
 pub const LOG_REPLICA_ROUND_BYTES: u64 = 8 * 1024 * 1024;
-/// Attempts that have ended and whose output is still to be copied; further ones are not.
+/// Finished attempts whose logs still await replication; further ones are not replicated.
 pub const LOG_REPLICA_ENDING_MAX: usize = 1_024;
 /// Attempts that are queued because the coordinators have lost their logs; further ones are not.
 pub const LOST_LOGS_MAX: usize = 50_000;
-/// A round of copies takes attempts from that queue until it has so many finished ones.
+/// A replication round takes attempts from the lost-log queue until it has this many finished ones.
 pub const LOST_LOGS_ROUND_MAX: usize = 32;
 
-// --- Output in a directory of the user's -----------------------------------------------------
+// --- Log export ------------------------------------------------------------------------------
 
-/// Attempts that have ended, and whose output is still to be delivered, at a time; others wait.
+/// Finished attempts whose logs are exported concurrently; the others wait.
 pub const LOG_EXPORT_ENDING_MAX: usize = 16_384;
-/// How long a log export may stand still, in milliseconds, until people are told.
+/// How long a log export may stall before it is reported, in milliseconds.
 pub const LOG_EXPORT_STILL_MS: u64 = 30 * 1_000;
 
 // --- The setup of a pool ---------------------------------------------------------------------
 
-/// Output of one run of it that a node keeps; what was written first goes first.
+/// Log bytes that a node keeps of one setup run; the oldest are dropped first.
 pub const SETUP_LOG_BYTES_MAX: u64 = 1024 * 1024;
-/// Runs of it of which a node keeps the output.
+/// The number of setup runs whose logs a node keeps.
 pub const SETUP_LOGS_MAX: u32 = 4;
-/// The first pause after a failure, in milliseconds; it doubles with each further one.
+/// The delay after a first failed setup run, in milliseconds; it doubles with each further one.
 pub const SETUP_PAUSE_MS: u64 = 60_000;
-/// The longest: 16 minutes.
+/// The maximum delay after a failed setup run: 16 minutes.
 pub const SETUP_PAUSE_MS_MAX: u64 = 16 * 60_000;
-/// How long what a failed run left is killed until that is given up, in milliseconds.
+/// How long to wait for the killed processes of a failed setup run to exit, in milliseconds.
 pub const SETUP_KILL_MS: u64 = 10_000;
 /// Reboots that a setup may cause before it succeeds; one more is a failure that is not retried.
 pub const SETUP_REBOOTS_MAX: u32 = 3;
@@ -73,61 +73,62 @@ pub const SETUP_REBOOT_MS: u64 = 5 * 60_000;
 pub const REBOOT_ARGUMENTS_MAX: usize = 16;
 /// The largest `power_off_after_ms`, 30 days; a larger one is refused.
 pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
-/// The age up to which metrics that no coordinator has stored keep a machine. Then their loss is
-/// noted in the job's log, and the machine may be deleted.
+/// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
+/// After that, their loss is noted in the job's log.
 pub const UNSENT_METRICS_MS: u64 = 10 * 60_000;
 /// Entries of `account_ids`; a longer list is refused.
 pub const ACCOUNT_IDS_MAX: usize = 4_096;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
-/// Reports in one message of an agent; the next ones go with the next.
+/// Reports in one message of an agent; the rest follow in the next.
 pub const REPORTS_PER_BATCH_MAX: usize = 64;
-/// Details that may come ahead of their desired set; a stream that brings more is ended.
+/// Bytes of assignment details that may arrive ahead of their desired set; a stream that sends more
+/// is closed.
 pub const DETAILS_AHEAD_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Those of one user.
+/// Concurrent log and file requests of one user, out of [`DATA_CALLS_MAX`].
 pub const DATA_CALLS_USER_MAX: usize = 64;
-/// The last places, which are for users who have fewer than `DATA_CALLS_FEW`.
+/// Request slots that are reserved for users with fewer than [`DATA_CALLS_FEW`] open requests.
 pub const DATA_CALLS_KEPT: usize = 32;
 /// See [`DATA_CALLS_KEPT`].
 pub const DATA_CALLS_FEW: usize = 4;
-/// Entries of a directory that one answer lists; whoever wants more asks on.
+/// Directory entries in one response; clients request further pages.
 pub const FILE_ENTRIES_MAX: usize = 1_000;
-/// How far back the last lines of a stream are looked for.
+/// How many bytes from the end of a log are searched for its last lines.
 pub const TAIL_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 // --- Code ------------------------------------------------------------------------------------
 
-/// Bytes of code that a node keeps for the next jobs; what was used longest ago goes first.
+/// Bytes of code that a node caches for later jobs; the least recently used is evicted first.
 pub const TREES_BYTES_MAX: u64 = 10 << 30;
-/// Contents that an agent sends to other nodes at a time; who asks beyond it goes to a member.
+/// Concurrent downloads that an agent serves to other nodes; further nodes use a coordinator.
 pub const PEER_READERS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
 
-/// How long a check before a job may take in milliseconds; one that takes longer has failed.
+/// The timeout of a preflight check, in milliseconds; a check that exceeds it has failed.
 pub const CHECK_MS: u64 = 10_000;
-/// How long a good answer of a configured check counts, in milliseconds; and for how long one check
-/// after a failure does for all further failures.
+/// How long a pass of the custom health check is cached, in milliseconds. Also the minimum interval
+/// between checks that task failures trigger.
 pub const CHECK_GOOD_MS: u64 = 5_000;
-/// Output of a configured check that is kept.
+/// Bytes that are kept of the custom health check's output.
 pub const CHECK_OUTPUT_BYTES_MAX: usize = 1_024;
-/// Words of the command of a configured check.
+/// Arguments of the custom health check's command, including the program.
 pub const CHECK_WORDS_MAX: usize = 64;
-/// Messages about GPUs that wait to be looked at; the kernel repeats what matters.
+/// GPU events that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
 pub const GPU_EVENTS_MAX: usize = 256;
-/// How far a machine's clock may be from the coordinator's until that is told, in milliseconds.
+/// The clock skew from the coordinator above which a node reports it, in milliseconds.
 pub const CLOCK_OFF_MS: u64 = 10_000;
-/// Network interfaces of a machine that are told; the others are left out.
+/// Network interfaces that a node reports; the others are omitted.
 pub const NETWORKS_MAX: usize = 64;
-/// Disks of a machine that are told; the others are left out.
+/// Disks that a node reports; the others are omitted.
 pub const DISKS_MAX: usize = 64;
-/// Processes of one GPU that are told.
+/// Processes that are reported per GPU.
 pub const GPU_PROCESSES_MAX: usize = 64;
 
 // --- Notices ---------------------------------------------------------------------------------
 
-/// An answer of a metadata service: events for a thousand machines fit.
+/// Bytes of a response from a cloud's metadata service; enough for the events of 1,000 machines.
 pub const METADATA_BYTES_MAX: usize = 1 << 20;
 
 // --- Outputs ---------------------------------------------------------------------------------
@@ -135,22 +136,22 @@ pub const METADATA_BYTES_MAX: usize = 1 << 20;
 /// How long a node keeps undeclared files from a working directory, in milliseconds: 3 days, or
 /// `logs.keep` if that is shorter.
 pub const UNDECLARED_KEPT_MS: u64 = 3 * 24 * 3_600 * 1_000;
-/// Bytes of a note about an output; the rest is cut off.
+/// Bytes of a note about an output; longer notes are truncated.
 pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
 // --- Volumes ---------------------------------------------------------------------------------
 
-/// Programs of a node that mount volumes of the kind `custom`.
+/// Entries of `volume_programs`, which mount volumes of the kind `custom`.
 pub const VOLUME_PROGRAMS_MAX: usize = 16;
-/// Volumes that a node says do not answer; of more, the rest takes jobs that will wait.
+/// Unreachable volumes that a node reports. It still gets jobs for any others, and they wait.
 pub const VOLUMES_AWAY_MAX: usize = 16;
-/// Volumes of a node that are told.
+/// Mounted volumes that a node reports.
 pub const MOUNTS_TOLD_MAX: usize = 64;
 
 const _: () = assert!(DATA_CALLS_USER_MAX + DATA_CALLS_KEPT < DATA_CALLS_MAX);
 const _: () = assert!(DATA_CALLS_FEW >= 2 && DATA_CALLS_FEW < DATA_CALLS_KEPT);
 const _: () = assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES);
-// What an agent can do is told too.
+// Unreachable volumes share the capability list with the agent's other capabilities.
 const _: () = assert!(2 * VOLUMES_AWAY_MAX < CAPABILITIES_MAX);
 
 /// Spooled bytes after which an upload of metrics ends. The rest follows in the next one.

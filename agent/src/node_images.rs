@@ -1,4 +1,4 @@
-//! Connects the image store to the cluster: registry logins, and blobs of other nodes.
+//! Connects the image store to the cluster: registry credentials, and blobs from other nodes.
 
 use crate::cluster::{Cluster, link};
 use crate::peers;
@@ -11,7 +11,7 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
 use yard_runtime::tls::ClientTls;
 
-/// Pulls an image for all jobs. `report` receives the bytes done and the total.
+/// Pulls an image that all workspaces may use. `report` receives the bytes done and the total.
 pub(crate) async fn pull_for_all(
     images: &Arc<Images>,
     cluster: &Cluster,
@@ -37,21 +37,22 @@ pub(crate) async fn shared_login(
     }
 }
 
-/// The login that operators have set for a registry; none: there is none.
+/// The credentials that operators have set for a registry, if any.
 pub(crate) async fn cluster_login(cluster: &Cluster, host: &str) -> Result<Option<Login>, Failure> {
     let request = RegistryLoginRequest { host: host.into() };
-    let ask = |mut client: link::Client| {
+    let call = |mut client: link::Client| {
         let request = request.clone();
         async move { client.registry_login(request).await }
     };
-    let answer = link::ask_any(cluster, ask).await.map_err(Failure::of_node)?;
-    let login = answer.login.map(|login| Login::read(&login.data, host)).transpose();
+    let response = link::ask_any(cluster, call).await.map_err(Failure::of_node)?;
+    let login = response.login.map(|login| Login::read(&login.data, host)).transpose();
     login.map_err(|why| Failure::of_node(format!("the cluster's login for {host} {why}")))
 }
 
 /// Reads blobs from the node at `source`, which pulls the same image for `assignment`.
 pub(crate) fn parent(tls: Arc<ClientTls>, source: TreeSource, assignment: AssignmentId) -> Parent {
-    let (allocation_id, group) = (assignment.allocation.0, u32::from(assignment.group));
+    let allocation_id = assignment.allocation.0;
+    let group = u32::from(assignment.group);
     Box::new(move |key, offset| {
         let request = FetchBlobRequest { allocation_id, group, key, offset };
         Box::pin(open_blob(tls.clone(), source.clone(), request))

@@ -1,5 +1,5 @@
-//! The images of the node's pool: preloads those that it lists, checks its default image, and
-//! reports the results.
+//! Preloads the images that the node's pool lists, checks the pool's default image, and reports the
+//! results.
 
 use crate::cluster::Cluster;
 use crate::node_images::{pull_for_all, shared_login};
@@ -33,7 +33,7 @@ pub(crate) struct PoolImages {
     pub(crate) results: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
-/// The failed checks as a health condition, which blocks no work.
+/// One health condition for each failed check. These conditions block no work.
 pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
     let kind = ConditionKind::Missing;
     let condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
@@ -47,28 +47,31 @@ pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondit
 }
 
 impl PoolImages {
-    /// Works until it is stopped.
+    /// Runs until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let (mut preload, mut default) = (self.images.watch_wanted(), self.images.watch_default());
+        let mut preload = self.images.watch_wanted();
+        let mut default = self.images.watch_default();
         loop {
             let preloaded = preload.borrow_and_update().clone().unwrap_or_default();
             let image = default.borrow_and_update().clone();
             self.results.send_modify(|results| {
-                results.retain(|it| it.reference == image || preloaded.contains(&it.reference));
+                results.retain(|result| {
+                    result.reference == image || preloaded.contains(&result.reference)
+                });
             });
             // Pulling an image checks it too.
-            let is_checked = !image.is_empty() && !preloaded.contains(&image);
+            let needs_check = !image.is_empty() && !preloaded.contains(&image);
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = preload.changed() => {}
                 _ = default.changed() => {}
                 () = self.keep_preloaded(&preloaded) => {}
-                () = self.keep_checking(&image), if is_checked => {}
+                () = self.keep_checking(&image), if needs_check => {}
             }
         }
     }
 
-    /// Never returns.
+    /// Pulls the images periodically. Never returns.
     async fn keep_preloaded(&self, references: &[String]) {
         let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
         loop {
@@ -82,7 +85,7 @@ impl PoolImages {
         }
     }
 
-    /// Never returns.
+    /// Checks the image periodically. Never returns.
     async fn keep_checking(&self, image: &str) {
         let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
         let Ok(reference) = image.parse::<Reference>() else { return std::future::pending().await };
@@ -118,14 +121,15 @@ impl PoolImages {
         let mut problem = failure.map(|failure| failure.why).unwrap_or_default();
         problem.truncate(problem.floor_char_boundary(CONDITION_BYTES_MAX));
         self.results.send_if_modified(|results| {
-            if results.iter().any(|it| it.reference == image && it.problem == problem) {
+            if results.iter().any(|result| result.reference == image && result.problem == problem) {
                 return false;
             }
             if !problem.is_empty() {
                 tracing::warn!(target: LOG_TARGET, image, problem, "unusable pool image");
             }
-            results.retain(|it| it.reference != image);
-            let (reference, since_wall_ms) = (image.to_string(), wall_ms());
+            results.retain(|result| result.reference != image);
+            let reference = image.to_string();
+            let since_wall_ms = wall_ms();
             results.push(v1::PoolImageCheck { reference, problem, since_wall_ms });
             true
         });

@@ -1,22 +1,21 @@
-//! Tells a shutdown of the machine from a stop of the agent alone. Both come as the same signal.
+//! Distinguishes a shutdown of the node from a stop of the agent alone. Both send the same signal.
 //!
-//! systemd stops all services for `shutdown.target`, whatever becomes of the machine then:
-//! power-off, reboot, halt, kexec, a restart of user space alone. The job that starts the target is
-//! in its queue before the first service gets its signal, and waits there until the last one has
-//! ended. So it is this job that is looked for: what the manager says of its own state hides a
-//! shutdown if the machine never came to the end of its boot, and what `shutdown +5` leaves on the
-//! disk is a plan that may be taken back. Where systemd does not run the machine, only the agent
-//! stops.
+//! For any shutdown (power-off, reboot, halt, kexec or soft reboot), systemd stops all services and
+//! then starts `shutdown.target`. That start job is queued before the first service is signaled,
+//! and remains queued until the last one has exited, so this module checks for it. The alternatives
+//! are unreliable: the manager's own state hides a shutdown if the boot never completed, and the
+//! file that `shutdown +5` writes is a schedule that can be cancelled. Without systemd, every stop
+//! counts as one of the agent alone.
 
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// How long systemd may take to answer: the machine waits for this process.
+/// The timeout of `systemctl`. It is short, because the shutdown waits for this process.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether this machine goes down.
+/// Whether the node is shutting down.
 pub(crate) async fn is_in_progress() -> bool {
     let mut command = Command::new("systemctl");
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]);
@@ -27,11 +26,11 @@ pub(crate) async fn is_in_progress() -> bool {
     }
 }
 
-/// Whether a list of jobs, each with number, unit, type and state, has that of a shutdown.
+/// Whether the output of `systemctl list-jobs` (id, unit, type, state) contains a shutdown job.
 fn has_shutdown(jobs: &str) -> bool {
     jobs.lines().any(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        words.next() == Some("shutdown.target") && words.next() == Some("start")
+        let mut columns = line.split_whitespace().skip(1);
+        columns.next() == Some("shutdown.target") && columns.next() == Some("start")
     })
 }
 
@@ -40,19 +39,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shutdown_is_told_from_a_stop() {
-        // What systemd 252 says when a service gets its signal.
-        let down = "19 final.target             start waiting\n\
+    fn a_shutdown_is_distinguished_from_a_stop() {
+        // The output of systemd 252 at the moment when a service is signaled.
+        let shutting_down = "19 final.target             start waiting\n\
                     20 shutdown.target          start waiting\n\
                     18 systemd-poweroff.service start waiting\n\
                     25 yard-agent.service       stop  running\n\
                     17 poweroff.target          start waiting\n";
-        assert!(has_shutdown(down));
+        assert!(has_shutdown(shutting_down));
         let others = [
             "",
             "No jobs running.\n",
             "10 yard-agent.service restart running\n1  multi-user.target  start   waiting\n",
-            // Whoever starts a service asks for the end of a shutdown.
+            // Starting any service queues a stop job for `shutdown.target`.
             "2012 shutdown.target stop waiting\n",
             "2013 my-shutdown.target start waiting\n",
         ];

@@ -1,5 +1,5 @@
-//! The hidden sub-programs: what the agent, its shims and MPI launchers run the `yard` executable
-//! as. Running shims and stored orders refer to them by name, so the names must not change.
+//! The hidden sub-programs of the `yard` executable, which the agent, its shims and MPI launchers
+//! run. Running shims and stored orders refer to them by name, so the names must not change.
 
 use crate::session;
 use std::ffi::{OsStr, OsString};
@@ -14,7 +14,7 @@ use yard_agent_volumes::mounts;
 ///
 /// Call it before any thread is started: a shim must be single-threaded.
 pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    // Its arguments are paths, which need not be UTF-8.
+    // The shim's arguments are paths, which need not be UTF-8.
     if name == "shim" {
         return Some(shim::main(args));
     }
