@@ -1,76 +1,89 @@
 //! Azure's Scheduled Events, version 2020-07-01.
 
-use super::metadata::{ANSWER, Answer, Metadata, MetadataError, Question, read_date};
+use super::metadata::{
+    MetadataError, MetadataRequest, MetadataResponse, MetadataService, REQUEST_TIMEOUT,
+    parse_http_date,
+};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
-const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
-const NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
+const EVENTS_PATH: &str = "/metadata/scheduledevents?api-version=2020-07-01";
+const VM_NAME_PATH: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
 const HEADER: (&str, &str) = ("Metadata", "true");
-/// The first question switches the service on, which takes up to two minutes.
-const FIRST_ANSWER: Duration = Duration::from_secs(130);
+/// The first request enables the service, which takes up to two minutes.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
 
 #[derive(Debug, Default)]
 pub(super) struct Azure {
-    /// Of this machine: it hears the events of its whole scale set or availability set.
-    name: String,
-    is_on: bool,
+    /// The name of this VM. The service lists the events of its whole scale set or availability
+    /// set.
+    vm_name: String,
+    /// Whether a request for events has succeeded, which proves that the service is enabled.
+    is_enabled: bool,
 }
 
 impl Azure {
     pub(super) async fn events(
         &mut self,
-        service: Metadata,
+        service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
-        if self.name.is_empty() {
-            self.name = service.ask(Question::get(NAME, HEADER)).await?.text;
+        if self.vm_name.is_empty() {
+            self.vm_name = service.send(MetadataRequest::get(VM_NAME_PATH, HEADER)).await?.text;
         }
-        let patience = if self.is_on { ANSWER } else { FIRST_ANSWER };
-        let answer = service.ask(Question { patience, ..Question::get(EVENTS, HEADER) }).await?;
-        self.is_on = true;
-        let all = answer.json()?;
-        let all =
-            all["Events"].as_array().ok_or(MetadataError::Format("the Events list is missing"))?;
-        Ok(all.iter().filter_map(|event| self.read(event, &answer)).collect())
+        let timeout = if self.is_enabled { REQUEST_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
+        let response = service
+            .send(MetadataRequest { timeout, ..MetadataRequest::get(EVENTS_PATH, HEADER) })
+            .await?;
+        self.is_enabled = true;
+        let document = response.json()?;
+        let events = document["Events"]
+            .as_array()
+            .ok_or(MetadataError::Format("the Events list is missing"))?;
+        Ok(events.iter().filter_map(|event| self.parse_event(event, &response)).collect())
     }
 
-    /// None: it is of other machines, or does nothing to this one.
-    fn read(&self, event: &Value, answer: &Answer) -> Option<PlannedEvent> {
-        let is_own =
-            |name: &Value| name.as_str().is_some_and(|n| n.eq_ignore_ascii_case(&self.name));
-        let machines = event["Resources"].as_array().filter(|all| all.iter().any(is_own))?;
-        let (what, id) = (event["EventType"].as_str()?, event["EventId"].as_str()?);
-        // -1: it is not known.
-        let lasts_ms = event["DurationInSeconds"].as_u64().map(|s| s.saturating_mul(1_000));
-        // Empty once it has started.
-        let at_ms = event["NotBefore"].as_str().and_then(read_date);
-        let is_dated = at_ms.is_some() || event["EventStatus"] == "Started";
-        let kind = match what {
+    /// Returns `None` if the event is malformed, concerns only other VMs, or has no effect.
+    fn parse_event(&self, event: &Value, response: &MetadataResponse) -> Option<PlannedEvent> {
+        let is_this_vm = |name: &Value| {
+            name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(&self.vm_name))
+        };
+        let resources =
+            event["Resources"].as_array().filter(|names| names.iter().any(is_this_vm))?;
+        let event_type = event["EventType"].as_str()?;
+        let id = event["EventId"].as_str()?;
+        // Azure sends -1 if the duration is unknown.
+        let lasts_ms =
+            event["DurationInSeconds"].as_u64().map(|seconds| seconds.saturating_mul(1_000));
+        // `NotBefore` is empty once the event has started.
+        let at_ms = event["NotBefore"].as_str().and_then(parse_http_date);
+        let has_start_time = at_ms.is_some() || event["EventStatus"] == "Started";
+        let kind = match event_type {
             "Freeze" if lasts_ms == Some(0) => return None,
             "Freeze" => NoticeKind::Freeze,
-            "Preempt" | "Terminate" if is_dated => NoticeKind::Gone,
-            // Without a time, nobody may take a silent machine for dead.
+            "Preempt" | "Terminate" if has_start_time => NoticeKind::Gone,
+            // Without a start time, an unreachable VM must not be presumed dead.
             "Preempt" | "Terminate" | "Reboot" | "Redeploy" => NoticeKind::Down,
             _ => return None,
         };
-        // An eviction is seconds away anyway, and output is still on its way from here.
-        let can_approve = event["EventStatus"] == "Scheduled" && what != "Preempt";
+        // Never approve a preemption: it is only seconds away, and output is still being uploaded.
+        let can_approve = event["EventStatus"] == "Scheduled" && event_type != "Preempt";
         Some(PlannedEvent {
             kind,
-            name: format!("Azure {what} {id}"),
-            at_ms: answer.comes_ms(at_ms),
+            name: format!("Azure {event_type} {id}"),
+            at_ms: response.to_boot_ms(at_ms),
             lasts_ms,
             approval: can_approve.then(|| id.into()),
-            is_shared: !machines.iter().all(is_own),
+            is_shared: !resources.iter().all(is_this_vm),
         })
     }
 }
 
-/// Lets an event begin before its time, on all machines that it names.
-pub(super) async fn approve(service: Metadata, id: &str) -> Result<(), MetadataError> {
+/// Allows an event to start early, on all VMs that it affects.
+pub(super) async fn approve(service: MetadataService, id: &str) -> Result<(), MetadataError> {
     let body = json!({ "StartRequests": [{ "EventId": id }] }).to_string();
-    let question = Question { method: Method::POST, body, ..Question::get(EVENTS, HEADER) };
-    service.ask(question).await.map(drop)
+    let request =
+        MetadataRequest { method: Method::POST, body, ..MetadataRequest::get(EVENTS_PATH, HEADER) };
+    service.send(request).await.map(drop)
 }

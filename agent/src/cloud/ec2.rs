@@ -1,21 +1,23 @@
-//! Amazon EC2, by version 2 of its metadata service: interruptions of Spot Instances,
-//! recommendations to rebalance, and scheduled events.
+//! Amazon EC2, through `IMDSv2`: Spot Instance interruptions, rebalance recommendations and
+//! scheduled events.
 
-use super::metadata::{Answer, Metadata, MetadataError, Question, read_date};
+use super::metadata::{
+    MetadataError, MetadataRequest, MetadataResponse, MetadataService, parse_http_date,
+};
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 use yard_common::spec::time::read_rfc3339;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const TOKEN: &str = "/latest/api/token";
-const TOKEN_LIFE: (&str, &str) = ("X-aws-ec2-metadata-token-ttl-seconds", "21600");
+const TOKEN_TTL_HEADER: (&str, &str) = ("X-aws-ec2-metadata-token-ttl-seconds", "21600");
 const TOKEN_HEADER: &str = "X-aws-ec2-metadata-token";
 const SPOT: &str = "/latest/meta-data/spot/instance-action";
 const REBALANCE: &str = "/latest/meta-data/events/recommendations/rebalance";
 const SCHEDULED: &str = "/latest/meta-data/events/maintenance/scheduled";
-/// How long after its time an interruption or a recommendation counts. Neither need be taken back
-/// when nothing came of it, and a machine that is paid for is not to idle for ever.
-const COUNTS_MS: u64 = 30 * 60_000;
+/// How long an interruption or a recommendation stays in effect after its timestamp. EC2 need not
+/// withdraw either if nothing happens, and a billed VM must not stay idle forever.
+const NOTICE_EXPIRY_MS: u64 = 30 * 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Ec2 {
@@ -25,75 +27,81 @@ pub(super) struct Ec2 {
 impl Ec2 {
     pub(super) async fn events(
         &mut self,
-        service: Metadata,
+        service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
-        if let Some(answer) = self.item(service, SPOT).await?
-            && let Some(event) = interruption(&answer)?
+        if let Some(response) = self.fetch_item(service, SPOT).await?
+            && let Some(event) = parse_interruption(&response)?
         {
-            // Nothing else matters then, and no other answer is to hold it up.
+            // An interruption overrides all other events, so do not delay it with more requests.
             return Ok(vec![event]);
         }
         let mut events = Vec::new();
-        if let Some(answer) = self.item(service, REBALANCE).await? {
-            let since_ms = answer.json()?["noticeTime"].as_str().and_then(read_rfc3339);
-            if since_ms.is_some_and(|since_ms| answer.ago_ms(since_ms) <= COUNTS_MS) {
+        if let Some(response) = self.fetch_item(service, REBALANCE).await? {
+            let since_ms = response.json()?["noticeTime"].as_str().and_then(read_rfc3339);
+            if since_ms.is_some_and(|since_ms| response.age_ms(since_ms) <= NOTICE_EXPIRY_MS) {
                 events.push(event(NoticeKind::AtRisk, "rebalance recommendation", 0));
             }
         }
-        if let Some(answer) = self.item(service, SCHEDULED).await? {
-            let all = answer.json()?;
-            let all = all
+        if let Some(response) = self.fetch_item(service, SCHEDULED).await? {
+            let document = response.json()?;
+            let entries = document
                 .as_array()
                 .ok_or(MetadataError::Format("the scheduled events are not a list"))?;
-            events.extend(all.iter().filter_map(|one| scheduled(one, &answer)));
+            events
+                .extend(entries.iter().filter_map(|entry| parse_scheduled_event(entry, &response)));
         }
         Ok(events)
     }
 
-    /// None: there is no such item now.
-    async fn item(
+    /// Fetches a metadata item. Returns `None` if it does not currently exist.
+    async fn fetch_item(
         &mut self,
-        service: Metadata,
+        service: MetadataService,
         path: &str,
-    ) -> Result<Option<Answer>, MetadataError> {
+    ) -> Result<Option<MetadataResponse>, MetadataError> {
         let token = match self.token.take() {
             Some(token) => token,
             None => {
-                let question = Question { method: Method::PUT, ..Question::get(TOKEN, TOKEN_LIFE) };
-                service.ask(question).await?.text
+                let request = MetadataRequest {
+                    method: Method::PUT,
+                    ..MetadataRequest::get(TOKEN, TOKEN_TTL_HEADER)
+                };
+                service.send(request).await?.text
             }
         };
-        let found = match service.ask(Question::get(path, (TOKEN_HEADER, &token))).await {
-            Ok(answer) => Some(answer),
+        let response = match service.send(MetadataRequest::get(path, (TOKEN_HEADER, &token))).await
+        {
+            Ok(response) => Some(response),
             Err(MetadataError::Status(StatusCode::NOT_FOUND)) => None,
-            // The token may have run out: the next question gets another.
+            // The token may have expired. Drop it, so that the next request fetches a new one.
             Err(error) => return Err(error),
         };
         self.token = Some(token);
-        Ok(found)
+        Ok(response)
     }
 }
 
-fn interruption(answer: &Answer) -> Result<Option<PlannedEvent>, MetadataError> {
-    let told = answer.json()?;
+fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent>, MetadataError> {
+    let document = response.json()?;
     let action =
-        told["action"].as_str().ok_or(MetadataError::Format("the action field is missing"))?;
-    let at_ms = told["time"].as_str().and_then(read_rfc3339);
-    // Processes of a machine that hibernates go on when it wakes.
-    // And without a time, nobody may take a silent one for dead.
+        document["action"].as_str().ok_or(MetadataError::Format("the action field is missing"))?;
+    let at_ms = document["time"].as_str().and_then(read_rfc3339);
+    // A hibernated VM is not gone: its processes resume when it wakes. And without a time, an
+    // unreachable VM must not be presumed dead.
     let is_gone = matches!(action, "terminate" | "stop") && at_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
-    let counts = at_ms.is_none_or(|at_ms| answer.ago_ms(at_ms) <= COUNTS_MS);
-    Ok(counts.then(|| event(kind, &format!("spot {action}"), answer.comes_ms(at_ms))))
+    let is_current = at_ms.is_none_or(|at_ms| response.age_ms(at_ms) <= NOTICE_EXPIRY_MS);
+    Ok(is_current.then(|| event(kind, &format!("spot {action}"), response.to_boot_ms(at_ms))))
 }
 
-/// Each kind of them may stop or restart the machine, at some time within a window of hours.
-fn scheduled(told: &Value, answer: &Answer) -> Option<PlannedEvent> {
-    if told["State"] != "active" {
+/// Every kind of scheduled event may stop or restart the VM, within a window of several hours.
+fn parse_scheduled_event(document: &Value, response: &MetadataResponse) -> Option<PlannedEvent> {
+    if document["State"] != "active" {
         return None;
     }
-    let name = format!("{} {}", told["Code"].as_str()?, told["EventId"].as_str().unwrap_or(""));
-    let at_ms = answer.comes_ms(told["NotBefore"].as_str().and_then(read_date));
+    let name =
+        format!("{} {}", document["Code"].as_str()?, document["EventId"].as_str().unwrap_or(""));
+    let at_ms = response.to_boot_ms(document["NotBefore"].as_str().and_then(parse_http_date));
     Some(event(NoticeKind::Down, name.trim_end(), at_ms))
 }
 

@@ -1,43 +1,45 @@
-//! Google Compute Engine: preemption, and maintenance of the host. It names no times.
+//! Google Compute Engine: preemption and host maintenance. Its notices carry no timestamps.
 
-use super::metadata::{Metadata, MetadataError, Question};
+use super::metadata::{MetadataError, MetadataRequest, MetadataService};
 use yard_agent_sys::boot_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 const MAINTENANCE: &str = "/computeMetadata/v1/instance/maintenance-event";
 const HEADER: (&str, &str) = ("Metadata-Flavor", "Google");
-/// How long a machine has once it is preempted, less the time until that is heard.
-const PREEMPTED_MS: u64 = 29_000;
+/// How long a preempted VM keeps running, minus the delay until the agent polls the notice.
+const PREEMPTION_NOTICE_MS: u64 = 29_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Gcp {
-    /// Since when it is known to be preempted, by the boot clock.
-    preempted_ms: Option<u64>,
+    /// When the agent first saw the preemption, on the boot clock.
+    preempted_since_ms: Option<u64>,
 }
 
 impl Gcp {
     pub(super) async fn events(
         &mut self,
-        service: Metadata,
+        service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
-        match &*service.ask(Question::get(PREEMPTED, HEADER)).await?.text {
+        match &*service.send(MetadataRequest::get(PREEMPTED, HEADER)).await?.text {
             "TRUE" => {
-                let at_ms = *self.preempted_ms.get_or_insert_with(boot_ms) + PREEMPTED_MS;
+                let at_ms =
+                    *self.preempted_since_ms.get_or_insert_with(boot_ms) + PREEMPTION_NOTICE_MS;
                 return Ok(vec![event(NoticeKind::Gone, "preemption", at_ms)]);
             }
-            "FALSE" => self.preempted_ms = None,
+            "FALSE" => self.preempted_since_ms = None,
             _ => return Err(MetadataError::Format("preempted is neither TRUE nor FALSE")),
         }
-        let what = service.ask(Question::get(MAINTENANCE, HEADER)).await?.text;
-        let kind = match &*what {
+        let maintenance_event = service.send(MetadataRequest::get(MAINTENANCE, HEADER)).await?.text;
+        let kind = match &*maintenance_event {
             "NONE" => return Ok(Vec::new()),
             "MIGRATE_ON_HOST_MAINTENANCE" => NoticeKind::Freeze,
-            // In a minute or in an hour, by the type of the machine; since when is not told.
+            // The VM stops a minute or an hour after the notice, depending on its machine type, and
+            // the age of the notice is unknown.
             "TERMINATE_ON_HOST_MAINTENANCE" => NoticeKind::Down,
             _ => return Err(MetadataError::Format("unknown maintenance-event value")),
         };
-        Ok(vec![event(kind, &what, 0)])
+        Ok(vec![event(kind, &maintenance_event, 0)])
     }
 }
 

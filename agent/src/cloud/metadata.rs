@@ -1,4 +1,5 @@
-//! A metadata service: plain HTTP, a connection for each question, no proxy and no redirection.
+//! A client for a cloud's metadata service: plain HTTP, one connection per request, no proxy and no
+//! redirects.
 
 use crate::limits::METADATA_BYTES_MAX;
 use bytes::Bytes;
@@ -15,19 +16,19 @@ use tokio::time::timeout;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::spec::time::read_rfc3339;
 
-/// How long an answer may take, unless a provider says otherwise.
-pub(super) const ANSWER: Duration = Duration::from_secs(3);
-/// From so much difference on, the clock of the service is believed and not the machine's: it tells
-/// whole seconds.
-const CLOCK_OFF_MS: u64 = 2_000;
+/// The default timeout of a request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// From this clock skew on, the service's `Date` header is used instead of the local clock. The
+/// header has a resolution of one second.
+const CLOCK_SKEW_MIN_MS: u64 = 2_000;
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// Why nothing was learnt.
+/// Why a metadata request failed.
 #[derive(Debug, Error)]
 pub(super) enum MetadataError {
     #[error("the metadata request timed out")]
-    Late,
+    TimedOut,
     #[error("cannot query the metadata service: {0}")]
     Exchange(Box<dyn std::error::Error + Send + Sync>),
     #[error("the metadata service returned {0}")]
@@ -36,69 +37,80 @@ pub(super) enum MetadataError {
     Format(&'static str),
 }
 
-/// Where a service listens.
+/// The address of a metadata service.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Metadata(pub(super) SocketAddr);
+pub(super) struct MetadataService(pub(super) SocketAddr);
 
-/// One question.
+/// A request to the metadata service.
 #[derive(Debug)]
-pub(super) struct Question<'a> {
+pub(super) struct MetadataRequest<'a> {
     pub(super) method: Method,
     pub(super) path: &'a str,
-    /// Each provider wants one, which nobody sends by mistake.
+    /// Each provider requires a special header, to reject unintended requests.
     pub(super) header: (&'static str, &'a str),
     pub(super) body: String,
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
-impl<'a> Question<'a> {
-    pub(super) fn get(path: &'a str, header: (&'static str, &'a str)) -> Question<'a> {
-        Question { method: Method::GET, path, header, body: String::new(), patience: ANSWER }
+impl<'a> MetadataRequest<'a> {
+    pub(super) fn get(path: &'a str, header: (&'static str, &'a str)) -> MetadataRequest<'a> {
+        MetadataRequest {
+            method: Method::GET,
+            path,
+            header,
+            body: String::new(),
+            timeout: REQUEST_TIMEOUT,
+        }
     }
 }
 
-/// A good answer.
+/// A successful response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct MetadataResponse {
     pub(super) text: String,
-    /// When it came, by the calendar and by the boot clock.
+    /// When the response arrived, on the wall clock and on the boot clock.
     wall_ms: u64,
     boot_ms: u64,
 }
 
-impl Answer {
+impl MetadataResponse {
     pub(super) fn json(&self) -> Result<Value, MetadataError> {
         serde_json::from_str(&self.text).map_err(|_| MetadataError::Format("not valid JSON"))
     }
 
-    /// When a date comes, by the boot clock. One that cannot be read is now: rather too early.
-    pub(super) fn comes_ms(&self, wall_ms: Option<u64>) -> u64 {
+    /// Converts a wall-clock time to the boot clock. A past or missing time becomes the arrival
+    /// time of the response: acting too early is safer than acting too late.
+    pub(super) fn to_boot_ms(&self, wall_ms: Option<u64>) -> u64 {
         self.boot_ms.saturating_add(wall_ms.unwrap_or(0).saturating_sub(self.wall_ms))
     }
 
-    /// How long ago a date was.
-    pub(super) fn ago_ms(&self, wall_ms: u64) -> u64 {
+    /// How long before the arrival of the response a wall-clock time was.
+    pub(super) fn age_ms(&self, wall_ms: u64) -> u64 {
         self.wall_ms.saturating_sub(wall_ms)
     }
 }
 
-impl Metadata {
-    pub(super) async fn ask(self, question: Question<'_>) -> Result<Answer, MetadataError> {
-        let asked = timeout(question.patience, self.exchange(question)).await;
+impl MetadataService {
+    pub(super) async fn send(
+        self,
+        request: MetadataRequest<'_>,
+    ) -> Result<MetadataResponse, MetadataError> {
+        let result = timeout(request.timeout, self.exchange(request)).await;
         let (status, date, body) =
-            asked.map_err(|_| MetadataError::Late)?.map_err(MetadataError::Exchange)?;
+            result.map_err(|_| MetadataError::TimedOut)?.map_err(MetadataError::Exchange)?;
         if status != StatusCode::OK {
             return Err(MetadataError::Status(status));
         }
-        let own_ms = wall_ms();
-        let wall_ms = date.filter(|ms| ms.abs_diff(own_ms) >= CLOCK_OFF_MS).unwrap_or(own_ms);
+        let local_ms = wall_ms();
+        let wall_ms =
+            date.filter(|ms| ms.abs_diff(local_ms) >= CLOCK_SKEW_MIN_MS).unwrap_or(local_ms);
         let text = String::from_utf8_lossy(&body).trim().to_string();
-        Ok(Answer { text, wall_ms, boot_ms: boot_ms() })
+        Ok(MetadataResponse { text, wall_ms, boot_ms: boot_ms() })
     }
 
     async fn exchange(
         self,
-        Question { method, path, header, body, .. }: Question<'_>,
+        MetadataRequest { method, path, header, body, .. }: MetadataRequest<'_>,
     ) -> Result<(StatusCode, Option<u64>, Bytes), Box<dyn std::error::Error + Send + Sync>> {
         let address = self.0.to_string();
         let host = address.strip_suffix(":80").unwrap_or(&address);
@@ -106,28 +118,29 @@ impl Metadata {
         let request = request.header(header.0, header.1).body(Full::new(Bytes::from(body)))?;
         let stream = TokioIo::new(TcpStream::connect(self.0).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let answered = async move {
+        let receive_response = async move {
             let (head, body) = sender.send_request(request).await?.into_parts();
-            let date = head.headers.get(DATE).and_then(|date| read_date(date.to_str().ok()?));
+            let date = head.headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
             let body = Limited::new(body, METADATA_BYTES_MAX).collect().await?;
             Ok((head.status, date, body.to_bytes()))
         };
-        // What becomes of the connection shows in the answer.
-        let carried = async {
+        // A connection error also fails the response, so it can be ignored here.
+        let drive_connection = async {
             let _ = connection.await;
             std::future::pending().await
         };
         tokio::select! {
-            answer = answered => answer,
-            never = carried => never,
+            response = receive_response => response,
+            never = drive_connection => never,
         }
     }
 }
 
-/// Milliseconds since 1970 of `Mon, 19 Sep 2016 18:29:47 GMT`, with or without its day of the week.
-pub(super) fn read_date(text: &str) -> Option<u64> {
-    let words: Vec<&str> = text.rsplit(',').next()?.split_whitespace().collect();
-    let [day, month, year, time, "GMT"] = words[..] else { return None };
+/// Parses a date such as `Mon, 19 Sep 2016 18:29:47 GMT` into Unix milliseconds. The weekday is
+/// optional.
+pub(super) fn parse_http_date(text: &str) -> Option<u64> {
+    let fields: Vec<&str> = text.rsplit(',').next()?.split_whitespace().collect();
+    let [day, month, year, time, "GMT"] = fields[..] else { return None };
     let month = MONTHS.iter().position(|name| *name == month)? + 1;
     read_rfc3339(&format!("{year}-{month:02}-{day:0>2}T{time}Z"))
 }

@@ -1,15 +1,15 @@
-//! Notices of clouds: the agent asks the metadata service of its machine what is planned for it
+//! Cloud maintenance notices: the agent polls its VM's metadata service for planned events
 //! (docs/adr/0049).
 //!
 //! ```text
-//!   metadata service <--asks-- azure | ec2 | gcp --events--> relay --notice, lease--> cluster
+//!   metadata service <--polls-- azure | ec2 | gcp --events--> relay --notice, lease--> cluster
 //! ```
 //!
-//! - `azure`, `ec2` and `gcp` know one provider each; `metadata` speaks HTTP for them.
+//! - `azure`, `ec2` and `gcp` each implement one provider; `metadata` is their HTTP client.
 //! - `relay` carries out what `yard_core::notice` decides.
 //!
-//! **Invariants:** nothing is asked unless `cloud` is set. No answer is no news: only an answer
-//! that was understood changes what is believed. Nothing else waits for the service.
+//! **Invariants:** no request is sent unless `cloud` is configured. Only a valid response changes
+//! the known events; a failed request does not. Nothing else in the agent waits for the service.
 
 mod azure;
 mod ec2;
@@ -26,7 +26,7 @@ use crate::cluster::Cluster;
 use crate::cluster::maintenance::{self, Ask};
 use crate::driver;
 use crate::file_server::FileServer;
-use metadata::{Metadata, MetadataError};
+use metadata::{MetadataError, MetadataService};
 use relay::Relay;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -36,10 +36,10 @@ use yard_core::agent::Lease;
 use yard_core::notice::{NoticePlan, PlannedEvent, respond};
 use yard_runtime::shutdown::CancellationToken;
 
-/// Between two questions: the shortest notice is 30 seconds.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How long the service, and then the cluster, may hold up a machine that goes down.
-const LAST_LOOK: Duration = Duration::from_secs(1);
+/// The polling interval. The shortest notice period is 30 seconds.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the metadata service, and then the cluster, may each delay a shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of the agent that notices act on.
 #[derive(Clone, Copy, Debug)]
@@ -51,87 +51,94 @@ pub(crate) struct Node<'a> {
     pub(crate) held: &'a watch::Receiver<Lease>,
 }
 
-/// What the provider said last.
+/// The result of the last successful poll.
 #[derive(Clone, Debug)]
 struct EventSnapshot {
     events: Vec<PlannedEvent>,
-    /// When, by the boot clock.
+    /// When the poll finished, on the boot clock.
     at_ms: u64,
 }
 
-/// A provider, with what is kept from one question to the next.
+/// A cloud provider, with the state that is kept between polls.
 #[derive(Debug)]
-enum Plugin {
+enum EventSource {
     Azure(azure::Azure),
     Ec2(ec2::Ec2),
     Gcp(gcp::Gcp),
 }
 
-impl Plugin {
-    fn of(provider: Provider) -> Plugin {
+impl EventSource {
+    fn new(provider: Provider) -> EventSource {
         match provider {
-            Provider::Azure => Plugin::Azure(azure::Azure::default()),
-            Provider::Ec2 => Plugin::Ec2(ec2::Ec2::default()),
-            Provider::Gcp => Plugin::Gcp(gcp::Gcp::default()),
+            Provider::Azure => EventSource::Azure(azure::Azure::default()),
+            Provider::Ec2 => EventSource::Ec2(ec2::Ec2::default()),
+            Provider::Gcp => EventSource::Gcp(gcp::Gcp::default()),
         }
     }
 
-    /// All that is planned for this machine.
-    async fn events(&mut self, service: Metadata) -> Result<Vec<PlannedEvent>, MetadataError> {
+    /// Fetches all events that are planned for this VM.
+    async fn events(
+        &mut self,
+        service: MetadataService,
+    ) -> Result<Vec<PlannedEvent>, MetadataError> {
         match self {
-            Plugin::Azure(azure) => azure.events(service).await,
-            Plugin::Ec2(ec2) => ec2.events(service).await,
-            Plugin::Gcp(gcp) => gcp.events(service).await,
+            EventSource::Azure(azure) => azure.events(service).await,
+            EventSource::Ec2(ec2) => ec2.events(service).await,
+            EventSource::Gcp(gcp) => gcp.events(service).await,
         }
     }
 }
 
-/// Follows the notices of the machine's cloud until it is stopped.
+/// Watches for the cloud's notices and acts on them, until `stop` is cancelled.
 pub(crate) async fn follow(node: Node<'_>, settings: &Settings, stop: CancellationToken) {
-    let (told, heard) = watch::channel(None);
+    let (snapshot_tx, snapshot_rx) = watch::channel(None);
     tokio::select! {
         () = stop.cancelled() => {}
-        () = listen(settings, told) => {}
-        () = Relay::new(node, settings).run(heard) => {}
+        () = poll_events(settings, snapshot_tx) => {}
+        () = Relay::new(node, settings).run(snapshot_rx) => {}
     }
 }
 
-/// Asks the provider again and again.
-async fn listen(settings: &Settings, told: watch::Sender<Option<EventSnapshot>>) {
-    let (mut plugin, service) = (Plugin::of(settings.provider), Metadata(settings.endpoint));
-    let (cloud, endpoint) = (settings.provider, settings.endpoint);
-    let mut answered = None;
+/// Polls the provider forever, and publishes each successful result.
+async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<EventSnapshot>>) {
+    let mut source = EventSource::new(settings.provider);
+    let service = MetadataService(settings.endpoint);
+    let cloud = settings.provider;
+    let endpoint = settings.endpoint;
+    let mut last_poll_succeeded = None;
     loop {
-        let events = plugin.events(service).await;
-        let is_news = answered.replace(events.is_ok()) != Some(events.is_ok());
+        let events = source.events(service).await;
+        let status_changed = last_poll_succeeded.replace(events.is_ok()) != Some(events.is_ok());
         match events {
             Ok(events) => {
-                if is_news {
+                if status_changed {
                     tracing::info!(%cloud, %endpoint, "watching for cloud maintenance notices");
                 }
-                told.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
+                snapshot_tx.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
             }
-            Err(error) if is_news => {
+            Err(error) if status_changed => {
                 tracing::warn!(%cloud, %endpoint, %error, "cannot fetch cloud maintenance notices");
             }
             Err(_) => {}
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The machine goes down: tells the cluster if its provider is why. Google begins to shut a machine
-/// down at the moment at which it announces that.
+/// Polls once more during a system shutdown, and reports to the cluster if the provider caused it.
+/// Google starts to shut a VM down at the same moment that it publishes the notice.
 pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Settings) {
-    let mut plugin = Plugin::of(settings.provider);
-    let Ok(Ok(events)) = timeout(LAST_LOOK, plugin.events(Metadata(settings.endpoint))).await
+    let mut source = EventSource::new(settings.provider);
+    let Ok(Ok(events)) =
+        timeout(SHUTDOWN_TIMEOUT, source.events(MetadataService(settings.endpoint))).await
     else {
         return;
     };
     let now_ms = boot_ms();
     let notice = respond(&events, now_ms, settings.lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticePlan::stops_now)
-        && let Err(error) = maintenance::ask(cluster, Ask::Notice(Some(&notice)), LAST_LOOK).await
+        && let Err(error) =
+            maintenance::ask(cluster, Ask::Notice(Some(&notice)), SHUTDOWN_TIMEOUT).await
     {
         tracing::warn!(
             %error,

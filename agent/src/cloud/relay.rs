@@ -1,7 +1,7 @@
-//! From the events of the machine to the cluster: its notice, a lease that outlasts a freeze, and
-//! the approval of what need not be waited for.
+//! Acts on the VM's planned events: reports notices to the cluster, extends the lease over a
+//! freeze, and approves events early once the node is empty.
 
-use super::metadata::Metadata;
+use super::metadata::MetadataService;
 use super::{EventSnapshot, Node, Settings, azure};
 use crate::cluster::maintenance::{self, Ask};
 use std::time::Duration;
@@ -12,63 +12,73 @@ use yard_core::agent::Lease;
 use yard_core::lease::times::maintenance_until_ms;
 use yard_core::notice::{NoticePlan, Response, is_news, respond};
 
-/// Between two looks while the provider says nothing: events come nearer all the same.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long the cluster may take, before it is asked anew with the times of then.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// What maintenance lasts beyond a freeze. It is short, since a machine that dies meanwhile is
-/// given up only after it; and it is asked for anew when half of that is over.
-const SPARE_MS: u64 = 30_000;
+/// How often events are re-evaluated without a new poll result, since their start times approach.
+const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a call to the cluster. A retry carries updated times.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long maintenance lasts beyond a freeze. The margin is short, because a node that dies during
+/// maintenance is marked `Lost` only afterwards. Maintenance is renewed when half of the margin has
+/// passed.
+const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 
-/// What the cluster was told.
+/// The notice that was last sent to the cluster.
 #[derive(Debug)]
 struct SentNotice {
     notice: Option<NoticePlan>,
-    /// When, by the boot clock.
+    /// When it was sent, on the boot clock.
     at_ms: u64,
-    /// Whether it took it: below feature level 8 it knows no notices.
-    is_taken: bool,
+    /// Whether the cluster accepted it. Notices need feature level 8.
+    is_accepted: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Relay<'a> {
     node: Node<'a>,
     settings: &'a Settings,
-    /// None: nothing, since the agent began.
-    told: Option<SentNotice>,
-    /// Until when the lease is stretched, and until when the node is known to go down, by the boot
-    /// clock.
-    stretched_ms: u64,
-    down_ms: u64,
-    /// Of the present events.
+    /// `None` if nothing has been sent since the agent started, or the last call failed.
+    sent: Option<SentNotice>,
+    /// The end of the lease extension, on the boot clock.
+    lease_extended_until_ms: u64,
+    /// When the announced shutdown expires in the cluster, on the boot clock.
+    down_until_ms: u64,
+    /// The ids of the current events that have been approved.
     approved: Vec<String>,
 }
 
 impl<'a> Relay<'a> {
     pub(super) fn new(node: Node<'a>, settings: &'a Settings) -> Relay<'a> {
-        Relay { node, settings, told: None, stretched_ms: 0, down_ms: 0, approved: Vec::new() }
+        Relay {
+            node,
+            settings,
+            sent: None,
+            lease_extended_until_ms: 0,
+            down_until_ms: 0,
+            approved: Vec::new(),
+        }
     }
 
-    pub(super) async fn run(mut self, mut heard: watch::Receiver<Option<EventSnapshot>>) {
-        while !matches!(timeout(LOOK_EVERY, heard.changed()).await, Ok(Err(_))) {
-            let Some(EventSnapshot { events, at_ms }) = heard.borrow_and_update().clone() else {
+    pub(super) async fn run(mut self, mut snapshot_rx: watch::Receiver<Option<EventSnapshot>>) {
+        while !matches!(timeout(REEVALUATE_INTERVAL, snapshot_rx.changed()).await, Ok(Err(_))) {
+            let Some(EventSnapshot { events, at_ms }) = snapshot_rx.borrow_and_update().clone()
+            else {
                 continue;
             };
             let now_ms = boot_ms();
             let Response { notice, freeze_ms, approvals } =
                 respond(&events, at_ms, self.settings.lead_ms, now_ms);
             if let Some(freeze_ms) = freeze_ms {
-                self.stretch(freeze_ms).await;
+                self.extend_lease(freeze_ms).await;
             }
-            let stops = notice.as_ref().is_some_and(NoticePlan::stops_now);
-            let ago_ms = |told: &SentNotice| now_ms.saturating_sub(told.at_ms);
-            match &self.told {
-                Some(told) if !is_news(told.notice.as_ref(), ago_ms(told), notice.as_ref()) => {
-                    match told.is_taken {
-                        // A look after it was told: what was placed before has arrived.
-                        true => self.approve(approvals).await,
-                        false if stops => self.go_down().await,
-                        false => {}
+            let stops_now = notice.as_ref().is_some_and(NoticePlan::stops_now);
+            let age_ms = |sent: &SentNotice| now_ms.saturating_sub(sent.at_ms);
+            match &self.sent {
+                Some(sent) if !is_news(sent.notice.as_ref(), age_ms(sent), notice.as_ref()) => {
+                    if sent.is_accepted {
+                        // One iteration after the notice, any assignments that were placed before
+                        // it have arrived.
+                        self.approve(approvals).await;
+                    } else if stops_now {
+                        self.announce_shutdown().await;
                     }
                 }
                 Some(_) | None => self.send_notice(notice, now_ms).await,
@@ -77,13 +87,14 @@ impl<'a> Relay<'a> {
     }
 
     async fn send_notice(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
-        let asked =
-            maintenance::ask(self.node.cluster, Ask::Notice(notice.as_ref()), PATIENCE).await;
+        let result =
+            maintenance::ask(self.node.cluster, Ask::Notice(notice.as_ref()), CLUSTER_TIMEOUT)
+                .await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
-        self.told = match asked {
-            Ok(()) => Some(SentNotice { notice, at_ms, is_taken: true }),
+        self.sent = match result {
+            Ok(()) => Some(SentNotice { notice, at_ms, is_accepted: true }),
             Err(error) if error.is_unknown_call() => {
-                Some(SentNotice { notice, at_ms, is_taken: false })
+                Some(SentNotice { notice, at_ms, is_accepted: false })
             }
             Err(error) => {
                 tracing::warn!(
@@ -91,42 +102,51 @@ impl<'a> Relay<'a> {
                     notice = name,
                     "cannot report a cloud notice to the coordinator"
                 );
-                // It may have been committed all the same.
+                // The notice may have been committed anyway, so the cluster's view is unknown.
                 None
             }
         };
     }
 
-    /// Has ranks and cluster sit out a silence of so many milliseconds, whenever it begins.
-    async fn stretch(&mut self, freeze_ms: u64) {
-        let (asked_ms, for_ms) = (boot_ms(), freeze_ms + SPARE_MS);
-        if asked_ms + freeze_ms + SPARE_MS / 2 < self.stretched_ms {
+    /// Extends the lease so that ranks and cluster tolerate a freeze of `freeze_ms`, whenever it
+    /// starts.
+    async fn extend_lease(&mut self, freeze_ms: u64) {
+        let requested_at_ms = boot_ms();
+        let for_ms = freeze_ms + MAINTENANCE_MARGIN_MS;
+        if requested_at_ms + freeze_ms + MAINTENANCE_MARGIN_MS / 2 < self.lease_extended_until_ms {
             return;
         }
         if let Err(error) =
-            maintenance::ask(self.node.cluster, Ask::Leave { for_ms }, PATIENCE).await
+            maintenance::ask(self.node.cluster, Ask::Leave { for_ms }, CLUSTER_TIMEOUT).await
         {
             return tracing::warn!(%error, "cannot extend the lease for a VM freeze");
         }
-        let maintenance_ms = maintenance_until_ms(asked_ms, for_ms);
-        let held = *self.node.held.borrow();
-        // A driver that has ended ends the agent.
-        if self.node.driver.lease(Lease { maintenance_ms, ..held }).await.is_ok() {
-            self.stretched_ms = maintenance_ms;
+        let maintenance_ms = maintenance_until_ms(requested_at_ms, for_ms);
+        let lease = *self.node.held.borrow();
+        // This fails only if the driver has stopped, and then the agent exits.
+        if self.node.driver.lease(Lease { maintenance_ms, ..lease }).await.is_ok() {
+            self.lease_extended_until_ms = maintenance_ms;
         }
-        // The node works on meanwhile. If this is lost, it rests until the time is over.
-        let _ = maintenance::ask(self.node.cluster, Ask::Back, PATIENCE).await;
+        // Keep accepting jobs meanwhile. If this call is lost, the node gets none until maintenance
+        // expires.
+        let _ = maintenance::ask(self.node.cluster, Ask::Back, CLUSTER_TIMEOUT).await;
     }
 
-    /// What a cluster understands that knows no notices. It runs out by itself.
-    async fn go_down(&mut self) {
-        let asked_ms = boot_ms();
-        if asked_ms + SPARE_MS / 2 < self.down_ms {
+    /// The fallback for a cluster that does not support notices. The announcement expires
+    /// automatically.
+    async fn announce_shutdown(&mut self) {
+        let requested_at_ms = boot_ms();
+        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.down_until_ms {
             return;
         }
-        match maintenance::ask(self.node.cluster, Ask::GoDown { for_ms: SPARE_MS }, PATIENCE).await
+        match maintenance::ask(
+            self.node.cluster,
+            Ask::GoDown { for_ms: MAINTENANCE_MARGIN_MS },
+            CLUSTER_TIMEOUT,
+        )
+        .await
         {
-            Ok(()) => self.down_ms = asked_ms + SPARE_MS,
+            Ok(()) => self.down_until_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
             Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
         }
     }
@@ -138,7 +158,7 @@ impl<'a> Relay<'a> {
             return;
         }
         for id in approvals {
-            match azure::approve(Metadata(self.settings.endpoint), &id).await {
+            match azure::approve(MetadataService(self.settings.endpoint), &id).await {
                 Ok(()) => {
                     tracing::info!(?id, "approved a scheduled event: the node is empty");
                     self.approved.push(id);
@@ -148,9 +168,10 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Whether nothing runs here, and no job elsewhere has its files here.
+    /// Whether the node has no assignments and serves no files to other nodes.
     async fn is_unused(&self) -> bool {
-        let serves = self.node.file_server.may_serve();
-        !serves && self.node.driver.shares().await.is_ok_and(|(_, shares)| shares.is_empty())
+        let may_serve_files = self.node.file_server.may_serve();
+        !may_serve_files
+            && self.node.driver.shares().await.is_ok_and(|(_, shares)| shares.is_empty())
     }
 }

@@ -4,14 +4,14 @@ use std::fmt;
 use std::net::SocketAddr;
 use yard_runtime::config::Section;
 
-/// Where all three providers have their metadata service.
-const ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// Azure's notice of a restart: at that and all shorter ones, jobs leave at once.
-const LEAD_MS: u64 = 15 * 60_000;
-/// With less, no job has the time to end; more is a drain.
+/// All three providers use this address for their metadata service.
+const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
+/// Azure's notice period for a reboot. With that or any shorter notice, jobs stop immediately.
+const DEFAULT_LEAD_MS: u64 = 15 * 60_000;
+/// A shorter lead leaves jobs no time to stop; for a longer one, drain the node instead.
 const LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
-/// Whose machine it is.
+/// The cloud that hosts the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
     /// Microsoft Azure.
@@ -22,12 +22,12 @@ pub enum Provider {
     Gcp,
 }
 
-/// How notices are followed.
+/// Settings for watching cloud maintenance notices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Whose they are.
+    /// The cloud that publishes the notices.
     pub provider: Provider,
-    /// Where its metadata service listens.
+    /// The address of the metadata service.
     pub endpoint: SocketAddr,
     /// How long before an event the node is emptied, in milliseconds.
     pub lead_ms: u64,
@@ -36,7 +36,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads them; none: the machine is in no cloud, or nobody is to ask.
+    /// Reads the settings. Returns `None` if `cloud` is not set.
     pub(crate) fn read(root: &mut Section<'_>) -> Option<Settings> {
         root.about(
             "Cloud provider to watch for maintenance notices: azure, ec2 or gcp; default: \
@@ -44,10 +44,10 @@ impl Settings {
         );
         let provider = root.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
         root.about("Address of the cloud's metadata service");
-        let what = "an address and port such as \"[fd00:ec2::254]:80\"";
-        let endpoint = root.value("cloud_endpoint", SocketAddr::from(ENDPOINT), what);
+        let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
+        let endpoint = root.value("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
         root.about("How long before an announced event jobs are stopped, in milliseconds");
-        let lead_ms = root.number("cloud_lead_ms", LEAD_MS, LEAD_MS_RANGE);
+        let lead_ms = root.number("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
         root.about("Whether Azure may begin an event early once the node is empty");
         let approves = root.flag("cloud_approve", true);
         provider.map(|provider| Settings { provider, endpoint, lead_ms, approves })
@@ -58,8 +58,11 @@ impl std::str::FromStr for Provider {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Provider, &'static str> {
-        let all = [Provider::Azure, Provider::Ec2, Provider::Gcp];
-        all.into_iter().find(|one| one.to_string() == text).ok_or("unknown cloud provider")
+        let providers = [Provider::Azure, Provider::Ec2, Provider::Gcp];
+        providers
+            .into_iter()
+            .find(|provider| provider.to_string() == text)
+            .ok_or("unknown cloud provider")
     }
 }
 
