@@ -1,10 +1,10 @@
-//! Which directories a node may serve, and that they are still the ones that it was to serve.
+//! Checks which directories a node may serve, and that a served directory has not been replaced.
 //!
-//! A directory that is made ready has a file of its own in it. Where that is missing later, the
-//! disk is not mounted, or the machine is another one by the same name: what jobs wrote there would
-//! be found by nobody.
+//! Preparing a directory creates a marker file in it. If the marker is missing later, the disk is
+//! not mounted, or the node is a different machine with the same name. Data that jobs wrote there
+//! would be lost.
 
-use super::Room;
+use super::DiskSpace;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 use std::collections::BTreeSet;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// That a directory is the one.
-const MARK: &str = ".yard-volume";
-/// How long a disk may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(20);
+/// The file that identifies a directory as the one that was prepared.
+const MARKER_FILE: &str = ".yard-volume";
+/// How long a disk may take to respond.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What no node serves, nor anything below it.
-const SYSTEM: [&str; 14] = [
+/// Directories that must not be served, including their subdirectories.
+const SYSTEM_TREES: [&str; 14] = [
     "/bin",
     "/boot",
     "/dev",
@@ -41,25 +41,26 @@ const SYSTEM: [&str; 14] = [
     "/usr",
     "/var/lib/yard",
 ];
-/// What no node serves as a whole.
-const SHARED: [&str; 7] =
+/// Directories that must not be served, although their subdirectories may be.
+const SHARED_DIRS: [&str; 7] =
     ["/tmp", "/var", "/var/cache", "/var/lib", "/var/log", "/var/spool", "/var/tmp"];
 
-/// Makes a directory ready to be served. One that is not there is made so that each account can
-/// make its own below it; one that is there stays as it is. `own`: where the agent has its files.
+/// Prepares a directory for serving. A missing directory is created with mode 1777, so that every
+/// user can create subdirectories; an existing one keeps its mode. `data_dir` is the agent's data
+/// directory.
 ///
 /// # Errors
-/// For people: why it cannot be served.
-pub(crate) fn make_ready(directory: &Path, own: &Path) -> Result<(), String> {
+/// A message that explains why the directory cannot be served.
+pub(crate) fn make_ready(directory: &Path, data_dir: &Path) -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("the agent must run as root to serve files".into());
     }
-    check_place(directory, own)?;
-    check_way(directory)?;
-    make(directory).map_err(io_message("make", directory))?;
-    let mark = directory.join(MARK);
-    // Whatever has the name: a link is not followed.
-    match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&mark) {
+    check_not_system(directory, data_dir)?;
+    check_ancestors(directory)?;
+    create_if_missing(directory).map_err(io_message("make", directory))?;
+    let marker = directory.join(MARKER_FILE);
+    // `create_new` follows no symlink. Any existing entry counts as the marker.
+    match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&marker) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io_message("write to", directory)(error))
         }
@@ -67,108 +68,114 @@ pub(crate) fn make_ready(directory: &Path, own: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether a directory is the one that was made ready.
-pub(crate) fn check(directory: &Path, own: &Path) -> Result<(), String> {
-    check_place(directory, own)?;
-    check_way(directory)?;
+/// Checks that a directory is still the one that [`make_ready`] prepared.
+pub(crate) fn check(directory: &Path, data_dir: &Path) -> Result<(), String> {
+    check_not_system(directory, data_dir)?;
+    check_ancestors(directory)?;
     let shown = directory.display();
-    match fs::symlink_metadata(directory.join(MARK)) {
+    match fs::symlink_metadata(directory.join(MARKER_FILE)) {
         Ok(_) => Ok(()),
         Err(_) if !directory.exists() => {
             Err(format!("{shown} does not exist and is not re-created: is its disk mounted?"))
         }
         Err(_) => Err(format!(
             "{shown} is not the directory that was served: is its disk mounted? If it is the right \
-             one: touch {shown}/{MARK}"
+             one: touch {shown}/{MARKER_FILE}"
         )),
     }
 }
 
-/// The same on a thread of its own: a disk that hangs holds up nobody. Returns the room there.
-pub(super) async fn check_soon(directory: &Path, own: &Path) -> Result<Room, String> {
-    let look = async {
-        while !open(|all| all.insert(directory.to_path_buf())) {
-            sleep(LOOK).await;
+/// Runs [`check`] on a separate thread, so that a hung disk blocks no caller. Returns the disk
+/// space.
+pub(super) async fn check_with_timeout(
+    directory: &Path,
+    data_dir: &Path,
+) -> Result<DiskSpace, String> {
+    let checking = async {
+        while !with_pending_checks(|pending| pending.insert(directory.to_path_buf())) {
+            sleep(POLL_INTERVAL).await;
         }
-        let (tell, told) = oneshot::channel();
-        let (at, own) = (directory.to_path_buf(), own.to_path_buf());
-        let look = move || {
-            let found = check(&at, &own).and_then(|()| room(&at));
-            open(|all| all.remove(&at));
-            // Whoever asked may have given up.
-            let _ = tell.send(found);
+        let (result_tx, result_rx) = oneshot::channel();
+        let path = directory.to_path_buf();
+        let data_dir = data_dir.to_path_buf();
+        let run_check = move || {
+            let result = check(&path, &data_dir).and_then(|()| disk_space(&path));
+            with_pending_checks(|pending| pending.remove(&path));
+            // The caller may have timed out.
+            let _ = result_tx.send(result);
         };
-        if let Err(error) = Builder::new().name("yard-served".into()).spawn(look) {
-            open(|all| all.remove(directory));
+        if let Err(error) = Builder::new().name("yard-served".into()).spawn(run_check) {
+            with_pending_checks(|pending| pending.remove(directory));
             return Err(error.to_string());
         }
-        told.await.unwrap_or_else(|_| Err("the directory check was interrupted".into()))
+        result_rx.await.unwrap_or_else(|_| Err("the directory check was interrupted".into()))
     };
-    let late = |_| Err(format!("{} does not respond", directory.display()));
-    timeout(ANSWER_MAX, look).await.unwrap_or_else(late)
+    let timed_out = |_| Err(format!("{} does not respond", directory.display()));
+    timeout(CHECK_TIMEOUT, checking).await.unwrap_or_else(timed_out)
 }
 
-/// Directories that are being looked at: there is no second look at one that hangs.
-fn open<T>(with: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T {
-    static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    // Nothing panics while it is held.
-    with(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner))
+/// Accesses the set of directories that are being checked. A hung check blocks further checks of
+/// its directory, so that threads do not pile up.
+fn with_pending_checks<T>(action: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T {
+    static PENDING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    // No code panics while it holds the lock.
+    action(&mut PENDING.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn room(directory: &Path) -> Result<Room, String> {
-    let found = statvfs(directory).map_err(|errno| io_message("read", directory)(errno.into()))?;
-    let size = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-    Ok(Room { bytes: size(found.blocks()), free: size(found.blocks_available()) })
+fn disk_space(directory: &Path) -> Result<DiskSpace, String> {
+    let stats = statvfs(directory).map_err(|errno| io_message("read", directory)(errno.into()))?;
+    let size = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+    Ok(DiskSpace { bytes: size(stats.blocks()), free_bytes: size(stats.blocks_available()) })
 }
 
-fn check_place(directory: &Path, own: &Path) -> Result<(), String> {
-    let covers = |one: &Path| one.starts_with(directory) || directory.starts_with(one);
+fn check_not_system(directory: &Path, data_dir: &Path) -> Result<(), String> {
+    let overlaps = |path: &Path| path.starts_with(directory) || directory.starts_with(path);
     let is_system = directory.parent().is_none()
-        || SHARED.iter().any(|one| directory == Path::new(one))
-        || SYSTEM.iter().any(|one| directory.starts_with(one));
-    match is_system || covers(own) {
-        true => Err(format!(
+        || SHARED_DIRS.iter().any(|path| directory == Path::new(path))
+        || SYSTEM_TREES.iter().any(|path| directory.starts_with(path));
+    if is_system || overlaps(data_dir) {
+        return Err(format!(
             "{} belongs to the system: serve a dedicated directory, such as /srv/data",
             directory.display()
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
-/// Checks that nobody but root can put something else in the place of a directory, as far as it is
-/// there.
-fn check_way(directory: &Path) -> Result<(), String> {
+/// Checks that only root can replace the existing components of the path.
+fn check_ancestors(directory: &Path) -> Result<(), String> {
     let mut parts: Vec<&Path> = directory.ancestors().collect();
     parts.reverse();
-    let mut is_shared = false;
+    let mut is_parent_writable = false;
     for part in parts {
         let shown = part.display();
-        let found = match fs::symlink_metadata(part) {
-            Ok(found) => found,
+        let metadata = match fs::symlink_metadata(part) {
+            Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(io_message("read", part)(error)),
         };
-        if found.is_symlink() {
+        if metadata.is_symlink() {
             return Err(format!("{shown} is a symlink: specify its target directory"));
         }
-        if !found.is_dir() {
+        if !metadata.is_dir() {
             return Err(format!("{shown} is not a directory"));
         }
         let is_last = part == directory;
-        let is_open = found.mode() & 0o022 != 0;
-        let is_foreign = found.uid() != 0 && (is_shared || !is_last);
-        if is_foreign || !is_last && is_open && found.mode() & 0o1000 == 0 {
+        let is_writable_by_others = metadata.mode() & 0o022 != 0;
+        let has_untrusted_owner = metadata.uid() != 0 && (is_parent_writable || !is_last);
+        if has_untrusted_owner || !is_last && is_writable_by_others && metadata.mode() & 0o1000 == 0
+        {
             return Err(format!(
                 "{shown} is not controlled by root alone, so other users could replace the \
                  served directory: use a path whose parents only root can write"
             ));
         }
-        is_shared = is_open;
+        is_parent_writable = is_writable_by_others;
     }
     Ok(())
 }
 
-fn make(directory: &Path) -> io::Result<()> {
+fn create_if_missing(directory: &Path) -> io::Result<()> {
     if directory.exists() {
         return Ok(());
     }
@@ -176,9 +183,9 @@ fn make(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o1777))
 }
 
-fn io_message(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
-    move |error| format!("cannot {what} {}: {error}", path.display())
+    move |error| format!("cannot {action} {}: {error}", path.display())
 }
 
 #[cfg(test)]
@@ -186,57 +193,65 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{chown, symlink};
 
-    const OWN: &str = "/var/lib/yard/agent";
+    const DATA_DIR: &str = "/var/lib/yard/agent";
 
     #[test]
-    fn a_directory_is_made_for_all_accounts_and_never_a_second_time() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("srv/data");
-        let own = Path::new(OWN);
-        make_ready(&data, own).unwrap();
+    fn a_directory_is_created_world_writable_and_never_recreated() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data = temp_dir.path().join("srv/data");
+        let data_dir = Path::new(DATA_DIR);
+        make_ready(&data, data_dir).unwrap();
         assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o1777);
         assert_eq!(fs::metadata(data.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
-        assert_eq!(check(&data, own), Ok(()));
-        fs::remove_file(data.join(MARK)).unwrap();
-        assert!(check(&data, own).unwrap_err().contains("is its disk mounted"));
+        assert_eq!(check(&data, data_dir), Ok(()));
+        fs::remove_file(data.join(MARKER_FILE)).unwrap();
+        assert!(check(&data, data_dir).unwrap_err().contains("is its disk mounted"));
         fs::remove_dir(&data).unwrap();
-        assert!(check(&data, own).unwrap_err().contains("does not exist"));
+        assert!(check(&data, data_dir).unwrap_err().contains("does not exist"));
         assert!(!data.exists());
-        // One that is there stays as it is.
+        // An existing directory keeps its mode.
         DirBuilder::new().mode(0o750).create(&data).unwrap();
-        make_ready(&data, own).unwrap();
+        make_ready(&data, data_dir).unwrap();
         assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o750);
-        make_ready(&data, own).unwrap();
+        make_ready(&data, data_dir).unwrap();
     }
 
     #[test]
-    fn nobody_serves_the_system_or_what_others_can_exchange_as_root() {
+    fn system_and_replaceable_directories_are_refused_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let own = Path::new(OWN);
+        let data_dir = Path::new(DATA_DIR);
         for system in ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
         {
-            let error = make_ready(Path::new(system), own).unwrap_err();
+            let error = make_ready(Path::new(system), data_dir).unwrap_err();
             assert!(error.contains("belongs to the system"), "{error}");
         }
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
-        let agents = make_ready(&at("agent/x"), &at("agent")).unwrap_err();
-        assert!(agents.contains("belongs to the system"), "{agents}");
-        assert!(make_ready(folder.path(), &at("agent")).is_err());
-        symlink("/etc", at("link")).unwrap();
-        let linked = make_ready(&at("link/x"), own).unwrap_err();
-        assert!(linked.contains("link is a symlink"), "{linked}");
-        fs::write(at("file"), "").unwrap();
-        assert!(make_ready(&at("file"), own).unwrap_err().contains("not a directory"));
-        fs::create_dir_all(at("ann/data")).unwrap();
-        chown(at("ann"), Some(65_534), None).unwrap();
-        let foreign = make_ready(&at("ann/data"), own).unwrap_err();
-        assert!(foreign.contains("ann is not controlled by root alone"), "{foreign}");
-        // What is ann's own she may exchange for herself, where root alone has the way there.
-        assert_eq!(make_ready(&at("ann"), own), Ok(()));
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();
-        assert!(make_ready(&at("ann"), own).unwrap_err().contains("not controlled by root alone"));
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
-        assert!(make_ready(&at("new"), own).unwrap_err().contains("not controlled by root alone"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| temp_dir.path().join(name);
+        let error = make_ready(&path_of("agent/x"), &path_of("agent")).unwrap_err();
+        assert!(error.contains("belongs to the system"), "{error}");
+        assert!(make_ready(temp_dir.path(), &path_of("agent")).is_err());
+        symlink("/etc", path_of("link")).unwrap();
+        let error = make_ready(&path_of("link/x"), data_dir).unwrap_err();
+        assert!(error.contains("link is a symlink"), "{error}");
+        fs::write(path_of("file"), "").unwrap();
+        assert!(make_ready(&path_of("file"), data_dir).unwrap_err().contains("not a directory"));
+        fs::create_dir_all(path_of("ann/data")).unwrap();
+        chown(path_of("ann"), Some(65_534), None).unwrap();
+        let error = make_ready(&path_of("ann/data"), data_dir).unwrap_err();
+        assert!(error.contains("ann is not controlled by root alone"), "{error}");
+        // A user may own the directory itself, provided that only root can write to its parents.
+        assert_eq!(make_ready(&path_of("ann"), data_dir), Ok(()));
+        fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o1777)).unwrap();
+        assert!(
+            make_ready(&path_of("ann"), data_dir)
+                .unwrap_err()
+                .contains("not controlled by root alone")
+        );
+        fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o777)).unwrap();
+        assert!(
+            make_ready(&path_of("new"), data_dir)
+                .unwrap_err()
+                .contains("not controlled by root alone")
+        );
     }
 }

@@ -2,15 +2,16 @@
 //! `node` (docs/adr/0043).
 //!
 //! ```text
-//!   control stream --wanted--> Keeper --settings, SIGHUP--> ganesha.nfsd    outlives the agent
-//!   health, data   <--told----        <--looks------------
+//!   control stream --desired exports--> Keeper --config, SIGHUP--> ganesha.nfsd
+//!   health, data   <--export status----        --probes---------> (outlives the agent)
 //! ```
 //!
-//! - `server` is the process, `config` its settings, and `client` asks it as another node does.
-//! - `directory` says what may be served.
+//! - `server` manages the process, `config` generates its configuration, and `client` probes it.
+//! - `directory` decides which directories may be served.
 //!
-//! **Invariants:** nothing begins or ends before the leader has said what is wanted. What is served
-//! goes on being served, whatever becomes of agents. Nothing here removes a file of anybody.
+//! **Invariants:** the server is neither started nor stopped before the leader has sent the desired
+//! exports. Exports stay available when the agent exits or restarts. This module never deletes a
+//! user's files.
 
 mod client;
 mod config;
@@ -22,9 +23,9 @@ mod tests;
 pub(crate) use directory::{check, make_ready};
 pub(crate) use server::kill;
 
-use client::{Absence, Client};
+use client::{Client, ProbeError};
 use nix::unistd::geteuid;
-use server::{Server, find_program, why_it_ended, why_it_is_not_there};
+use server::{Server, exit_reason, export_failure_reason, find_program};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Child;
@@ -41,23 +42,23 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// Between two looks while all is well, and the first after a change.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const LOOK_FIRST: Duration = Duration::from_millis(50);
-/// Between two looks whether a process lives that another agent has started.
-const LOOK_FOUND: Duration = Duration::from_millis(500);
-/// While nothing is served, somebody says so if that changes.
-const IDLE: Duration = Duration::from_secs(3_600);
-/// How long a server may take to begin, before it is said that it does not.
-const START_MAX: Duration = Duration::from_secs(5);
-/// Between two starts of a server that ends again and again, in milliseconds.
-const AGAIN_MS: (u64, u64) = (500, 60_000);
-/// How often it is asked again for what it does not take: a disk may have come.
-const RELOAD_EVERY: Duration = Duration::from_secs(30);
-/// With less room than that, nothing can be written.
-const ROOM_MIN: u64 = 16 << 20;
+/// The interval between checks in the steady state, and the first delay after a change.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const FIRST_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// How often to check that a server started by a previous agent is still alive.
+const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while there are no exports. A change wakes the loop earlier.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long the server may take to start before a problem is reported.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest and the longest delay before an exited server is restarted.
+const RESTART_BACKOFF_MS: (u64, u64) = (500, 60_000);
+/// How often to retry an export that the server rejected: its disk may have been mounted since.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// With less free space, a disk is reported as full.
+const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// What is served, and to whom.
+/// The desired exports, and the clients that may mount them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) exports: Vec<Export>,
@@ -65,28 +66,30 @@ pub(crate) struct Wanted {
     pub(crate) clients: Vec<String>,
 }
 
-/// What others have to do with it.
+/// The handle through which the rest of the agent uses the file server.
 #[derive(Debug)]
 pub(crate) struct FileServer {
-    /// None: nobody has said so since the agent began.
+    /// The desired exports; `None` until the leader first sends them.
     pub(crate) wanted: watch::Sender<Option<Wanted>>,
+    /// The status of each export.
     pub(crate) told: watch::Receiver<Vec<v1::ServedDirectory>>,
 }
 
 impl FileServer {
-    /// Whether this node is to serve a directory.
+    /// Whether `directory` is one of the desired exports.
     pub(crate) fn serves(&self, directory: &str) -> bool {
         let wanted = self.wanted.borrow();
         let mut exports = wanted.iter().flat_map(|wanted| &wanted.exports);
         exports.any(|export| *export.directory == *directory)
     }
 
-    /// Whether it is to serve any, or has not heard yet.
+    /// Whether the node has exports, or has not received the list yet.
     pub(crate) fn may_serve(&self) -> bool {
         self.wanted.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
     }
 
-    /// Whether it serves any, or has served some and has not received its exports since the start.
+    /// Whether the node has exports. Until the list arrives, checks for a server configuration left
+    /// by a previous agent.
     pub(crate) fn may_have_data(&self, paths: &Paths) -> bool {
         match &*self.wanted.borrow() {
             Some(wanted) => !wanted.exports.is_empty(),
@@ -94,29 +97,29 @@ impl FileServer {
         }
     }
 
-    /// Checks a directory for who uses it beside the server: what is below a disk that is not
-    /// mounted is no volume.
+    /// Checks a served directory before it is accessed locally, bypassing NFS: the mount point of
+    /// an unmounted disk is not the volume. Directories that are not served always pass.
     ///
     /// # Errors
-    /// For people: that it is served, and another one now.
-    pub(crate) async fn check(&self, directory: &str, own: &Path) -> Result<(), String> {
-        match self.serves(directory) {
-            true => directory::check_soon(Path::new(directory), own).await.map(drop),
-            false => Ok(()),
+    /// A message, if the directory is served but was replaced or does not respond.
+    pub(crate) async fn check(&self, directory: &str, data_dir: &Path) -> Result<(), String> {
+        if !self.serves(directory) {
+            return Ok(());
         }
+        directory::check_with_timeout(Path::new(directory), data_dir).await.map(drop)
     }
 }
 
-/// Bytes of a disk, and how many of them are free.
+/// The size of a file system and its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Room {
+struct DiskSpace {
     bytes: u64,
-    free: u64,
+    free_bytes: u64,
 }
 
-/// Where the server of a node listens: behind the port of its agent. 0: nowhere, since all nodes
-/// are on this machine.
-fn port_of(peer_port: &Result<u16, String>) -> Result<u16, String> {
+/// The NFS port, which follows the agent's peer port. 0 means that no server is needed, because all
+/// nodes are on this machine.
+fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),
         Ok(port) => port.checked_add(1).ok_or_else(|| {
@@ -126,11 +129,11 @@ fn port_of(peer_port: &Result<u16, String>) -> Result<u16, String> {
     }
 }
 
-/// Whether the node can serve directories to the others.
+/// Detects the capability to serve directories to other nodes.
 pub(crate) fn ability(peer_port: &Result<u16, String>) -> Capability {
     let found = match find_program() {
         _ if !geteuid().is_root() => Err("the agent must run as root to serve files".into()),
-        Ok(_) => port_of(peer_port),
+        Ok(_) => nfs_port(peer_port),
         Err(lacks) => Err(lacks.into()),
     };
     let port = found.as_ref().ok().filter(|port| **port > 0);
@@ -141,77 +144,79 @@ pub(crate) fn ability(peer_port: &Result<u16, String>) -> Capability {
     }
 }
 
-/// What is not served that should be, as conditions of the node.
+/// Returns a health condition for each export that has a problem and is not merely starting.
 pub(crate) fn conditions(
     served: &[v1::ServedDirectory],
 ) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
-    let away = served.iter().filter(|one| !one.problem.is_empty() && !one.starts);
-    away.map(move |one| v1::HealthCondition {
+    let failed = served.iter().filter(|status| !status.problem.is_empty() && !status.starts);
+    failed.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
-        since_wall_ms: one.since_wall_ms,
-        why: format!("{} is not served to other nodes: {}", one.directory, one.problem),
+        since_wall_ms: status.since_wall_ms,
+        why: format!("{} is not served to other nodes: {}", status.directory, status.problem),
         ..v1::HealthCondition::default()
     })
 }
 
-/// What keeps the server.
+/// Supervises the NFS server, and keeps its exports equal to the desired ones.
 pub(crate) struct Keeper {
     server: Server,
-    /// Where the agent has its files.
-    own: PathBuf,
+    /// The agent's data directory.
+    data_dir: PathBuf,
     port: u16,
-    /// Why there is no port for it.
-    lacks: Option<String>,
+    /// Why the server has no port, if it has none.
+    port_error: Option<String>,
     client: Client,
     wanted: watch::Receiver<Option<Wanted>>,
-    told: watch::Sender<Vec<v1::ServedDirectory>>,
-    /// What it was to serve last, and since when.
+    status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
+    /// The last desired exports.
     exports: Vec<Export>,
-    since: Instant,
-    running: Running,
-    /// Why it ended last.
-    ended: Option<String>,
+    /// When the exports last changed, or the server was last started.
+    changed_at: Instant,
+    server_process: ServerProcess,
+    /// Why the server last exited or failed to start.
+    last_failure: Option<String>,
     backoff: Backoff,
-    /// When it may be started again, and when it read its settings last.
-    next: Instant,
-    reloaded: Instant,
-    /// Whether there is something to serve until then.
-    waits: bool,
+    /// The earliest time at which the server may be restarted.
+    restart_at: Instant,
+    /// When the server last read its configuration.
+    reloaded_at: Instant,
+    /// Whether there are exports to serve, and the server is waiting for `restart_at`.
+    is_restart_pending: bool,
 }
 
-/// The process of the server, as this agent knows it.
-enum Running {
-    No,
-    /// This agent has started it.
+/// The server process, as this agent tracks it.
+enum ServerProcess {
+    Stopped,
+    /// Started by this agent.
     Child(Child),
-    /// One before has, and this is when it began.
-    Found(i32, u64),
+    /// Started by a previous agent. Holds the pid and start time.
+    Adopted(i32, u64),
 }
 
-impl Running {
-    /// Waits until it has ended; for ever if there is none.
-    async fn end(&mut self) {
+impl ServerProcess {
+    /// Waits until the process exits, or forever if there is none.
+    async fn wait_for_exit(&mut self) {
         match self {
-            Running::No => std::future::pending().await,
-            Running::Child(child) => drop(child.wait().await),
-            Running::Found(pid, started) => {
+            ServerProcess::Stopped => std::future::pending().await,
+            ServerProcess::Child(child) => drop(child.wait().await),
+            ServerProcess::Adopted(pid, started) => {
                 while process::is_still(*pid, *started) {
-                    sleep(LOOK_FOUND).await;
+                    sleep(ADOPTED_POLL_INTERVAL).await;
                 }
             }
         }
     }
 }
 
-/// What is known of an export.
+/// The result of checking an export.
 enum ExportState {
-    Served(Room),
-    /// Its directory is there, and the server is to serve it.
-    Due(Absence),
-    /// It cannot be served.
-    Unfit(String),
+    Served(DiskSpace),
+    /// The directory is valid, but the server does not serve it yet.
+    Pending(ProbeError),
+    /// The export cannot be served, for the given reason.
+    Unservable(String),
 }
 
 impl Keeper {
@@ -220,204 +225,237 @@ impl Keeper {
         cgroups: Support,
         peer_port: &Result<u16, String>,
         wanted: watch::Receiver<Option<Wanted>>,
-        told: watch::Sender<Vec<v1::ServedDirectory>>,
+        status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     ) -> Keeper {
-        let (port, now) = (port_of(peer_port), Instant::now());
-        let number = port.as_ref().copied().unwrap_or(0);
+        let port = nfs_port(peer_port);
+        let now = Instant::now();
+        let port_number = port.as_ref().copied().unwrap_or(0);
         Keeper {
             server: Server::new(paths, cgroups),
-            own: paths.root().into(),
-            port: number,
-            lacks: port.err(),
-            client: Client::new(number),
+            data_dir: paths.root().into(),
+            port: port_number,
+            port_error: port.err(),
+            client: Client::new(port_number),
             wanted,
-            told,
+            status_tx,
             exports: Vec::new(),
-            since: now,
-            running: Running::No,
-            ended: None,
-            backoff: Backoff::new(AGAIN_MS.0, AGAIN_MS.1),
-            next: now,
-            reloaded: now,
-            waits: false,
+            changed_at: now,
+            server_process: ServerProcess::Stopped,
+            last_failure: None,
+            backoff: Backoff::new(RESTART_BACKOFF_MS.0, RESTART_BACKOFF_MS.1),
+            restart_at: now,
+            reloaded_at: now,
+            is_restart_pending: false,
         }
     }
 
-    /// Keeps it until it is stopped. The server goes on.
+    /// Supervises the server until `stop` is cancelled. The server keeps running afterwards.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut pause = LOOK_FIRST;
+        let mut pause = FIRST_CHECK_DELAY;
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             pause = match wanted {
-                None => IDLE,
+                None => IDLE_INTERVAL,
                 Some(wanted) if wanted.exports.is_empty() => {
-                    self.end().await;
-                    IDLE
+                    self.stop_serving().await;
+                    IDLE_INTERVAL
                 }
-                Some(wanted) => match self.tend(&wanted).await {
-                    true => LOOK_EVERY,
-                    false if pause < LOOK_EVERY => 2 * pause,
-                    false => LOOK_FIRST,
-                },
+                Some(wanted) => {
+                    let is_settled = self.reconcile(&wanted).await;
+                    if is_settled {
+                        CHECK_INTERVAL
+                    } else if pause < CHECK_INTERVAL {
+                        2 * pause
+                    } else {
+                        FIRST_CHECK_DELAY
+                    }
+                }
             };
-            // One that has ended is started as soon as it may be.
+            // Restart an exited server as soon as the backoff allows.
             let until = Instant::now() + pause;
-            let until = if self.waits { until.min(self.next) } else { until };
+            let until = if self.is_restart_pending { until.min(self.restart_at) } else { until };
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.wanted.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    pause = LOOK_FIRST;
+                    pause = FIRST_CHECK_DELAY;
                 }
-                () = self.running.end() => {
-                    self.fail(why_it_ended(&self.server.said(), self.port));
-                    pause = LOOK_FIRST;
+                () = self.server_process.wait_for_exit() => {
+                    self.record_failure(exit_reason(&self.server.read_log(), self.port));
+                    pause = FIRST_CHECK_DELAY;
                 }
                 () = sleep_until(until) => {}
             }
         }
     }
 
-    /// The server has ended, or does not begin.
-    fn fail(&mut self, why: String) {
+    /// Records that the server exited or failed to start, and schedules a restart.
+    fn record_failure(&mut self, why: String) {
         tracing::warn!(why, "the file server is not running");
-        if self.next.elapsed() > LOOK_EVERY {
+        if self.restart_at.elapsed() > CHECK_INTERVAL {
             self.backoff.reset();
         }
-        (self.running, self.ended, self.waits) = (Running::No, Some(why), true);
-        self.next = Instant::now() + self.backoff.next(rand::random());
+        self.server_process = ServerProcess::Stopped;
+        self.last_failure = Some(why);
+        self.is_restart_pending = true;
+        self.restart_at = Instant::now() + self.backoff.next(rand::random());
     }
 
-    /// Nothing is served any more.
-    async fn end(&mut self) {
-        self.end_server().await;
-        (self.ended, self.exports, self.waits) = (None, Vec::new(), false);
+    /// Stops the server, and forgets all exports.
+    async fn stop_serving(&mut self) {
+        self.stop_server().await;
+        self.last_failure = None;
+        self.exports = Vec::new();
+        self.is_restart_pending = false;
         self.publish(Vec::new());
     }
 
-    async fn end_server(&mut self) {
-        self.server.end().await;
-        if let Running::Child(child) = &mut self.running {
-            // One that has only begun holds no lock yet. It is gone already, as a rule.
+    async fn stop_server(&mut self) {
+        self.server.stop().await;
+        if let ServerProcess::Child(child) = &mut self.server_process {
+            // Usually the child has exited by now. But a server that is still starting holds no
+            // lock yet, so `Server::stop` misses it.
             let _ = child.start_kill();
             let _ = child.wait().await;
         }
-        self.running = Running::No;
+        self.server_process = ServerProcess::Stopped;
     }
 
-    /// Brings the server to what is wanted, and tells how it is. Whether nothing is to be done
-    /// soon.
-    async fn tend(&mut self, wanted: &Wanted) -> bool {
+    /// Applies the desired exports and publishes their status. Returns whether none is still
+    /// starting.
+    async fn reconcile(&mut self, wanted: &Wanted) -> bool {
         if self.exports != wanted.exports {
-            (self.exports, self.since) = (wanted.exports.clone(), Instant::now());
+            self.exports.clone_from(&wanted.exports);
+            self.changed_at = Instant::now();
         }
         let pid = self.server.find();
-        if let (Running::No, Some(pid)) = (&self.running, pid) {
-            let started = process::stat(pid).map_or(0, |found| found.started);
-            (self.running, self.ended) = (Running::Found(pid, started), None);
+        if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
+            let started = process::stat(pid).map_or(0, |stat| stat.started);
+            self.server_process = ServerProcess::Adopted(pid, started);
+            self.last_failure = None;
         }
-        let mut found = Vec::new();
+        let mut states = Vec::new();
         for export in &wanted.exports {
-            found.push(self.check_export(export, pid.is_some()).await);
+            states.push(self.check_export(export, pid.is_some()).await);
         }
         if self.port > 0
-            && let Err(error) = self.serve(wanted, &found, pid).await
+            && let Err(error) = self.apply_exports(wanted, &states, pid).await
         {
-            self.fail(error.to_string());
+            self.record_failure(error.to_string());
         }
-        let told = wanted.exports.iter().zip(&found);
-        let told: Vec<_> = told.map(|(export, found)| self.describe(export, found)).collect();
-        let is_settled = told.iter().all(|one| !one.starts);
-        self.publish(told);
+        let statuses: Vec<_> = wanted
+            .exports
+            .iter()
+            .zip(&states)
+            .map(|(export, state)| self.describe(export, state))
+            .collect();
+        let is_settled = statuses.iter().all(|status| !status.starts);
+        self.publish(statuses);
         is_settled
     }
 
-    /// What is served stays, whatever becomes of its directory: only what begins is looked at.
+    /// Probes an export. Its directory is checked only if the server does not serve it yet, so an
+    /// active export stays, whatever happens to its directory.
     async fn check_export(&mut self, export: &Export, is_running: bool) -> ExportState {
-        if let Some(why) = &self.lacks {
-            return ExportState::Unfit(why.clone());
+        if let Some(why) = &self.port_error {
+            return ExportState::Unservable(why.clone());
         }
-        let absence = match is_running {
-            true => match self.client.ask(&export.name).await {
-                Ok(room) => return ExportState::Served(room),
-                Err(absence) => absence,
-            },
-            false => Absence::Silent,
+        let probe_error = if is_running {
+            match self.client.probe_export(&export.name).await {
+                Ok(space) => return ExportState::Served(space),
+                Err(probe_error) => probe_error,
+            }
+        } else {
+            ProbeError::NoResponse
         };
         let directory = Path::new(&*export.directory);
-        match directory::check_soon(directory, &self.own).await {
+        match directory::check_with_timeout(directory, &self.data_dir).await {
             // All nodes are on this machine.
-            Ok(room) if self.port == 0 => ExportState::Served(room),
-            Ok(_) => ExportState::Due(absence),
-            Err(why) => ExportState::Unfit(why),
+            Ok(space) if self.port == 0 => ExportState::Served(space),
+            Ok(_) => ExportState::Pending(probe_error),
+            Err(why) => ExportState::Unservable(why),
         }
     }
 
-    /// Has a server serve what can be served.
-    async fn serve(
+    /// Configures the servable exports, and starts or reloads the server as needed.
+    async fn apply_exports(
         &mut self,
         wanted: &Wanted,
-        found: &[ExportState],
+        states: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
-        let before = self.server.settings();
-        if pid.is_some() && !before.contains(&config::port(self.port)) {
-            // No server changes its port.
-            self.end_server().await;
+        let old_config = self.server.settings();
+        if pid.is_some() && !old_config.contains(&config::port(self.port)) {
+            // A running server cannot change its port.
+            self.stop_server().await;
         }
-        let pid = pid.filter(|_| !matches!(self.running, Running::No));
-        // While it runs, it loses nothing by a look: clients would lose what they have open.
-        let stays = |export: &Export| pid.is_some() && before.contains(&config::name(&export.name));
-        let fit = wanted.exports.iter().zip(found);
-        let fit = fit.filter(|(one, found)| !matches!(found, ExportState::Unfit(_)) || stays(one));
-        let fit: Vec<&Export> = fit.map(|(export, _)| export).collect();
-        let settings = config::settings(&fit, &wanted.clients, self.server.home(), self.port);
-        let is_new = self.server.set(&settings)?;
-        self.server.shorten_log();
+        let pid = pid.filter(|_| !matches!(self.server_process, ServerProcess::Stopped));
+        // A failed check never removes an export from a running server: clients would lose their
+        // open files.
+        let is_configured =
+            |export: &Export| pid.is_some() && old_config.contains(&config::name(&export.name));
+        let servable = wanted.exports.iter().zip(states);
+        let servable = servable.filter(|(export, state)| {
+            !matches!(state, ExportState::Unservable(_)) || is_configured(export)
+        });
+        let servable: Vec<&Export> = servable.map(|(export, _)| export).collect();
+        let settings =
+            config::settings(&servable, &wanted.clients, self.server.state_dir(), self.port);
+        let config_changed = self.server.write_settings(&settings)?;
+        self.server.rotate_log();
         let now = Instant::now();
-        // What it did not take may be another file system by now.
-        let is_missed = found.iter().any(|one| matches!(one, ExportState::Due(Absence::Unknown)));
-        let is_due = is_missed && self.reloaded + RELOAD_EVERY < now;
+        // Retry rejected exports: another file system may have been mounted there.
+        let has_rejected_export = states
+            .iter()
+            .any(|state| matches!(state, ExportState::Pending(ProbeError::NoSuchExport)));
+        let is_reload_due = has_rejected_export && self.reloaded_at + RELOAD_INTERVAL < now;
         match pid {
-            Some(pid) if is_new || is_due => {
+            Some(pid) if config_changed || is_reload_due => {
                 self.server.reload(pid);
-                self.reloaded = now;
+                self.reloaded_at = now;
             }
-            None if !fit.is_empty() && matches!(self.running, Running::No) && self.next <= now => {
-                self.running = Running::Child(self.server.start().await?);
-                (self.ended, self.since, self.reloaded, self.next) = (None, now, now, now);
+            None if !servable.is_empty()
+                && matches!(self.server_process, ServerProcess::Stopped)
+                && self.restart_at <= now =>
+            {
+                self.server_process = ServerProcess::Child(self.server.start().await?);
+                self.last_failure = None;
+                self.changed_at = now;
+                self.reloaded_at = now;
+                self.restart_at = now;
                 tracing::info!(port = self.port, "file server started");
             }
             Some(_) | None => {}
         }
-        self.waits = !fit.is_empty() && matches!(self.running, Running::No);
+        self.is_restart_pending =
+            !servable.is_empty() && matches!(self.server_process, ServerProcess::Stopped);
         Ok(())
     }
 
-    fn describe(&self, export: &Export, found: &ExportState) -> v1::ServedDirectory {
-        let starts = matches!(found, ExportState::Due(_))
-            && self.ended.is_none()
-            && self.since.elapsed() < START_MAX;
-        let (problem, room) = match found {
-            ExportState::Served(room)
-                if room.bytes > 0 && room.free < ROOM_MIN && !export.read_only =>
+    fn describe(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
+        let starts = matches!(state, ExportState::Pending(_))
+            && self.last_failure.is_none()
+            && self.changed_at.elapsed() < START_TIMEOUT;
+        let (problem, space) = match state {
+            ExportState::Served(space)
+                if space.bytes > 0 && space.free_bytes < FREE_BYTES_MIN && !export.read_only =>
             {
-                ("its disk is full".to_string(), *room)
+                ("its disk is full".to_string(), *space)
             }
-            ExportState::Served(room) => (String::new(), *room),
-            ExportState::Unfit(why) => (why.clone(), Room::default()),
-            ExportState::Due(absence) => {
-                let why = match (&self.ended, absence) {
+            ExportState::Served(space) => (String::new(), *space),
+            ExportState::Unservable(why) => (why.clone(), DiskSpace::default()),
+            ExportState::Pending(probe_error) => {
+                let why = match (&self.last_failure, probe_error) {
                     (Some(why), _) => why.clone(),
                     _ if starts => "the export is starting".into(),
-                    (None, Absence::Silent) => "the NFS server does not respond".into(),
-                    (None, Absence::Unknown) => {
-                        why_it_is_not_there(&self.server.said(), &export.directory)
+                    (None, ProbeError::NoResponse) => "the NFS server does not respond".into(),
+                    (None, ProbeError::NoSuchExport) => {
+                        export_failure_reason(&self.server.read_log(), &export.directory)
                     }
                 };
-                (why, Room::default())
+                (why, DiskSpace::default())
             }
         };
         v1::ServedDirectory {
@@ -426,23 +464,23 @@ impl Keeper {
             problem,
             starts,
             since_wall_ms: wall_ms(),
-            bytes: room.bytes,
-            free_bytes: room.free,
+            bytes: space.bytes,
+            free_bytes: space.free_bytes,
         }
     }
 
-    /// Tells how it is, if that is news.
-    fn publish(&self, mut all: Vec<v1::ServedDirectory>) {
-        self.told.send_if_modified(|told| {
-            for one in &mut all {
-                let before = told.iter().find(|old| old.name == one.name);
-                if let Some(before) = before.filter(|old| old.problem == one.problem) {
-                    one.since_wall_ms = before.since_wall_ms;
+    /// Publishes the statuses if they changed. An unchanged problem keeps its start time.
+    fn publish(&self, mut statuses: Vec<v1::ServedDirectory>) {
+        self.status_tx.send_if_modified(|published| {
+            for status in &mut statuses {
+                let previous = published.iter().find(|old| old.name == status.name);
+                if let Some(previous) = previous.filter(|old| old.problem == status.problem) {
+                    status.since_wall_ms = previous.since_wall_ms;
                 }
             }
-            let is_news = *told != all;
-            *told = all;
-            is_news
+            let changed = *published != statuses;
+            *published = statuses;
+            changed
         });
     }
 }

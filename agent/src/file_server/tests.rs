@@ -1,4 +1,4 @@
-//! A real server, started by the keeper of an agent and asked by a client of its own.
+//! Tests the `Keeper` with a real NFS server.
 
 use super::*;
 use std::net::TcpListener;
@@ -7,12 +7,12 @@ use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Longer than anything takes that works.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Generous, so that only a hang exceeds it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node, with an agent that comes and goes.
-struct Lab {
-    folder: TempDir,
+/// A node whose agent can be stopped and restarted.
+struct TestNode {
+    temp_dir: TempDir,
     port: u16,
     _reserved: TcpSocket,
     agent: Option<Agent>,
@@ -20,68 +20,69 @@ struct Lab {
 
 struct Agent {
     wanted: watch::Sender<Option<Wanted>>,
-    told: watch::Receiver<Vec<v1::ServedDirectory>>,
+    status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Lab {
-    fn new() -> Lab {
-        // A test that cannot run here fails, and says what to do.
+impl TestNode {
+    fn new() -> TestNode {
+        // Fail with the packages to install if the server is missing.
         assert_eq!(find_program().err(), None, "this test serves files");
-        // The socket stays bound without listening, so the kernel gives the port to nobody else.
+        // The socket stays bound without listening, so the kernel assigns the port to no other
+        // test.
         let reserved = TcpSocket::new_v4().unwrap();
         reserved.set_reuseaddr(true).unwrap();
         reserved.bind(([0, 0, 0, 0], 0).into()).unwrap();
         let port = reserved.local_addr().unwrap().port();
-        Lab { folder: tempfile::tempdir().unwrap(), port, _reserved: reserved, agent: None }
+        TestNode { temp_dir: tempfile::tempdir().unwrap(), port, _reserved: reserved, agent: None }
     }
 
     fn paths(&self) -> Paths {
-        Paths::new(self.folder.path().join("agent"))
+        Paths::new(self.temp_dir.path().join("agent"))
     }
 
-    /// Starts an agent that has heard nothing yet.
-    fn start(&mut self) {
-        let (wanted, heard) = watch::channel(None);
-        let (tell, told) = watch::channel(Vec::new());
+    /// Starts an agent that has not received its exports yet.
+    fn start_agent(&mut self) {
+        let (wanted, wanted_rx) = watch::channel(None);
+        let (status_tx, status_rx) = watch::channel(Vec::new());
         let peer_port = Ok(self.port - 1);
-        let keeper = Keeper::new(&self.paths(), Support::none(), &peer_port, heard, tell);
+        let keeper = Keeper::new(&self.paths(), Support::none(), &peer_port, wanted_rx, status_tx);
         let stop = CancellationToken::new();
         let task = tokio::spawn(keeper.run(stop.clone()));
-        self.agent = Some(Agent { wanted, told, stop, task });
+        self.agent = Some(Agent { wanted, status_rx, stop, task });
     }
 
-    async fn stop(&mut self) {
+    async fn stop_agent(&mut self) {
         let agent = self.agent.take().unwrap();
         agent.stop.cancel();
         agent.task.await.unwrap();
     }
 
     fn export(&self, number: u16, name: &str) -> Export {
-        let directory = self.folder.path().join(name).to_string_lossy().into_owned().into();
+        let directory = self.temp_dir.path().join(name).to_string_lossy().into_owned().into();
         Export { number, name: name.into(), directory, read_only: false }
     }
 
-    /// The leader says what is wanted.
-    fn say(&self, exports: Vec<Export>, clients: &[&str]) {
+    /// Sends the desired exports, as the leader would.
+    fn set_exports(&self, exports: Vec<Export>, clients: &[&str]) {
         let clients = clients.iter().copied().map(String::from).collect();
         self.agent.as_ref().unwrap().wanted.send_replace(Some(Wanted { exports, clients }));
     }
 
-    /// Waits until it is told of each export as it should be: `starts` is no answer.
-    async fn told(&mut self, problems: &[&str]) {
-        let told = &mut self.agent.as_mut().unwrap().told;
-        let is_it = |all: &Vec<v1::ServedDirectory>| {
-            let each = all.iter().zip(problems);
-            let fits = |(one, problem): (&v1::ServedDirectory, &&str)| match *problem {
-                "" => one.problem.is_empty() && one.bytes > 0,
-                problem => one.problem.contains(problem),
+    /// Waits until each export reports the given problem. An empty string means that it is served.
+    async fn wait_for_problems(&mut self, problems: &[&str]) {
+        let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
+        let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {
+            let pairs = statuses.iter().zip(problems);
+            let has_problem = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
+                "" => status.problem.is_empty() && status.bytes > 0,
+                problem => status.problem.contains(problem),
             };
-            all.len() == problems.len() && each.into_iter().all(fits)
+            statuses.len() == problems.len() && pairs.into_iter().all(has_problem)
         };
-        let found = timeout(PATIENCE, told.wait_for(is_it)).await.map(drop);
-        assert!(found.is_ok(), "{problems:?} is not told: {:?}", *told.borrow());
+        let result = timeout(TIMEOUT, status_rx.wait_for(matches_problems)).await.map(drop);
+        assert!(result.is_ok(), "expected {problems:?}, got {:?}", *status_rx.borrow());
     }
 
     fn pid(&self) -> Option<i32> {
@@ -89,61 +90,65 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestNode {
     fn drop(&mut self) {
         kill(&self.paths());
     }
 }
 
 #[tokio::test]
-async fn a_directory_is_served_whatever_becomes_of_agent_and_server_as_root() {
-    let mut lab = Lab::new();
-    let (data, more) = (lab.export(7, "data"), lab.export(8, "more"));
-    make_ready(Path::new(&*data.directory), lab.paths().root()).unwrap();
-    lab.start();
-    lab.say(vec![data.clone()], &["10.0.0.0/24"]);
-    lab.told(&[""]).await;
-    let first = lab.pid().unwrap();
-    // A node that was replaced has no such directory, and nobody makes another one.
-    lab.say(vec![data.clone(), more.clone()], &["10.0.0.0/24"]);
-    lab.told(&["", "is its disk mounted"]).await;
-    make_ready(Path::new(&*more.directory), lab.paths().root()).unwrap();
-    lab.say(vec![data.clone(), more.clone()], &["10.0.0.0/24", "10.0.1.7"]);
-    lab.told(&["", ""]).await;
-    assert_eq!(lab.pid(), Some(first), "the server goes on");
-    lab.stop().await;
-    assert_eq!(lab.pid(), Some(first), "it outlives the agent");
-    lab.start();
-    // Before anybody has said what is wanted, nothing changes.
+async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
+    let mut node = TestNode::new();
+    let data = node.export(7, "data");
+    let extra = node.export(8, "more");
+    make_ready(Path::new(&*data.directory), node.paths().root()).unwrap();
+    node.start_agent();
+    node.set_exports(vec![data.clone()], &["10.0.0.0/24"]);
+    node.wait_for_problems(&[""]).await;
+    let first_pid = node.pid().unwrap();
+    // A replaced node lacks the directory, and the agent does not create it again.
+    node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24"]);
+    node.wait_for_problems(&["", "is its disk mounted"]).await;
+    make_ready(Path::new(&*extra.directory), node.paths().root()).unwrap();
+    node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24", "10.0.1.7"]);
+    node.wait_for_problems(&["", ""]).await;
+    assert_eq!(node.pid(), Some(first_pid), "the server keeps running");
+    node.stop_agent().await;
+    assert_eq!(node.pid(), Some(first_pid), "it outlives the agent");
+    node.start_agent();
+    // Nothing changes until the desired exports arrive.
     tokio::task::yield_now().await;
-    lab.say(vec![data.clone(), more], &["10.0.0.0/24"]);
-    lab.told(&["", ""]).await;
-    assert_eq!(lab.pid(), Some(first));
-    // One that an earlier agent had started dies.
-    process::kill_all(&[first]);
-    let told = &mut lab.agent.as_mut().unwrap().told;
-    timeout(PATIENCE, told.wait_for(|all| !all[0].problem.is_empty())).await.unwrap().unwrap();
-    lab.told(&["", ""]).await;
-    assert!(lab.pid().is_some_and(|pid| pid != first));
-    lab.say(Vec::new(), &[]);
-    lab.told(&[]).await;
-    assert_eq!(lab.pid(), None);
+    node.set_exports(vec![data.clone(), extra], &["10.0.0.0/24"]);
+    node.wait_for_problems(&["", ""]).await;
+    assert_eq!(node.pid(), Some(first_pid));
+    // Kill the server that the previous agent started.
+    process::kill_all(&[first_pid]);
+    let status_rx = &mut node.agent.as_mut().unwrap().status_rx;
+    timeout(TIMEOUT, status_rx.wait_for(|statuses| !statuses[0].problem.is_empty()))
+        .await
+        .unwrap()
+        .unwrap();
+    node.wait_for_problems(&["", ""]).await;
+    assert!(node.pid().is_some_and(|pid| pid != first_pid));
+    node.set_exports(Vec::new(), &[]);
+    node.wait_for_problems(&[]).await;
+    assert_eq!(node.pid(), None);
     assert!(Path::new(&*data.directory).exists(), "files stay");
-    lab.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
-async fn why_nothing_is_served_is_told_as_root() {
-    let mut lab = Lab::new();
-    let data = lab.export(7, "data");
-    make_ready(Path::new(&*data.directory), lab.paths().root()).unwrap();
-    let taken = TcpListener::bind(("0.0.0.0", lab.port)).unwrap();
-    lab.start();
-    lab.say(vec![data], &[]);
-    lab.told(&[&format!("port {} is in use by another program", lab.port)]).await;
-    let conditions: Vec<_> = conditions(&lab.agent.as_ref().unwrap().told.borrow()).collect();
+async fn a_port_conflict_is_reported_as_root() {
+    let mut node = TestNode::new();
+    let data = node.export(7, "data");
+    make_ready(Path::new(&*data.directory), node.paths().root()).unwrap();
+    let listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
+    node.start_agent();
+    node.set_exports(vec![data], &[]);
+    node.wait_for_problems(&[&format!("port {} is in use by another program", node.port)]).await;
+    let conditions: Vec<_> = conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
-    drop(taken);
-    lab.told(&[""]).await;
-    lab.stop().await;
+    drop(listener);
+    node.wait_for_problems(&[""]).await;
+    node.stop_agent().await;
 }
