@@ -1,4 +1,4 @@
-//! XIDs from the messages of the kernel, for drivers that do not hand them out.
+//! Reads XID errors from the kernel log, for those that NVML does not deliver.
 
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
@@ -8,26 +8,26 @@ use std::path::Path;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_common::id::BootId;
 
-/// Bytes of one message; the kernel cuts longer ones.
+/// The size limit of one message; the kernel truncates longer ones.
 const MESSAGE_BYTES_MAX: usize = 8 * 1024;
-/// Messages that are read at once: more than the kernel keeps by default.
+/// The most messages that one call reads: more than the kernel keeps by default.
 const MESSAGES_MAX: usize = 16 * 1024;
 
-/// Up to where messages were heard, so that the next agent goes on there.
+/// The saved read position in the kernel log, from which the next agent resumes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct HeardUntil {
+pub(super) struct KmsgCursor {
     #[n(0)]
     pub(super) boot: BootId,
     #[n(1)]
     pub(super) path: String,
-    /// Number of the last message, or the offset in a file of such messages.
+    /// The sequence number of the last message read, or the byte offset in a regular file.
     #[n(2)]
-    pub(super) at: u64,
+    pub(super) position: u64,
 }
 
-impl HeardUntil {
-    /// As the last agent left it; none: it has heard nothing.
-    pub(super) fn load(node_files: &NodeFiles) -> Result<Option<HeardUntil>, NodeFilesError> {
+impl KmsgCursor {
+    /// Loads the position that the previous agent saved, if any.
+    pub(super) fn load(node_files: &NodeFiles) -> Result<Option<KmsgCursor>, NodeFilesError> {
         node_files.read("heard")
     }
 
@@ -36,98 +36,102 @@ impl HeardUntil {
     }
 }
 
-/// The messages of the kernel that nobody has heard.
+/// A reader of the kernel log that skips messages that were already read.
 #[derive(Debug)]
 pub(super) struct Kmsg {
     file: File,
-    /// Whether messages have numbers: it is the kernel's own device, and no file.
-    numbered: bool,
-    at: u64,
+    /// True for the kernel's character device, false for a regular file.
+    has_sequence_numbers: bool,
+    position: u64,
 }
 
 impl Kmsg {
-    /// Goes on behind what was heard; none: this is the first agent here, and what was said before
-    /// it may be long mended.
-    pub(super) fn open(path: &Path, heard: Option<u64>) -> std::io::Result<Kmsg> {
+    /// Opens the log, and resumes after `resume_at`. Without a position, this is the node's first
+    /// agent: it skips all existing messages, whose causes may have been fixed long ago.
+    pub(super) fn open(path: &Path, resume_at: Option<u64>) -> std::io::Result<Kmsg> {
         let flags = nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        let numbered = file.metadata()?.file_type().is_char_device();
-        let mut kmsg = Kmsg { file, numbered, at: heard.unwrap_or(0) };
-        match heard {
-            Some(at) if !numbered => drop(kmsg.file.seek(SeekFrom::Start(at))?),
-            // It begins with the oldest that the kernel has; `take` passes over what was heard.
+        let has_sequence_numbers = file.metadata()?.file_type().is_char_device();
+        let mut kmsg = Kmsg { file, has_sequence_numbers, position: resume_at.unwrap_or(0) };
+        match resume_at {
+            Some(position) if !has_sequence_numbers => {
+                drop(kmsg.file.seek(SeekFrom::Start(position))?);
+            }
+            // The device starts at its oldest message; `read_new_xids` skips those already read.
             Some(_) => {}
-            None => drop(kmsg.take()),
+            None => drop(kmsg.read_new_xids()),
         }
         Ok(kmsg)
     }
 
-    /// Up to where it was heard.
-    pub(super) fn at(&self) -> u64 {
-        self.at
+    /// The position up to which the log has been read.
+    pub(super) fn position(&self) -> u64 {
+        self.position
     }
 
-    /// All that came since: address of the GPU, and XID.
-    pub(super) fn take(&mut self) -> Vec<(String, u32)> {
-        let mut found = Vec::new();
+    /// Returns the GPU's PCI address and the XID of each error since the last call.
+    pub(super) fn read_new_xids(&mut self) -> Vec<(String, u32)> {
+        let mut xids = Vec::new();
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         for _ in 0..MESSAGES_MAX {
             match self.file.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(count) => {
                     let text = String::from_utf8_lossy(&buffer[..count]);
-                    if self.is_news(&text, count) {
-                        found.extend(text.lines().filter_map(xid_of));
+                    if self.advance(&text, count) {
+                        xids.extend(text.lines().filter_map(parse_xid));
                     }
                 }
-                // Messages were lost: the next read goes on behind them.
+                // Messages were overwritten. The next read continues after the gap.
                 Err(error) if error.raw_os_error() == Some(nix::libc::EPIPE) => {}
                 Err(_) => break,
             }
         }
-        found
+        xids
     }
 
-    /// Whether what was read was not heard before.
-    fn is_news(&mut self, text: &str, bytes: usize) -> bool {
-        if !self.numbered {
-            self.at += bytes as u64;
+    /// Advances the position past a message. Returns whether the message is new.
+    fn advance(&mut self, text: &str, bytes: usize) -> bool {
+        if !self.has_sequence_numbers {
+            self.position += bytes as u64;
             return true;
         }
-        // `4,339,5140900,-;text`
-        let number = text.split(',').nth(1).and_then(|number| number.parse().ok());
-        let is_news = number.is_none_or(|number: u64| number > self.at);
-        self.at = self.at.max(number.unwrap_or(0));
-        is_news
+        // The sequence number is the second field: `4,339,5140900,-;text`.
+        let sequence = text.split(',').nth(1).and_then(|sequence| sequence.parse().ok());
+        let is_new = sequence.is_none_or(|sequence: u64| sequence > self.position);
+        self.position = self.position.max(sequence.unwrap_or(0));
+        is_new
     }
 }
 
-/// The XID in a line: `NVRM: Xid (PCI:0000:17:00): 79, pid=1234, GPU has fallen off the bus.` That
-/// of a part of a GPU (MIG) names the part behind the address: `(PCI:0000:17:00 GPU-I:05)`.
-fn xid_of(line: &str) -> Option<(String, u32)> {
-    // Lines of programs cannot look like it: theirs do not begin so.
+/// Parses a line such as `NVRM: Xid (PCI:0000:17:00): 79, pid=1234, GPU has fallen off the bus.`
+/// For a MIG instance, the instance follows the address: `(PCI:0000:17:00 GPU-I:05)`.
+fn parse_xid(line: &str) -> Option<(String, u32)> {
+    // Match only at the start of the message, so that another program's line cannot pass as one.
     let message = line.split_once(';').map_or(line, |(_, message)| message);
     let rest = message.strip_prefix("NVRM: Xid (PCI:")?;
-    let (place, rest) = rest.split_once("): ")?;
-    let address = place.split(' ').next()?;
+    let (location, rest) = rest.split_once("): ")?;
+    let address = location.split(' ').next()?;
     let number: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    let legal = |c: char| c.is_ascii_hexdigit() || c == ':' || c == '.';
-    if address.len() > 32 || !address.chars().all(legal) {
+    let is_address_char = |c: char| c.is_ascii_hexdigit() || c == ':' || c == '.';
+    if address.len() > 32 || !address.chars().all(is_address_char) {
         return None;
     }
     Some((address.to_ascii_lowercase(), number.parse().ok()?))
 }
 
-/// Whether two addresses of the PCI bus are the same device: the kernel leaves the function away,
-/// and NVML writes a longer domain.
+/// Whether two PCI addresses name the same device. The kernel omits the function, and NVML writes a
+/// longer domain.
 pub(super) fn same_device(kernel: &str, nvml: &str) -> bool {
     let key = |text: &str| {
         let text = text.split('.').next().unwrap_or_default().to_ascii_lowercase();
         let mut parts = text.rsplit(':').map(|part| u32::from_str_radix(part, 16).ok());
-        let (device, bus) = (parts.next().flatten(), parts.next().flatten());
+        let device = parts.next().flatten();
+        let bus = parts.next().flatten();
         (parts.next().flatten().unwrap_or(0), bus, device)
     };
-    let (kernel, nvml) = (key(kernel), key(nvml));
+    let kernel = key(kernel);
+    let nvml = key(nvml);
     kernel.1.is_some() && kernel.2.is_some() && kernel == nvml
 }
 
@@ -137,7 +141,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn lines_of_the_driver_are_read_and_others_are_not() {
+    fn only_xid_lines_of_the_driver_are_parsed() {
         for (line, expected) in [
             (
                 "4,1234,5678,-;NVRM: Xid (PCI:0000:17:00): 79, pid='<unknown>', GPU has fallen",
@@ -154,12 +158,12 @@ mod tests {
             ("", None),
         ] {
             let expected = expected.map(|(address, xid)| (address.to_string(), xid));
-            assert_eq!(xid_of(line), expected, "{line}");
+            assert_eq!(parse_xid(line), expected, "{line}");
         }
     }
 
     #[test]
-    fn addresses_are_compared_by_what_they_mean() {
+    fn pci_addresses_are_compared_numerically() {
         assert!(same_device("0000:17:00", "00000000:17:00.0"));
         assert!(same_device("0001:3b:00", "00000001:3B:00.0"));
         assert!(!same_device("0000:17:00", "00000001:17:00.0"));
@@ -167,30 +171,32 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_before_is_not_heard_again() {
+    fn old_messages_are_not_read_again() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let line = |xid| format!("NVRM: Xid (PCI:0000:17:00): {xid}, x\n");
         file.write_all(line(13).as_bytes()).unwrap();
         let mut kmsg = Kmsg::open(file.path(), None).unwrap();
-        assert_eq!(kmsg.take(), []);
+        assert_eq!(kmsg.read_new_xids(), []);
         file.write_all((line(79) + &line(45)).as_bytes()).unwrap();
-        let heard =
-            |kmsg: &mut Kmsg| -> Vec<u32> { kmsg.take().into_iter().map(|(_, xid)| xid).collect() };
-        assert_eq!(heard(&mut kmsg), [79, 45]);
-        // What comes while there is no agent, the next one hears.
-        let at = kmsg.at();
+        let new_xids = |kmsg: &mut Kmsg| -> Vec<u32> {
+            kmsg.read_new_xids().into_iter().map(|(_, xid)| xid).collect()
+        };
+        assert_eq!(new_xids(&mut kmsg), [79, 45]);
+        // The next agent reads the messages that were logged while no agent ran.
+        let position = kmsg.position();
         file.write_all(line(95).as_bytes()).unwrap();
-        assert_eq!(heard(&mut Kmsg::open(file.path(), Some(at)).unwrap()), [95]);
+        assert_eq!(new_xids(&mut Kmsg::open(file.path(), Some(position)).unwrap()), [95]);
     }
 
     #[test]
-    fn numbers_of_messages_say_what_is_new() {
+    fn sequence_numbers_identify_new_messages() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut kmsg = Kmsg::open(file.path(), Some(0)).unwrap();
-        (kmsg.numbered, kmsg.at) = (true, 7);
-        for (text, is_news) in [("6,6,1,-;a", false), ("6,7,1,-;a", false), ("4,9,1,-;a", true)] {
-            assert_eq!(kmsg.is_news(text, 9), is_news, "{text}");
+        kmsg.has_sequence_numbers = true;
+        kmsg.position = 7;
+        for (text, is_new) in [("6,6,1,-;a", false), ("6,7,1,-;a", false), ("4,9,1,-;a", true)] {
+            assert_eq!(kmsg.advance(text, 9), is_new, "{text}");
         }
-        assert_eq!(kmsg.at(), 9);
+        assert_eq!(kmsg.position(), 9);
     }
 }

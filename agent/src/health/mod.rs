@@ -1,16 +1,16 @@
-//! Health of the machine and its GPUs: what is looked at, and when. What follows from it is decided
-//! by `yard_health`.
+//! Health checks of the node and its GPUs. This module collects the observations; `yard_health`
+//! derives conditions from them.
 //!
 //! ```text
-//!   probe     a thread that asks NVML, round after round --> watch --> session::facts
-//!   uvm       in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
-//!   xids      a thread that waits for errors of the driver --> queue --> session::facts
-//!   before    before a job on GPUs: are they clean? and the owner's own check
+//!   probe      a thread that polls NVML in rounds --> watch --> session::facts
+//!   uvm        in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
+//!   xids       a thread that waits for GPU driver errors --> queue --> session::facts
+//!   preflight  before a job: checks that its GPUs are clean, and runs the operator's check
 //! ```
 //!
-//! **Invariants:** NVML is asked on threads that nobody waits for: a driver that hangs costs a
-//! thread, and its GPUs count as not answering. A check that hangs has failed, and is killed.
-//! While a GPU waits for a reset, NVML is held for the time of a look alone.
+//! **Invariants:** NVML is called only on detached threads, so a hung driver costs one thread, and
+//! its GPUs are reported as unresponsive. A check that hangs has failed, and is killed. While a GPU
+//! awaits a reset, NVML is loaded only for the duration of each round.
 
 pub(crate) mod command;
 mod kmsg;
@@ -30,15 +30,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use yard_health::Rules;
 
-/// Whether NVML is let go between looks. No GPU can be reset while anybody has it open, and whoever
-/// uses NVML has all of them open.
+/// A shared flag: whether NVML must be unloaded between rounds. A GPU cannot be reset while any
+/// process has it open, and NVML keeps all GPUs open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Release(Arc<AtomicBool>);
 
 impl Release {
-    /// Says so; returns whether that is news.
-    fn set(&self, now: bool) -> bool {
-        self.0.swap(now, Ordering::Relaxed) != now
+    /// Sets the flag. Returns whether it changed.
+    fn set(&self, release: bool) -> bool {
+        self.0.swap(release, Ordering::Relaxed) != release
     }
 
     fn is_set(&self) -> bool {
@@ -46,26 +46,26 @@ impl Release {
     }
 }
 
-/// How health is looked at.
+/// Settings of the health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The file of NVML; none: where the system has it.
+    /// The path of the NVML library; `None` uses the system's.
     pub library: Option<PathBuf>,
-    /// Time between two looks at the GPUs.
+    /// The interval between GPU probes.
     pub every: Duration,
-    /// How long NVML may take for one look.
+    /// How long NVML may take for one GPU before it counts as hung.
     pub patience: Duration,
-    /// Whether GPUs are looked at before each job that uses them.
+    /// Whether GPUs are checked before each job that uses them.
     pub before_jobs: bool,
-    /// Rules for XIDs, other than those of the table.
+    /// Overrides of the built-in XID rules.
     pub rules: Rules,
-    /// The owner's own check: a program and its words. Empty: none.
+    /// The operator's health check: a program and its arguments. Empty if there is none.
     pub command: Vec<String>,
-    /// Where the kernel's messages are read.
+    /// The path of the kernel log.
     pub kmsg: PathBuf,
     /// The directory with the driver's device files.
     pub dev_dir: PathBuf,
-    /// The program that creates them.
+    /// The program that creates the device files.
     pub nvidia_modprobe: PathBuf,
 }
 

@@ -1,7 +1,7 @@
-//! One look at all GPUs through NVML.
+//! Scans all GPUs through NVML.
 //!
-//! A GPU that does not answer takes nothing from the others: each is asked by itself, and what it
-//! does not know is left out.
+//! Each GPU is queried separately, so a failed one does not affect the others. Values that a GPU
+//! does not support are omitted.
 
 use super::own_processes::OwnProcesses;
 use super::probe::Progress;
@@ -24,21 +24,21 @@ use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_health::{Answer, Link, Reading, Recovery};
 
-/// Links between GPUs that a GPU may have.
+/// The maximum number of NVLink connections per GPU.
 const NVLINKS_MAX: u32 = 18;
-/// The first driver that has all that a GPU cannot be used without.
-const DRIVER_WANTED: &str = "450";
+/// The oldest driver version that has all required NVML functions.
+const DRIVER_VERSION_MIN: &str = "450";
 
-/// What one look found.
+/// The result of one scan of all GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GpuScan {
-    /// In the order of NVML; in place of a GPU that is split, its MIG instances.
+    /// In NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
-    /// What jobs are not placed by; one for each device, in the same order.
+    /// Information that scheduling does not use; one entry per device, in the same order.
     pub(crate) details: Vec<Detail>,
-    /// What conditions follow from. There may be readings of GPUs that are not listed any more.
+    /// The input of health conditions. May include GPUs that are no longer in `devices`.
     pub(crate) readings: Vec<Reading>,
-    /// GPUs that NVML counts, and that cannot be listed: which, and why.
+    /// A message for each GPU that NVML counts but that cannot be listed.
     pub(crate) unread: Vec<String>,
     /// Why CUDA cannot use any of the GPUs, although NVML lists them.
     pub(crate) unusable: Option<String>,
@@ -48,7 +48,7 @@ pub(crate) struct GpuScan {
 }
 
 impl GpuScan {
-    /// NUMA nodes that are the memory of GPUs.
+    /// The NUMA nodes that represent GPU memory.
     pub(crate) fn numa_nodes(&self) -> Vec<u32> {
         let mut nodes: Vec<u32> = self.details.iter().filter_map(|gpu| gpu.numa_node).collect();
         nodes.sort_unstable();
@@ -57,30 +57,31 @@ impl GpuScan {
     }
 }
 
-/// Versions of the driver and of what comes with it.
+/// The versions of the driver and its libraries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Versions {
     pub(crate) driver: String,
     pub(crate) nvml: String,
-    /// The newest CUDA that the driver runs, such as 12.4.
+    /// The newest CUDA version that the driver supports, such as 12.4.
     pub(crate) cuda: String,
 }
 
-/// What else is known of a device. What NVML does not tell is 0 or empty.
+/// Additional information about a device. Values that NVML does not report are 0 or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Detail {
     pub(crate) uuid: String,
-    /// Of a MIG instance: the GPU that it is of.
+    /// For a MIG instance, the UUID of its GPU.
     pub(crate) parent: String,
-    /// The name as NVML tells it.
+    /// The product name, as NVML reports it.
     pub(crate) name: String,
     /// Address on the PCI bus.
     pub(crate) pci: String,
     /// Number of `/dev/nvidia<N>`.
     pub(crate) minor: Option<u32>,
-    /// The NUMA node that its memory is, on machines where the kernel hands that out.
+    /// The NUMA node of the GPU's memory, on systems where the kernel manages that memory.
     pub(crate) numa_node: Option<u32>,
     pub(crate) ecc: Option<bool>,
+    /// The number of corrected ECC errors.
     pub(crate) corrected: u64,
     pub(crate) temperature_c: u32,
     pub(crate) power_mw: u32,
@@ -89,96 +90,98 @@ pub(crate) struct Detail {
     pub(crate) sm_clock_mhz: u32,
     pub(crate) sm_clock_max_mhz: u32,
     pub(crate) memory_clock_mhz: u32,
-    /// What limits its clocks now, usual reasons included.
+    /// The current clock throttle reasons, including harmless ones.
     pub(crate) throttled_by: String,
-    /// Its way to each other GPU.
+    /// The connection to each other GPU.
     pub(crate) peers: Vec<Peer>,
 }
 
-/// The way from one GPU to another.
+/// The connection from one GPU to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) uuid: String,
-    /// The nearest thing that both are behind.
+    /// The closest common ancestor in the PCI topology.
     pub(crate) path: &'static str,
-    /// Direct links that work.
+    /// The number of active NVLink connections to the peer, direct or through a switch.
     pub(crate) links: u32,
 }
 
-/// What is remembered from one look to the next.
+/// State that is kept between scans.
 #[derive(Debug, Default)]
 pub(super) struct GpuHistory {
-    /// UUIDs by index, from looks at which they answered.
-    names: BTreeMap<u32, String>,
-    /// The ways between GPUs, which change with the library alone.
+    /// The UUID at each NVML index, from the last scan in which that GPU responded.
+    uuids: BTreeMap<u32, String>,
+    /// The cached topology, which changes only when the library is reloaded.
     peers: BTreeMap<String, Vec<Peer>>,
 }
 
 impl GpuHistory {
-    /// The library is loaded anew.
+    /// Clears the cached topology, for a reload of the library.
     pub(super) fn forget_peers(&mut self) {
         self.peers.clear();
     }
 }
 
-/// Looks at all GPUs.
-pub(super) fn look(
+/// Scans all GPUs.
+pub(super) fn scan_gpus(
     nvml: &Nvml,
-    ours: &OwnProcesses,
-    known: &mut GpuHistory,
+    own_processes: &OwnProcesses,
+    history: &mut GpuHistory,
     progress: &Progress,
 ) -> Result<GpuScan, NvmlError> {
-    let names = &mut known.names;
-    let mut found = GpuScan { versions: versions(nvml), ..GpuScan::default() };
+    let uuids = &mut history.uuids;
+    let mut scan = GpuScan { versions: versions(nvml), ..GpuScan::default() };
     let mut gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        progress.at(names.get(&index));
-        let looked = nvml.device_by_index(index).and_then(|device| {
-            one(&device, ours, &mut found)?;
+        progress.begin_step(uuids.get(&index));
+        let result = nvml.device_by_index(index).and_then(|device| {
+            scan_gpu(&device, own_processes, &mut scan)?;
             Ok(device)
         });
-        match looked {
+        match result {
             Ok(device) => {
                 if let Ok(uuid) = device.uuid() {
-                    names.insert(index, uuid.clone());
+                    uuids.insert(index, uuid.clone());
                     gpus.push((uuid, device));
                 }
             }
-            Err(error) => match names.get(&index) {
+            Err(error) => match uuids.get(&index) {
                 Some(uuid) => {
-                    let answer = answer_of(&error);
-                    found.readings.push(Reading { answer, ..Reading::clean(uuid, 0) });
+                    let answer = error_to_answer(&error);
+                    scan.readings.push(Reading { answer, ..Reading::clean(uuid, 0) });
                 }
-                // One that never answered has no name, and was never granted.
-                None => found.unread.push(unread(index, &error, &found.versions.driver)),
+                // A GPU that never responded has no known UUID, and was never allocated.
+                None => scan.unread.push(unreadable_message(index, &error, &scan.versions.driver)),
             },
         }
     }
-    progress.at(None);
-    found.nvlink_domain = gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
-    if !gpus.iter().all(|(uuid, _)| known.peers.contains_key(uuid)) {
-        known.peers = topology(nvml, &gpus);
+    progress.begin_step(None);
+    scan.nvlink_domain = gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
+    if !gpus.iter().all(|(uuid, _)| history.peers.contains_key(uuid)) {
+        history.peers = topology(nvml, &gpus);
     }
-    for detail in &mut found.details {
-        detail.peers = known.peers.get(&detail.uuid).cloned().unwrap_or_default();
+    for detail in &mut scan.details {
+        detail.peers = history.peers.get(&detail.uuid).cloned().unwrap_or_default();
     }
-    found.devices.truncate(NODE_DEVICES_MAX);
-    found.details.truncate(NODE_DEVICES_MAX);
-    Ok(found)
+    scan.devices.truncate(NODE_DEVICES_MAX);
+    scan.details.truncate(NODE_DEVICES_MAX);
+    Ok(scan)
 }
 
-fn answer_of(error: &NvmlError) -> Answer {
+fn error_to_answer(error: &NvmlError) -> Answer {
     match error {
         NvmlError::GpuLost => Answer::Lost,
         other => Answer::Failed(other.to_string()),
     }
 }
 
-/// Why a GPU is not in the list.
-fn unread(index: u32, error: &NvmlError, driver: &str) -> String {
+/// Explains why a GPU cannot be listed.
+fn unreadable_message(index: u32, error: &NvmlError, driver: &str) -> String {
     match error {
         NvmlError::FailedToLoadSymbol(_) => {
-            format!("cannot use GPU {index} with driver {driver}: install {DRIVER_WANTED} or later")
+            format!(
+                "cannot use GPU {index} with driver {driver}: install {DRIVER_VERSION_MIN} or later"
+            )
         }
         error => format!("cannot use GPU {index}: {error}"),
     }
@@ -194,51 +197,61 @@ fn versions(nvml: &Nvml) -> Versions {
     }
 }
 
-/// One GPU, or its MIG instances. An error means that nothing of it is to be used.
-fn one(device: &Device<'_>, ours: &OwnProcesses, found: &mut GpuScan) -> Result<(), NvmlError> {
-    let (name, uuid) = (device.name()?, device.uuid()?);
-    let split = device.mig_mode().is_ok_and(|mode| mode.current != 0);
+/// Adds a GPU, or its MIG instances, to `scan`. An error means that the whole GPU is unusable.
+fn scan_gpu(
+    device: &Device<'_>,
+    own_processes: &OwnProcesses,
+    scan: &mut GpuScan,
+) -> Result<(), NvmlError> {
+    let name = device.name()?;
+    let uuid = device.uuid()?;
+    let is_mig_enabled = device.mig_mode().is_ok_and(|mode| mode.current != 0);
     let detail = detail(device, uuid.clone(), &name);
-    if !split {
+    if !is_mig_enabled {
         let (total, _) = memory(device)?;
-        let told = reading(device, &uuid, ours)?;
-        found.readings.push(Reading { busy_percent: detail.gpu_busy_percent, ..told });
-        let (memory, model) = (Bytes(total), model_name(&name));
-        found.devices.push(GpuDevice { uuid, model, memory, mig: None, healthy: true });
-        found.details.push(detail);
+        let gpu_reading = reading(device, &uuid, own_processes)?;
+        scan.readings.push(Reading { busy_percent: detail.gpu_busy_percent, ..gpu_reading });
+        let memory = Bytes(total);
+        let model = model_name(&name);
+        scan.devices.push(GpuDevice { uuid, model, memory, mig: None, healthy: true });
+        scan.details.push(detail);
         return Ok(());
     }
-    let before = found.devices.len();
+    let device_count_before = scan.devices.len();
     for instance in 0..device.mig_device_count()? {
-        // Places of the list may be empty.
+        // Instance slots may be empty.
         let Ok(instance) = device.mig_device_by_index(instance) else { continue };
-        let of_instance = instance.uuid()?;
+        let instance_uuid = instance.uuid()?;
         let memory = Bytes(memory(&instance)?.0);
         let mig = instance.name().ok().and_then(|name| profile(&name));
-        let mut told = reading(&instance, &of_instance, ours)?;
-        // Errors, heat and links are those of the GPU.
-        let whole = reading(device, &uuid, ours)?;
-        (told.uncorrected, told.reset_due) = (whole.uncorrected, whole.reset_due);
-        (told.repair_failed, told.recovery) = (whole.repair_failed, whole.recovery);
-        (told.link, told.slowed_by) = (whole.link, whole.slowed_by);
-        told.is_system_memory |= whole.is_system_memory;
-        found.readings.push(told);
-        found.details.push(Detail {
-            uuid: of_instance.clone(),
+        let mut instance_reading = reading(&instance, &instance_uuid, own_processes)?;
+        // Errors, throttling and the PCIe link belong to the whole GPU.
+        let gpu_reading = reading(device, &uuid, own_processes)?;
+        instance_reading.uncorrected = gpu_reading.uncorrected;
+        instance_reading.reset_due = gpu_reading.reset_due;
+        instance_reading.repair_failed = gpu_reading.repair_failed;
+        instance_reading.recovery = gpu_reading.recovery;
+        instance_reading.link = gpu_reading.link;
+        instance_reading.slowed_by = gpu_reading.slowed_by;
+        instance_reading.is_system_memory |= gpu_reading.is_system_memory;
+        scan.readings.push(instance_reading);
+        scan.details.push(Detail {
+            uuid: instance_uuid.clone(),
             parent: uuid.clone(),
             numa_node: instance.numa_node_id().ok().or(detail.numa_node),
             ..detail.clone()
         });
-        let (uuid, model, healthy) = (of_instance, model_name(&name), mig.is_some());
-        found.devices.push(GpuDevice { uuid, model, memory, mig, healthy });
+        let model = model_name(&name);
+        let healthy = mig.is_some();
+        scan.devices.push(GpuDevice { uuid: instance_uuid, model, memory, mig, healthy });
     }
-    if found.devices.len() == before {
-        found.unread.push(format!("GPU {uuid} has MIG enabled but no instances"));
+    if scan.devices.len() == device_count_before {
+        scan.unread.push(format!("GPU {uuid} has MIG enabled but no instances"));
     }
     Ok(())
 }
 
-/// Memory in bytes: all of it, and what is in use.
+/// Returns the total and the used memory, in bytes.
 fn memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     match device.memory_info() {
         Ok(memory) => Ok((memory.total, memory.used)),
@@ -247,7 +260,7 @@ fn memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     }
 }
 
-/// Processes on a GPU; none: the driver does not list them.
+/// Returns the pids that use a GPU, or `None` if the driver does not list them.
 fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
     let compute = match device.running_compute_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_compute_processes_v2(),
@@ -266,19 +279,23 @@ fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
     Ok(Some(pids))
 }
 
-/// What conditions follow from. Of what a GPU does not support there is nothing to tell; that it
-/// is lost is told whatever was asked.
-fn reading(device: &Device<'_>, uuid: &str, ours: &OwnProcesses) -> Result<Reading, NvmlError> {
+/// Reads the values from which health conditions are derived. Unsupported queries are ignored, but
+/// any query that finds the GPU lost fails the reading.
+fn reading(
+    device: &Device<'_>,
+    uuid: &str,
+    own_processes: &OwnProcesses,
+) -> Result<Reading, NvmlError> {
     let (total, used) = memory(device)?;
     let mut reading = Reading::clean(uuid, total);
     reading.used_bytes = used;
-    // Only where GPUs are NUMA nodes there is an answer.
+    // This query succeeds only where GPU memory is a NUMA node.
     reading.is_system_memory = device.numa_node_id().is_ok();
     let errors = device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
     reading.uncorrected = unless_lost(errors)?.unwrap_or(0);
-    // GPUs before Ampere retire pages, later ones use other rows in their place.
-    let retires = unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
-    let [remaps, failed, recovery] = fields(
+    // GPUs before Ampere retire pages; later ones remap rows.
+    let has_pending_retirement = unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
+    let [pending_remaps, failed_remaps, recovery] = field_values(
         device,
         [
             NVML_FI_DEV_REMAPPED_PENDING,
@@ -286,8 +303,8 @@ fn reading(device: &Device<'_>, uuid: &str, ours: &OwnProcesses) -> Result<Readi
             NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
         ],
     )?;
-    reading.reset_due = retires || remaps > 0;
-    reading.repair_failed = failed > 0;
+    reading.reset_due = has_pending_retirement || pending_remaps > 0;
+    reading.repair_failed = failed_remaps > 0;
     reading.recovery = Recovery::of_nvml(recovery);
     let width = unless_lost(device.current_pcie_link_width())?;
     let width_max = unless_lost(device.max_pcie_link_width())?;
@@ -304,17 +321,17 @@ fn reading(device: &Device<'_>, uuid: &str, ours: &OwnProcesses) -> Result<Readi
     let pids = processes(device)?;
     reading.lists_processes = pids.is_some();
     let pids = pids.unwrap_or_default();
-    reading.foreign = pids.iter().copied().filter(|pid| ours.is_foreign(*pid)).collect();
+    reading.foreign = pids.iter().copied().filter(|pid| own_processes.is_foreign(*pid)).collect();
     reading.processes = pids;
     Ok(reading)
 }
 
-/// Numbers of a GPU, each 0 if it is not told.
-fn fields<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u64; N], NvmlError> {
+/// Reads NVML field values. An unavailable field is 0.
+fn field_values<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u64; N], NvmlError> {
     let mut numbers = [0; N];
-    let told = unless_lost(device.field_values_for(&ids.map(FieldId)))?.unwrap_or_default();
-    for (number, told) in numbers.iter_mut().zip(told) {
-        *number = match unless_lost(told.and_then(|sample| sample.value))? {
+    let samples = unless_lost(device.field_values_for(&ids.map(FieldId)))?.unwrap_or_default();
+    for (number, sample) in numbers.iter_mut().zip(samples) {
+        *number = match unless_lost(sample.and_then(|sample| sample.value))? {
             Some(SampleValue::U32(value)) => value.into(),
             Some(SampleValue::U64(value)) => value,
             Some(_) | None => 0,
@@ -323,27 +340,28 @@ fn fields<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u64; N]
     Ok(numbers)
 }
 
-fn unless_lost<T>(answer: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
-    match answer {
+/// Turns every error into `None`, except the loss of the GPU.
+fn unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
+    match result {
         Ok(value) => Ok(Some(value)),
         Err(NvmlError::GpuLost) => Err(NvmlError::GpuLost),
         Err(_) => Ok(None),
     }
 }
 
-/// What keeps a GPU below its speed that should not. A power limit is a choice of its owner.
+/// Describes abnormal throttling, if any. A power limit is the operator's choice, so it is ignored.
 fn slowed_by(reasons: ThrottleReasons) -> String {
-    let bad = [
+    let abnormal = [
         (ThrottleReasons::HW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::SW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::HW_POWER_BRAKE_SLOWDOWN, "the power supply"),
         (ThrottleReasons::HW_SLOWDOWN, "the hardware"),
     ];
-    let first = bad.into_iter().find(|(reason, _)| reasons.contains(*reason));
+    let first = abnormal.into_iter().find(|(reason, _)| reasons.contains(*reason));
     first.map_or(String::new(), |(_, why)| format!("throttled by {why}"))
 }
 
-/// Everything that limits its clocks, for people.
+/// Lists all throttle reasons, for display.
 fn throttled_by(reasons: ThrottleReasons) -> String {
     let names = reasons.iter_names().map(|(name, _)| name.to_ascii_lowercase());
     names.collect::<Vec<_>>().join(" ")
@@ -372,29 +390,30 @@ fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
     }
 }
 
-/// The ways between all GPUs.
+/// Returns the peers of each GPU, by UUID.
 fn topology(nvml: &Nvml, gpus: &[(String, Device<'_>)]) -> BTreeMap<String, Vec<Peer>> {
     let address = |device: &Device<'_>| device.pci_info().map(|pci| pci.bus_id).ok();
     let addresses: Vec<Option<String>> = gpus.iter().map(|(_, gpu)| address(gpu)).collect();
-    let mut ways = BTreeMap::new();
+    let mut peers_by_uuid = BTreeMap::new();
     for (uuid, gpu) in gpus {
         let links = (0..NVLINKS_MAX).map(|link| gpu.link_wrapper_for(link));
         let active = links.filter(|link| link.is_active().is_ok_and(|active| active));
-        let far_ends: Vec<Option<String>> =
+        let remote_addresses: Vec<Option<String>> =
             active.map(|link| link.remote_pci_info().ok().map(|pci| pci.bus_id)).collect();
-        // The far end of a link is a GPU, or a switch that leads to all of them.
+        // A link leads either to a GPU, or to a switch that connects all GPUs.
         let is_gpu = |end: &&Option<String>| end.is_some() && addresses.contains(end);
-        let switched = far_ends.iter().filter(|end| !is_gpu(end)).count();
+        let switch_links = remote_addresses.iter().filter(|end| !is_gpu(end)).count();
         let others = gpus.iter().zip(&addresses).filter(|((other, _), _)| other != uuid);
         let peers = others.map(|((other, device), address)| {
             let level = nvml.topology_common_ancestor(gpu, device).ok();
-            let direct = far_ends.iter().filter(|end| end.is_some() && *end == address).count();
-            let links = u32::try_from(direct + switched).unwrap_or(u32::MAX);
+            let direct_links =
+                remote_addresses.iter().filter(|end| end.is_some() && *end == address).count();
+            let links = u32::try_from(direct_links + switch_links).unwrap_or(u32::MAX);
             Peer { uuid: other.clone(), path: level.map_or("", path), links }
         });
-        ways.insert(uuid.clone(), peers.collect());
+        peers_by_uuid.insert(uuid.clone(), peers.collect());
     }
-    ways
+    peers_by_uuid
 }
 
 fn path(level: TopologyLevel) -> &'static str {

@@ -1,41 +1,42 @@
-//! Tells processes of attempts from those of others.
+//! Distinguishes the processes of attempts from foreign processes.
 
 use std::path::{Path, PathBuf};
 use yard_agent_base::process::command_line_start;
 
-/// Ancestors that are looked at: a chain of processes may be long, and may change meanwhile.
+/// The limit on the walk up the process tree, which may be deep and may change meanwhile.
 const ANCESTORS_MAX: usize = 64;
 
-/// What tells the processes of attempts from others.
+/// Recognizes the processes of attempts by their cgroup or their shim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnProcesses {
-    /// The name of the agent's control group.
-    group: Option<String>,
+    /// The name of the agent's cgroup.
+    cgroup_name: Option<String>,
     /// Our own program, which runs as `PROGRAM shim`.
     program: PathBuf,
-    proc: PathBuf,
+    proc_dir: PathBuf,
 }
 
 impl OwnProcesses {
-    pub(crate) fn new(group: Option<String>, program: PathBuf) -> OwnProcesses {
-        OwnProcesses { group, program, proc: PathBuf::from("/proc") }
+    pub(crate) fn new(cgroup_name: Option<String>, program: PathBuf) -> OwnProcesses {
+        OwnProcesses { cgroup_name, program, proc_dir: PathBuf::from("/proc") }
     }
 
-    /// Whether a process runs that is not of an attempt. One that has ended is nobody's, and one
-    /// that cannot be looked at gets the benefit of the doubt.
+    /// Whether a process is running and belongs to no attempt. A process that has exited or cannot
+    /// be inspected is not foreign.
     pub(crate) fn is_foreign(&self, pid: u32) -> bool {
-        let home = self.proc.join(pid.to_string());
-        if let (Some(name), Ok(groups)) =
-            (&self.group, std::fs::read_to_string(home.join("cgroup")))
-            && groups.lines().any(|line| line.split('/').any(|part| part == name))
+        let process_dir = self.proc_dir.join(pid.to_string());
+        if let (Some(name), Ok(cgroups)) =
+            (&self.cgroup_name, std::fs::read_to_string(process_dir.join("cgroup")))
+            && cgroups.lines().any(|line| line.split('/').any(|part| part == name))
         {
             return false;
         }
-        home.exists() && !self.has_shim_above(pid)
+        process_dir.exists() && !self.has_shim_ancestor(pid)
     }
 
-    /// Whether a shim is among the ancestors: it takes in whatever its ranks leave behind.
-    fn has_shim_above(&self, pid: u32) -> bool {
+    /// Whether the process descends from a shim, which adopts the orphans of its ranks. Also true
+    /// if an ancestor exits during the walk.
+    fn has_shim_ancestor(&self, pid: u32) -> bool {
         let mut pid = pid;
         for _ in 0..ANCESTORS_MAX {
             if self.is_shim(pid) {
@@ -51,17 +52,19 @@ impl OwnProcesses {
     }
 
     fn is_shim(&self, pid: u32) -> bool {
-        let words = command_line_start(&self.proc.join(pid.to_string()).join("cmdline"));
-        let mut words = words.split(|byte| *byte == 0);
-        let program = words.next().map(|word| Path::new(std::str::from_utf8(word).unwrap_or("")));
-        let same = program.is_some_and(|program| program.file_name() == self.program.file_name());
-        same && words.next() == Some(b"shim")
+        let argv = command_line_start(&self.proc_dir.join(pid.to_string()).join("cmdline"));
+        let mut argv = argv.split(|byte| *byte == 0);
+        let program = argv.next().map(|arg| Path::new(std::str::from_utf8(arg).unwrap_or("")));
+        let is_our_program =
+            program.is_some_and(|program| program.file_name() == self.program.file_name());
+        is_our_program && argv.next() == Some(b"shim")
     }
 
-    /// The parent; none if the process is gone.
+    /// The parent's pid, or `None` if the process has exited.
     fn parent(&self, pid: u32) -> Option<u32> {
-        let stat = std::fs::read_to_string(self.proc.join(pid.to_string()).join("stat")).ok()?;
-        // The name may have spaces and brackets in it.
+        let stat =
+            std::fs::read_to_string(self.proc_dir.join(pid.to_string()).join("stat")).ok()?;
+        // The command name may contain spaces and parentheses.
         let (_, rest) = stat.rsplit_once(')')?;
         rest.split_whitespace().nth(1)?.parse().ok()
     }
@@ -71,25 +74,29 @@ impl OwnProcesses {
 mod tests {
     use super::*;
 
-    /// A made-up `/proc`: id, parent, words, groups.
-    fn made(processes: &[(u32, u32, &str, &str)]) -> (tempfile::TempDir, OwnProcesses) {
-        let folder = tempfile::tempdir().unwrap();
-        for (pid, parent, words, groups) in processes {
-            let home = folder.path().join(pid.to_string());
-            std::fs::create_dir(&home).unwrap();
-            std::fs::write(home.join("cmdline"), words.replace(' ', "\0")).unwrap();
-            std::fs::write(home.join("stat"), format!("{pid} (a) b) S {parent} 1 1")).unwrap();
-            std::fs::write(home.join("cgroup"), groups).unwrap();
+    /// Creates a fake `/proc` from (pid, parent pid, command line, cgroups).
+    fn fake_proc(processes: &[(u32, u32, &str, &str)]) -> (tempfile::TempDir, OwnProcesses) {
+        let temp_dir = tempfile::tempdir().unwrap();
+        for (pid, parent, argv, cgroups) in processes {
+            let process_dir = temp_dir.path().join(pid.to_string());
+            std::fs::create_dir(&process_dir).unwrap();
+            std::fs::write(process_dir.join("cmdline"), argv.replace(' ', "\0")).unwrap();
+            std::fs::write(process_dir.join("stat"), format!("{pid} (a) b) S {parent} 1 1"))
+                .unwrap();
+            std::fs::write(process_dir.join("cgroup"), cgroups).unwrap();
         }
-        let proc = folder.path().to_path_buf();
-        let ours =
-            OwnProcesses { group: Some("yard-n1".into()), program: "/usr/bin/yard".into(), proc };
-        (folder, ours)
+        let proc_dir = temp_dir.path().to_path_buf();
+        let own_processes = OwnProcesses {
+            cgroup_name: Some("yard-n1".into()),
+            program: "/usr/bin/yard".into(),
+            proc_dir,
+        };
+        (temp_dir, own_processes)
     }
 
     #[test]
-    fn ranks_are_told_by_their_group_or_their_shim() {
-        let (_folder, ours) = made(&[
+    fn ranks_are_recognized_by_their_cgroup_or_shim() {
+        let (_temp_dir, own_processes) = fake_proc(&[
             (10, 1, "/usr/bin/yard shim /sys/a", "0::/system.slice"),
             (11, 10, "python train.py", "0::/user.slice"),
             (12, 1, "python train.py", "4:memory:/yard-n1/a57\n0::/x"),
@@ -97,7 +104,7 @@ mod tests {
             (14, 1, "/usr/bin/yard agent run", "0::/x"),
             (15, 14, "python shim", "0::/x"),
         ]);
-        let foreign: Vec<u32> = (11..=16).filter(|pid| ours.is_foreign(*pid)).collect();
-        assert_eq!(foreign, [13, 14, 15], "16 has ended");
+        let foreign: Vec<u32> = (11..=16).filter(|pid| own_processes.is_foreign(*pid)).collect();
+        assert_eq!(foreign, [13, 14, 15], "16 has exited");
     }
 }

@@ -1,4 +1,5 @@
-//! Health checks before a job: are its GPUs there, clean, and nobody else's? And the owner's own.
+//! Health checks before a job starts: its GPUs must be present, clean and unused, and the
+//! operator's check must pass.
 
 use super::command::Command;
 use super::probe::Watch;
@@ -10,64 +11,66 @@ use tokio::time::{Instant, sleep};
 use yard_common::cause::PrepareStep;
 use yard_health::{Answer, Reading, barred_by};
 
-/// Between two looks at GPUs that may become clean by themselves.
-const LOOK: Duration = Duration::from_millis(300);
+/// The interval between checks of GPUs that have a transient problem.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What is wrong with a GPU, and whether that may pass within seconds.
+/// A problem with a GPU, and whether it may clear within seconds.
 #[derive(Debug, PartialEq, Eq)]
 struct Problem {
     why: String,
-    passes: bool,
+    is_transient: bool,
 }
 
-/// Checks, for no longer than a check may take. `gpus`: whether GPUs are looked at.
+/// Runs the checks, each within its timeout. GPUs are checked only if `should_check_gpus`.
 ///
 /// # Errors
 /// Why the job must not start.
 pub(crate) async fn check(
-    gpus: bool,
+    should_check_gpus: bool,
     command: &Command,
     watch: &mut Watch,
-    wanted: &PreflightRequest,
+    request: &PreflightRequest,
 ) -> Result<(), PreflightFailure> {
-    if gpus && !wanted.gpus.is_empty() {
-        let refused = |why| PreflightFailure { step: PrepareStep::GpuCheck, why };
-        check_gpus(watch, wanted, Duration::from_millis(CHECK_MS)).await.map_err(refused)?;
+    if should_check_gpus && !request.gpus.is_empty() {
+        let to_failure = |why| PreflightFailure { step: PrepareStep::GpuCheck, why };
+        check_gpus(watch, request, Duration::from_millis(CHECK_MS)).await.map_err(to_failure)?;
     }
-    let refused = |why| PreflightFailure { step: PrepareStep::NodeCheck, why };
-    command.run().await.map_err(refused)
+    let to_failure = |why| PreflightFailure { step: PrepareStep::NodeCheck, why };
+    command.run().await.map_err(to_failure)
 }
 
 async fn check_gpus(
     watch: &mut Watch,
-    wanted: &PreflightRequest,
-    time: Duration,
+    request: &PreflightRequest,
+    time_limit: Duration,
 ) -> Result<(), String> {
-    let end = Instant::now() + time;
+    let deadline = Instant::now() + time_limit;
     loop {
         let round = watch.fresh().await;
         let problem = match round.finding {
             GpuFinding::Fake => None,
             GpuFinding::Nvml => match round.found.unusable.clone() {
-                Some(why) => Some(Problem { why, passes: false }),
-                None => problem(&round.found.readings, wanted),
+                Some(why) => Some(Problem { why, is_transient: false }),
+                None => first_problem(&round.found.readings, request),
             },
-            ref finding => Some(Problem { why: finding.to_string(), passes: false }),
+            ref finding => Some(Problem { why: finding.to_string(), is_transient: false }),
         };
         match problem {
             None => return Ok(()),
-            // A process that ended gives its memory back some time later.
-            Some(problem) if problem.passes && Instant::now() + LOOK < end => sleep(LOOK).await,
+            // GPU memory is released some time after its process exits.
+            Some(problem) if problem.is_transient && Instant::now() + RETRY_INTERVAL < deadline => {
+                sleep(RETRY_INTERVAL).await;
+            }
             Some(problem) => return Err(problem.why),
         }
     }
 }
 
-/// The first thing that is wrong with the GPUs of a job.
-fn problem(readings: &[Reading], wanted: &PreflightRequest) -> Option<Problem> {
-    wanted.gpus.iter().find_map(|uuid| {
+/// Returns the first problem with the GPUs of a job.
+fn first_problem(readings: &[Reading], request: &PreflightRequest) -> Option<Problem> {
+    request.gpus.iter().find_map(|uuid| {
         let reading = readings.iter().find(|reading| reading.uuid == *uuid);
-        let (why, passes) = match reading {
+        let (why, is_transient) = match reading {
             None => ("the GPU is missing".to_string(), false),
             Some(Reading { answer: Answer::Lost, .. }) => ("the GPU is lost".to_string(), false),
             Some(Reading { answer: Answer::Hung, .. }) => {
@@ -75,22 +78,22 @@ fn problem(readings: &[Reading], wanted: &PreflightRequest) -> Option<Problem> {
             }
             Some(Reading { answer: Answer::Failed(why), .. }) => (why.clone(), false),
             Some(reading) => match (barred_by(reading), reading.foreign.first()) {
-                // It may have come to that since the coordinator chose the GPU.
+                // The GPU may have become unhealthy since the coordinator chose it.
                 (Some(why), _) => (why, false),
                 (None, Some(pid)) => {
                     (format!("in use by process {pid}, which belongs to no job"), true)
                 }
-                (None, None) if wanted.whole && !reading.processes.is_empty() => {
+                (None, None) if request.whole && !reading.processes.is_empty() => {
                     (format!("in use by process {} of another job", reading.processes[0]), true)
                 }
-                (None, None) if wanted.whole && reading.is_dirty() => (
+                (None, None) if request.whole && reading.is_dirty() => (
                     format!("{} MiB are in use, but by no process", reading.used_bytes >> 20),
                     true,
                 ),
                 (None, None) => return None,
             },
         };
-        Some(Problem { why: format!("GPU {uuid}: {why}"), passes })
+        Some(Problem { why: format!("GPU {uuid}: {why}"), is_transient })
     })
 }
 
@@ -101,7 +104,7 @@ mod tests {
     use yard_core::agent::AssignmentId;
     use yard_health::Recovery;
 
-    fn wanted(gpus: &[&str], whole: bool) -> PreflightRequest {
+    fn request(gpus: &[&str], whole: bool) -> PreflightRequest {
         let id = AssignmentId { allocation: AllocationId(7), group: 0 };
         PreflightRequest { id, gpus: gpus.iter().map(|uuid| uuid.to_string()).collect(), whole }
     }
@@ -111,25 +114,32 @@ mod tests {
         let clean = Reading::clean("a", 80 << 30);
         let lost = Reading { answer: Answer::Lost, ..Reading::clean("b", 0) };
         let readings = [clean, lost];
-        assert_eq!(problem(&readings, &wanted(&["a"], true)), None);
-        let found = problem(&readings, &wanted(&["a", "b"], true)).unwrap();
-        assert_eq!((found.why.as_str(), found.passes), ("GPU b: the GPU is lost", false));
-        assert!(problem(&readings, &wanted(&["c"], true)).is_some());
+        assert_eq!(first_problem(&readings, &request(&["a"], true)), None);
+        let problem = first_problem(&readings, &request(&["a", "b"], true)).unwrap();
+        assert_eq!((problem.why.as_str(), problem.is_transient), ("GPU b: the GPU is lost", false));
+        assert!(first_problem(&readings, &request(&["c"], true)).is_some());
         let recovery = Recovery::DrainAndReset;
-        let asks = [Reading { recovery, ..Reading::clean("a", 80 << 30) }];
-        assert!(problem(&asks, &wanted(&["a"], false)).unwrap().why.contains("reset"));
+        let needs_reset = [Reading { recovery, ..Reading::clean("a", 80 << 30) }];
+        assert!(
+            first_problem(&needs_reset, &request(&["a"], false)).unwrap().why.contains("reset")
+        );
     }
 
     #[test]
-    fn what_passes_is_waited_for() {
+    fn leftover_memory_and_processes_are_transient_problems() {
         let mut reading = Reading::clean("a", 80 << 30);
         reading.used_bytes = 40 << 30;
-        assert!(problem(&[reading.clone()], &wanted(&["a"], true)).unwrap().passes);
-        assert_eq!(problem(&[reading.clone()], &wanted(&["a"], false)), None, "it is shared");
-        (reading.used_bytes, reading.processes) = (1 << 30, vec![7]);
-        assert!(problem(&[reading.clone()], &wanted(&["a"], true)).unwrap().passes);
-        assert_eq!(problem(&[reading.clone()], &wanted(&["a"], false)), None);
+        assert!(first_problem(&[reading.clone()], &request(&["a"], true)).unwrap().is_transient);
+        assert_eq!(
+            first_problem(&[reading.clone()], &request(&["a"], false)),
+            None,
+            "it is shared"
+        );
+        reading.used_bytes = 1 << 30;
+        reading.processes = vec![7];
+        assert!(first_problem(&[reading.clone()], &request(&["a"], true)).unwrap().is_transient);
+        assert_eq!(first_problem(&[reading.clone()], &request(&["a"], false)), None);
         reading.foreign = vec![7];
-        assert!(problem(&[reading], &wanted(&["a"], false)).unwrap().passes);
+        assert!(first_problem(&[reading], &request(&["a"], false)).unwrap().is_transient);
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that asks NVML, and its last answer.
+//! The thread that polls NVML, and its latest result. A *round* is one scan of all GPUs.
 
 use super::nvml::{self, GpuHistory, GpuScan};
 use super::uvm::Uvm;
@@ -14,146 +14,154 @@ use tokio::time::timeout;
 use yard_common::gpu::GpuDevice;
 use yard_health::{Answer, Reading};
 
-/// Rounds until the library is loaded anew: it lists the GPUs that there were when it was loaded.
+/// The library is reloaded after this many rounds, since it lists only the GPUs that were present
+/// at load time.
 const ROUNDS_PER_LIBRARY: u32 = 30;
-/// While NVML is let go between looks, and no process is on a GPU, they are so much rarer: who
-/// resets a GPU shall not meet one.
-const RARER: u32 = 6;
-/// How often somebody who waits for a round looks whether it hangs.
-const LOOK: Duration = Duration::from_millis(500);
+/// Multiplies the probe interval while NVML is released and the GPUs are idle, so that a GPU reset
+/// is unlikely to collide with a round.
+const RESET_INTERVAL_FACTOR: u32 = 6;
+/// How often a task that waits for a round checks whether the round hangs.
+const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What one round found.
+/// The result of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
-    /// Rises with each round that ended; 0: none has.
+    /// The number of completed rounds.
     pub(crate) nth: u64,
     pub(crate) finding: GpuFinding,
     pub(crate) found: GpuScan,
 }
 
-/// How far the round is that runs now.
+/// The current step of the running round; `None` between rounds.
 #[derive(Debug, Default)]
-pub(crate) struct Progress(Mutex<Option<Busy>>);
+pub(crate) struct Progress(Mutex<Option<Step>>);
 
 #[derive(Clone, Debug)]
-struct Busy {
+struct Step {
     since: Instant,
-    /// The GPU that is asked, if it is one.
+    /// The UUID of the GPU being queried, if any.
     gpu: Option<String>,
 }
 
 impl Progress {
-    fn set(&self, busy: Option<Busy>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = busy;
+    fn set(&self, step: Option<Step>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = step;
     }
 
-    /// The round goes on to a GPU, or beyond them. Each gets the patience of a whole round.
-    pub(super) fn at(&self, gpu: Option<&String>) {
-        self.set(Some(Busy { since: Instant::now(), gpu: gpu.cloned() }));
+    /// Starts a step: the query of one GPU, or other work. The hang timeout restarts with each
+    /// step.
+    pub(super) fn begin_step(&self, gpu: Option<&String>) {
+        self.set(Some(Step { since: Instant::now(), gpu: gpu.cloned() }));
     }
 
-    /// Where it hangs, if it does.
-    fn hangs(&self, patience: Duration) -> Option<Option<String>> {
-        let busy = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        (busy.since.elapsed() >= patience).then_some(busy.gpu)
+    /// Returns `Some` if the current step hangs, with the UUID of its GPU if it has one.
+    fn hung_step(&self, hang_timeout: Duration) -> Option<Option<String>> {
+        let step = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (step.since.elapsed() >= hang_timeout).then_some(step.gpu)
     }
 }
 
-/// The probe of one machine.
+/// The handle of the probe thread.
 #[derive(Debug)]
 pub(crate) struct Probe {
     rounds: watch::Receiver<Arc<ProbeResult>>,
-    /// Asks for a round at once. None: the GPUs are made up.
-    ask: Option<SyncSender<()>>,
+    /// Requests an immediate round. `None` for fake GPUs.
+    request_tx: Option<SyncSender<()>>,
     progress: Arc<Progress>,
-    patience: Duration,
+    hang_timeout: Duration,
     release: Release,
     stop: Arc<AtomicBool>,
 }
 
 impl Probe {
-    /// Made-up GPUs, which are always well.
+    /// A probe of fake GPUs, which are always healthy.
     pub(crate) fn fake(devices: Vec<GpuDevice>) -> Probe {
-        let readings = devices.iter().map(|one| Reading::clean(&one.uuid, one.memory.0)).collect();
+        let readings =
+            devices.iter().map(|device| Reading::clean(&device.uuid, device.memory.0)).collect();
         let found = GpuScan { devices, readings, ..GpuScan::default() };
         let round = ProbeResult { nth: 1, finding: GpuFinding::Fake, found };
         let (_, rounds) = watch::channel(Arc::new(round));
-        let (progress, stop) = (Arc::default(), Arc::default());
+        let progress = Arc::default();
+        let stop = Arc::default();
         let release = Release::default();
-        Probe { rounds, ask: None, progress, patience: Duration::MAX, release, stop }
+        Probe { rounds, request_tx: None, progress, hang_timeout: Duration::MAX, release, stop }
     }
 
     /// Starts the thread.
     ///
     /// # Errors
-    /// If there can be no thread.
-    pub(crate) fn start(options: &Options, ours: OwnProcesses) -> std::io::Result<Probe> {
-        let none = ProbeResult { nth: 0, finding: GpuFinding::TimedOut, found: GpuScan::default() };
-        let (sender, rounds) = watch::channel(Arc::new(none));
-        let (ask, asked) = mpsc::sync_channel(1);
+    /// If the thread cannot be spawned.
+    pub(crate) fn start(options: &Options, own_processes: OwnProcesses) -> std::io::Result<Probe> {
+        let initial =
+            ProbeResult { nth: 0, finding: GpuFinding::TimedOut, found: GpuScan::default() };
+        let (sender, rounds) = watch::channel(Arc::new(initial));
+        let (request_tx, request_rx) = mpsc::sync_channel(1);
         let progress = Arc::new(Progress::default());
         let stop = Arc::new(AtomicBool::new(false));
         let release = Release::default();
-        let (shared, stopped, options_of) = (progress.clone(), stop.clone(), options.clone());
-        let released = release.clone();
-        // It is never waited for: a thread that hangs in a driver cannot be ended.
+        let thread_progress = progress.clone();
+        let thread_stop = stop.clone();
+        let thread_options = options.clone();
+        let thread_release = release.clone();
+        // The thread is never joined: if it hangs in the driver, it cannot be stopped.
         std::thread::Builder::new().name("yard-nvml".into()).spawn(move || {
-            run(&options_of, &ours, &shared, &asked, &sender, (&released, &stopped));
+            let flags = (&thread_release, &*thread_stop);
+            run(&thread_options, &own_processes, &thread_progress, &request_rx, &sender, flags);
         })?;
-        let patience = options.patience;
-        Ok(Probe { rounds, ask: Some(ask), progress, patience, release, stop })
+        let hang_timeout = options.patience;
+        Ok(Probe { rounds, request_tx: Some(request_tx), progress, hang_timeout, release, stop })
     }
 
-    /// What is known now: the last round, and what hangs in the one that runs.
+    /// The result of the last round, adjusted if the running round hangs.
     pub(crate) fn now(&self) -> Arc<ProbeResult> {
         let last = self.rounds.borrow().clone();
-        match self.progress.hangs(self.patience) {
+        match self.progress.hung_step(self.hang_timeout) {
             None => last,
-            Some(at) => Arc::new(with_hang(&last, at.as_deref())),
+            Some(hung_gpu) => Arc::new(with_hang(&last, hung_gpu.as_deref())),
         }
     }
 
-    /// Asks for a round at once.
+    /// Requests an immediate round.
     pub(crate) fn look(&self) {
-        if let Some(ask) = &self.ask {
-            let _ = ask.try_send(());
+        if let Some(request_tx) = &self.request_tx {
+            let _ = request_tx.try_send(());
         }
     }
 
-    /// Whether NVML is let go between looks, from now on.
-    pub(crate) fn let_go(&self, now: bool) {
-        if self.release.set(now) {
-            // The round that comes first lets go, or takes up again.
+    /// Sets whether NVML is unloaded between rounds, so that GPUs can be reset.
+    pub(crate) fn let_go(&self, release: bool) {
+        if self.release.set(release) {
+            // The next round unloads the library, or keeps it loaded again.
             self.look();
         }
     }
 
-    /// What tells others who use NVML to let it go.
+    /// The flag that asks other users of NVML to unload it.
     pub(crate) fn release(&self) -> Release {
         self.release.clone()
     }
 
-    /// Waits for something new: a round, or that the running one hangs. May be dropped.
+    /// Waits until a round finishes, or a hang begins or clears. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
-        let was_hanging = self.progress.hangs(self.patience);
+        let was_hanging = self.progress.hung_step(self.hang_timeout);
         loop {
-            match timeout(LOOK, self.rounds.changed()).await {
+            match timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
                 Ok(Ok(())) => return,
-                // Made up, or a thread that crashed: what was known stays.
+                // The GPUs are fake, or the thread has crashed: the last result stays.
                 Ok(Err(_)) => return std::future::pending().await,
-                Err(_) if self.progress.hangs(self.patience) != was_hanging => return,
+                Err(_) if self.progress.hung_step(self.hang_timeout) != was_hanging => return,
                 Err(_) => {}
             }
         }
     }
 
-    /// Somebody else who waits for rounds.
+    /// Returns another handle for requesting and awaiting rounds.
     pub(crate) fn watch(&self) -> Watch {
         Watch {
             rounds: self.rounds.clone(),
-            ask: self.ask.clone(),
+            request_tx: self.request_tx.clone(),
             progress: self.progress.clone(),
-            patience: self.patience,
+            hang_timeout: self.hang_timeout,
         }
     }
 }
@@ -165,45 +173,46 @@ impl Drop for Probe {
     }
 }
 
-/// See [`Probe::watch`].
+/// A handle for requesting and awaiting rounds. See [`Probe::watch`].
 #[derive(Clone, Debug)]
 pub(crate) struct Watch {
     rounds: watch::Receiver<Arc<ProbeResult>>,
-    ask: Option<SyncSender<()>>,
+    request_tx: Option<SyncSender<()>>,
     progress: Arc<Progress>,
-    patience: Duration,
+    hang_timeout: Duration,
 }
 
 impl Watch {
-    /// A round that began after this call, or what is known if it hangs.
+    /// Returns a round that started after this call. If the probe hangs, returns the last round
+    /// with the hang applied.
     pub(crate) async fn fresh(&mut self) -> Arc<ProbeResult> {
-        let Some(ask) = &self.ask else { return self.rounds.borrow().clone() };
-        // The round that runs now began earlier.
+        let Some(request_tx) = &self.request_tx else { return self.rounds.borrow().clone() };
+        // A round that is already running started too early to count.
         let nth = self.rounds.borrow().nth + 1 + u64::from(self.is_busy());
         loop {
-            let _ = ask.try_send(());
+            let _ = request_tx.try_send(());
             let last = self.rounds.borrow_and_update().clone();
             if last.nth >= nth {
                 return last;
             }
-            if let Some(at) = self.progress.hangs(self.patience) {
-                return Arc::new(with_hang(&last, at.as_deref()));
+            if let Some(hung_gpu) = self.progress.hung_step(self.hang_timeout) {
+                return Arc::new(with_hang(&last, hung_gpu.as_deref()));
             }
-            if let Ok(Err(_)) = timeout(LOOK, self.rounds.changed()).await {
+            if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
                 return last;
             }
         }
     }
 
     fn is_busy(&self) -> bool {
-        self.progress.hangs(Duration::ZERO).is_some()
+        self.progress.hung_step(Duration::ZERO).is_some()
     }
 }
 
-/// The last round, with what the next one hangs at.
-fn with_hang(last: &ProbeResult, at: Option<&str>) -> ProbeResult {
+/// Returns the last round with `hung_gpu` marked as hung. Without a GPU, all of NVML has timed out.
+fn with_hang(last: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     let mut round = last.clone();
-    match at {
+    match hung_gpu {
         Some(uuid) => {
             round.found.readings.retain(|reading| reading.uuid != uuid);
             let hung = Reading { answer: Answer::Hung, ..Reading::clean(uuid, 0) };
@@ -219,56 +228,57 @@ fn with_hang(last: &ProbeResult, at: Option<&str>) -> ProbeResult {
 
 fn run(
     options: &Options,
-    ours: &OwnProcesses,
+    own_processes: &OwnProcesses,
     progress: &Progress,
-    asked: &mpsc::Receiver<()>,
+    request_rx: &mpsc::Receiver<()>,
     rounds: &watch::Sender<Arc<ProbeResult>>,
     (release, stop): (&Release, &AtomicBool),
 ) {
     let mut library: Option<(Nvml, u32)> = None;
-    let mut known = GpuHistory::default();
+    let mut history = GpuHistory::default();
     let mut uvm = Uvm::default();
     let mut nth = 0;
     while !stop.load(Ordering::Relaxed) {
-        progress.at(None);
-        let (finding, mut found) = round(options, ours, &mut library, &mut known, progress);
+        progress.begin_step(None);
+        let (finding, mut found) =
+            round(options, own_processes, &mut library, &mut history, progress);
         if !found.devices.is_empty() {
-            progress.at(None);
+            progress.begin_step(None);
             found.unusable = uvm.ensure(options);
         }
         if found.unusable.is_some() {
             found.devices.iter_mut().for_each(|device| device.healthy = false);
         }
         let is_idle = found.readings.iter().all(|reading| reading.processes.is_empty());
-        let every = if release.is_set() {
+        let interval = if release.is_set() {
             library = None;
-            if is_idle { options.every * RARER } else { options.every }
+            if is_idle { options.every * RESET_INTERVAL_FACTOR } else { options.every }
         } else {
             options.every
         };
         progress.set(None);
         nth += 1;
         rounds.send_replace(Arc::new(ProbeResult { nth, finding, found }));
-        match asked.recv_timeout(every) {
+        match request_rx.recv_timeout(interval) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
-/// One round, with the library of the last one while it is good.
+/// Runs one round. Reuses the loaded library until it fails or is due for a reload.
 fn round(
     options: &Options,
-    ours: &OwnProcesses,
+    own_processes: &OwnProcesses,
     library: &mut Option<(Nvml, u32)>,
-    known: &mut GpuHistory,
+    history: &mut GpuHistory,
     progress: &Progress,
 ) -> (GpuFinding, GpuScan) {
     if library.as_ref().is_some_and(|(_, rounds)| *rounds >= ROUNDS_PER_LIBRARY) {
         *library = None;
     }
     if library.is_none() {
-        known.forget_peers();
+        history.forget_peers();
         match gpu::load(options.library.as_deref()) {
             Ok(Some(nvml)) => *library = Some((nvml, 0)),
             Ok(None) => return (GpuFinding::NoLibrary, GpuScan::default()),
@@ -279,7 +289,7 @@ fn round(
         return (GpuFinding::NoLibrary, GpuScan::default());
     };
     *rounds += 1;
-    match nvml::look(nvml, ours, known, progress) {
+    match nvml::scan_gpus(nvml, own_processes, history, progress) {
         Ok(found) => (GpuFinding::Nvml, found),
         Err(error) => {
             *library = None;
@@ -299,21 +309,25 @@ mod tests {
     }
 
     #[test]
-    fn a_hang_is_told_of_the_gpu_that_was_asked() {
+    fn a_hang_is_attributed_to_the_gpu_being_queried() {
         let progress = Progress::default();
-        assert_eq!(progress.hangs(Duration::ZERO), None);
-        progress.at(Some(&"b".to_string()));
-        assert_eq!(progress.hangs(Duration::ZERO), Some(Some("b".into())));
-        assert_eq!(progress.hangs(Duration::from_secs(3_600)), None);
+        assert_eq!(progress.hung_step(Duration::ZERO), None);
+        progress.begin_step(Some(&"b".to_string()));
+        assert_eq!(progress.hung_step(Duration::ZERO), Some(Some("b".into())));
+        assert_eq!(progress.hung_step(Duration::from_secs(3_600)), None);
         let round = with_hang(&round_of(&["a", "b"]), Some("b"));
-        let answers: Vec<_> =
-            round.found.readings.iter().map(|one| (&*one.uuid, one.answer.clone())).collect();
+        let answers: Vec<_> = round
+            .found
+            .readings
+            .iter()
+            .map(|reading| (&*reading.uuid, reading.answer.clone()))
+            .collect();
         assert_eq!(answers, [("a", Answer::Yes), ("b", Answer::Hung)]);
         assert_eq!(round.finding, GpuFinding::Nvml);
     }
 
     #[test]
-    fn a_hang_beside_the_gpus_leaves_nothing_known() {
+    fn a_hang_outside_a_gpu_query_clears_all_readings() {
         let round = with_hang(&round_of(&["a", "b"]), None);
         assert_eq!((round.finding, round.found.readings.len()), (GpuFinding::TimedOut, 0));
     }

@@ -52,7 +52,7 @@ impl Uvm {
         command.args(["-u", "-c", "0"]).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.running = Some(command.spawn()?);
-        // A longer wait would count as a driver that hangs.
+        // A longer wait would be reported as a hung driver.
         let deadline = Instant::now() + WAIT.min(options.patience / 2);
         while !self.has_exited() && Instant::now() < deadline {
             std::thread::sleep(POLL);
@@ -72,11 +72,12 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// With regular files as devices.
+    /// Regular files act as the devices.
     #[test]
     fn only_a_node_with_the_linux_driver_needs_the_device() {
         let dev = tempfile::tempdir().unwrap();
-        let (dev_dir, nvidia_modprobe) = (dev.path().into(), dev.path().join("absent"));
+        let dev_dir = dev.path().into();
+        let nvidia_modprobe = dev.path().join("absent");
         let options = Options { dev_dir, nvidia_modprobe, ..Options::default() };
         let mut uvm = Uvm::default();
         assert_eq!(uvm.ensure(&options), None);

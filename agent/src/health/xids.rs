@@ -1,8 +1,7 @@
-//! XID errors of the GPU driver, and the thread that waits for them. NVML hands out those that come
-//! while somebody is registered for them; the messages of the kernel have them all, where they may
-//! be read.
+//! The thread that collects XID errors of the GPU driver. NVML delivers only the errors that occur
+//! while a listener is registered. The kernel log has all of them, but may not be readable.
 
-use super::kmsg::{HeardUntil, Kmsg, same_device};
+use super::kmsg::{Kmsg, KmsgCursor, same_device};
 use super::{Options, Release};
 use crate::inventory::gpu;
 use crate::limits::GPU_EVENTS_MAX;
@@ -20,26 +19,26 @@ use tokio::sync::mpsc;
 use yard_agent_base::node_files::NodeFiles;
 use yard_common::id::BootId;
 
-/// How long one wait for an error lasts.
-const WAIT_MS: u32 = 500;
-/// How often the kernel's messages are looked at.
-const LOOK: Duration = Duration::from_millis(200);
-/// How long a library is used until it is loaded anew: it lists the GPUs of that time.
-const RELOAD: Duration = Duration::from_secs(300);
-/// The wait before the next try to load the library.
-const RETRY: Duration = Duration::from_secs(5);
-/// For how long the same error may be told again by somebody else.
-const ECHO: Duration = Duration::from_secs(5);
+/// The timeout of one wait for an NVML event.
+const EVENT_TIMEOUT_MS: u32 = 500;
+/// How often the kernel log is polled.
+const KMSG_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the library is reloaded, since it lists only the GPUs present at load time.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
+/// The delay before another attempt to load the library.
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// For how long a repeated error may be a duplicate from the other source.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// An error that the driver reported of a GPU.
+/// An error that the driver reported for a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Xid {
-    /// UUID of the GPU; that of the whole one, if it is split.
+    /// The UUID of the physical GPU, even in MIG mode.
     pub(crate) gpu: String,
     pub(crate) number: u32,
 }
 
-/// Errors of the driver, as they come.
+/// A stream of XID errors.
 #[derive(Debug)]
 pub(crate) struct Xids {
     queue: mpsc::Receiver<Xid>,
@@ -47,16 +46,16 @@ pub(crate) struct Xids {
 }
 
 impl Xids {
-    /// Without GPUs nothing comes.
+    /// An empty stream, for a node without real GPUs.
     pub(crate) fn none() -> Xids {
         let (_, queue) = mpsc::channel(1);
         Xids { queue, stop: Arc::default() }
     }
 
-    /// Starts the thread. It lets the library go when it is told to, and hears the kernel then.
+    /// Starts the thread. While `release` is set, it unloads NVML and reads only the kernel log.
     ///
     /// # Errors
-    /// If there can be no thread.
+    /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
         release: Release,
@@ -64,14 +63,14 @@ impl Xids {
     ) -> std::io::Result<Xids> {
         let (sender, queue) = mpsc::channel(GPU_EVENTS_MAX);
         let stop = Arc::new(AtomicBool::new(false));
-        let (options, stopped) = (options.clone(), stop.clone());
-        let listener = Listener { options, release, node_files, sender, stop: stopped };
-        // As with the probe: it may hang in the driver, and is never waited for.
+        let listener =
+            Listener { options: options.clone(), release, node_files, sender, stop: stop.clone() };
+        // Like the probe thread, this one may hang in the driver, so it is never joined.
         std::thread::Builder::new().name("yard-xids".into()).spawn(move || listener.run())?;
         Ok(Xids { queue, stop })
     }
 
-    /// The next one; never returns where none can come. May be dropped.
+    /// Waits for the next error, or forever if the stream is closed. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Xid {
         match self.queue.recv().await {
             Some(xid) => xid,
@@ -89,61 +88,62 @@ impl Drop for Xids {
 struct Listener {
     options: Options,
     release: Release,
-    /// Where it is kept up to where the kernel was heard, in which boot.
+    /// Where the kernel log position is saved, and the current boot id.
     node_files: (NodeFiles, BootId),
     sender: mpsc::Sender<Xid>,
     stop: Arc<AtomicBool>,
 }
 
-/// What the listener knows of GPUs and errors, whether or not the library is loaded.
+/// The listener's state that survives reloads of the library.
 struct XidState {
-    /// None: the messages of the kernel may not be read.
+    /// `None` if the kernel log is not readable.
     kmsg: Option<Kmsg>,
-    /// UUIDs by address on the PCI bus. A GPU that is lost does not tell its name any more.
+    /// UUIDs by PCI address. They are cached because a lost GPU no longer reports its UUID.
     gpus: BTreeMap<String, String>,
-    echoes: Echoes,
+    deduplicator: Deduplicator,
 }
 
 impl Listener {
     fn run(&self) {
-        // Opened first, so that nothing is missed while the library is tried.
-        let kmsg = Kmsg::open(&self.options.kmsg, self.heard_before()).ok();
-        let mut heard = XidState { kmsg, gpus: BTreeMap::new(), echoes: Echoes::default() };
-        self.remember(&heard);
-        while !self.is_over() {
+        // Open the log first, so that no error is missed while the library loads.
+        let kmsg = Kmsg::open(&self.options.kmsg, self.saved_position()).ok();
+        let mut state =
+            XidState { kmsg, gpus: BTreeMap::new(), deduplicator: Deduplicator::default() };
+        self.save_position(&state);
+        while !self.should_stop() {
             if self.release.is_set() {
-                self.hear_kernel(&mut heard);
-                sleep(LOOK);
+                self.poll_kernel_log(&mut state);
+                sleep(KMSG_POLL_INTERVAL);
                 continue;
             }
-            let listened = match gpu::load(self.options.library.as_deref()) {
-                Ok(Some(nvml)) => self.listen(&nvml, &mut heard),
+            let result = match gpu::load(self.options.library.as_deref()) {
+                Ok(Some(nvml)) => self.listen(&nvml, &mut state),
                 Ok(None) => Err(NvmlError::LibraryNotFound),
                 Err(error) => Err(error),
             };
-            if let Err(error) = listened {
+            if let Err(error) = result {
                 tracing::debug!(%error, "cannot receive XID events from NVML");
-                self.listen_to_kernel(&mut heard, Instant::now() + RETRY);
+                self.poll_kernel_log_until(&mut state, Instant::now() + LOAD_RETRY_DELAY);
             }
         }
     }
 
-    /// Up to where an earlier agent has heard the kernel.
-    fn heard_before(&self) -> Option<u64> {
+    /// The kernel log position that a previous agent saved.
+    fn saved_position(&self) -> Option<u64> {
         let (node_files, boot) = &self.node_files;
         let path = self.options.kmsg.to_string_lossy();
-        let before =
-            HeardUntil::load(node_files).ok().flatten().filter(|before| before.path == path)?;
-        // Of another boot: nobody has heard anything of this one.
-        Some(if before.boot == *boot { before.at } else { 0 })
+        let cursor =
+            KmsgCursor::load(node_files).ok().flatten().filter(|cursor| cursor.path == path)?;
+        // After a reboot, the whole log is new.
+        Some(if cursor.boot == *boot { cursor.position } else { 0 })
     }
 
-    fn remember(&self, heard: &XidState) {
-        let Some(kmsg) = &heard.kmsg else { return };
+    fn save_position(&self, state: &XidState) {
+        let Some(kmsg) = &state.kmsg else { return };
         let (node_files, boot) = &self.node_files;
         let path = self.options.kmsg.to_string_lossy().into_owned();
-        let until = HeardUntil { boot: *boot, path, at: kmsg.at() };
-        if let Err(error) = until.save(node_files) {
+        let cursor = KmsgCursor { boot: *boot, path, position: kmsg.position() };
+        if let Err(error) = cursor.save(node_files) {
             tracing::warn!(
                 %error,
                 "cannot save the kernel log position; XID errors may be reported twice after a \
@@ -152,79 +152,83 @@ impl Listener {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn should_stop(&self) -> bool {
         self.stop.load(Ordering::Relaxed) || self.sender.is_closed()
     }
 
-    /// Listens for as long as the library is good.
-    fn listen(&self, nvml: &Nvml, heard: &mut XidState) -> Result<(), NvmlError> {
-        let end = Instant::now() + RELOAD;
-        heard.gpus.extend(gpus_of(nvml)?);
+    /// Listens for NVML events until the library must be reloaded or released.
+    fn listen(&self, nvml: &Nvml, state: &mut XidState) -> Result<(), NvmlError> {
+        let deadline = Instant::now() + RELOAD_INTERVAL;
+        state.gpus.extend(uuids_by_address(nvml)?);
         let Some(set) = register(nvml)? else {
-            self.listen_to_kernel(heard, end);
+            self.poll_kernel_log_until(state, deadline);
             return Ok(());
         };
         loop {
-            // Also before the first wait: what came between two sets, the kernel alone has told.
-            self.hear_kernel(heard);
-            if self.is_over() || self.release.is_set() || Instant::now() >= end {
+            // Poll before the first wait too: only the kernel log has the errors that occurred
+            // between two event sets.
+            self.poll_kernel_log(state);
+            if self.should_stop() || self.release.is_set() || Instant::now() >= deadline {
                 return Ok(());
             }
-            match set.wait(WAIT_MS) {
-                Ok(event) => self.hear_event(&event, heard),
+            match set.wait(EVENT_TIMEOUT_MS) {
+                Ok(event) => self.handle_event(&event, state),
                 Err(NvmlError::Timeout) => {}
-                // Of a GPU that is lost, too: its last error has no event.
+                // A lost GPU also fails the wait. Its last error has no event.
                 Err(error) => return Err(error),
             }
         }
     }
 
-    fn hear_event(&self, event: &EventData<'_>, heard: &mut XidState) {
+    fn handle_event(&self, event: &EventData<'_>, state: &mut XidState) {
         let number = match event.event_data {
             Some(XidError::Value(number)) => u32::try_from(number).ok(),
             Some(XidError::Unknown) | None => None,
         };
-        // One that has fallen off the bus does not tell its name; the kernel tells its address.
-        let only = || heard.gpus.values().next().filter(|_| heard.gpus.len() == 1).cloned();
-        let gpu = event.device.uuid().ok().or_else(only);
+        // A GPU that fell off the bus reports no UUID. With several GPUs, only the address in the
+        // kernel log identifies it.
+        let only_gpu = || state.gpus.values().next().filter(|_| state.gpus.len() == 1).cloned();
+        let gpu = event.device.uuid().ok().or_else(only_gpu);
         if let (Some(gpu), Some(number)) = (gpu, number) {
             let xid = Xid { gpu, number };
-            if heard.echoes.is_news(&xid, Teller::Nvml, Instant::now()) {
+            if state.deduplicator.is_new(&xid, XidSource::Nvml, Instant::now()) {
                 self.report(xid);
             }
         }
     }
 
-    /// Hears what the kernel has said since it was last asked.
-    fn hear_kernel(&self, heard: &mut XidState) {
-        // A GPU without a name is not known yet, and what is taken does not come again.
-        let Some(kmsg) = heard.kmsg.as_mut().filter(|_| !heard.gpus.is_empty()) else { return };
-        let told = kmsg.take();
-        let is_news = !told.is_empty();
-        for (address, number) in told {
-            let gpu = heard.gpus.iter().find(|(own, _)| same_device(&address, own));
+    /// Reports the errors that the kernel has logged since the last poll.
+    fn poll_kernel_log(&self, state: &mut XidState) {
+        // Reading consumes the messages, so wait until they can be attributed to GPUs.
+        let Some(kmsg) = state.kmsg.as_mut().filter(|_| !state.gpus.is_empty()) else { return };
+        let reported = kmsg.read_new_xids();
+        let has_new_xids = !reported.is_empty();
+        for (address, number) in reported {
+            let gpu =
+                state.gpus.iter().find(|(nvml_address, _)| same_device(&address, nvml_address));
             let Some((_, gpu)) = gpu else { continue };
             let xid = Xid { gpu: gpu.clone(), number };
-            if heard.echoes.is_news(&xid, Teller::Kernel, Instant::now()) {
+            if state.deduplicator.is_new(&xid, XidSource::Kernel, Instant::now()) {
                 self.report(xid);
             }
         }
-        if is_news {
-            self.remember(heard);
+        if has_new_xids {
+            self.save_position(state);
         }
     }
 
-    /// Hears the kernel alone, unless the library is to be let go. Nobody waits for this thread.
-    fn listen_to_kernel(&self, heard: &mut XidState, end: Instant) {
-        while !self.is_over() && !self.release.is_set() && Instant::now() < end {
-            self.hear_kernel(heard);
-            // A machine without GPUs has nothing to be woken for.
-            sleep(if heard.gpus.is_empty() { RETRY } else { LOOK });
+    /// Polls only the kernel log, until `deadline`, a stop or a release of the library. Blocks.
+    fn poll_kernel_log_until(&self, state: &mut XidState, deadline: Instant) {
+        while !self.should_stop() && !self.release.is_set() && Instant::now() < deadline {
+            self.poll_kernel_log(state);
+            // Wake up rarely on a node without GPUs.
+            sleep(if state.gpus.is_empty() { LOAD_RETRY_DELAY } else { KMSG_POLL_INTERVAL });
         }
     }
 
     fn report(&self, xid: Xid) {
-        let (gpu, number) = (xid.gpu.clone(), xid.number);
+        let gpu = xid.gpu.clone();
+        let number = xid.number;
         tracing::warn!(gpu, xid = number, "the GPU driver reported an XID error");
         if self.sender.try_send(xid).is_err() {
             tracing::error!(gpu, xid = number, "dropped an XID error: the queue is full");
@@ -232,79 +236,83 @@ impl Listener {
     }
 }
 
-/// Who tells of an error.
+/// The source that reported an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Teller {
+enum XidSource {
     Nvml,
     Kernel,
 }
 
-/// What was told of late. NVML and the kernel tell of the same errors, the kernel also of those
-/// that NVML had nobody to tell, and of some in several lines.
+/// The recently reported errors. NVML and the kernel log report the same errors; the log also has
+/// those that NVML missed, and uses several lines for some.
 #[derive(Debug, Default)]
-struct Echoes(Vec<ReportedXid>);
+struct Deduplicator(Vec<ReportedXid>);
 
 #[derive(Debug)]
 struct ReportedXid {
     xid: Xid,
     at: Instant,
-    /// Whether the kernel was first, and NVML is still to tell of it.
-    is_due: bool,
+    /// Whether the kernel log was first, and NVML's duplicate is still expected.
+    awaits_nvml: bool,
 }
 
-impl Echoes {
-    /// Whether an error is told for the first time.
-    fn is_news(&mut self, xid: &Xid, by: Teller, now: Instant) -> bool {
-        self.0.retain(|told| now.saturating_duration_since(told.at) < ECHO);
-        let mut same = self.0.iter_mut().filter(|told| told.xid == *xid);
-        let is_news = match by {
-            Teller::Kernel => same.next().is_none(),
-            Teller::Nvml => match same.find(|told| told.is_due) {
-                Some(told) => {
-                    told.is_due = false;
+impl Deduplicator {
+    /// Records an error. Returns false if it is a duplicate.
+    fn is_new(&mut self, xid: &Xid, source: XidSource, now: Instant) -> bool {
+        self.0.retain(|reported| now.saturating_duration_since(reported.at) < DUPLICATE_WINDOW);
+        let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
+        let is_new = match source {
+            XidSource::Kernel => duplicates.next().is_none(),
+            XidSource::Nvml => match duplicates.find(|reported| reported.awaits_nvml) {
+                Some(reported) => {
+                    reported.awaits_nvml = false;
                     false
                 }
                 None => true,
             },
         };
-        if is_news {
-            self.0.push(ReportedXid { xid: xid.clone(), at: now, is_due: by == Teller::Kernel });
+        if is_new {
+            self.0.push(ReportedXid {
+                xid: xid.clone(),
+                at: now,
+                awaits_nvml: source == XidSource::Kernel,
+            });
         }
-        is_news
+        is_new
     }
 }
 
-/// Addresses on the PCI bus, and UUIDs.
-fn gpus_of(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> {
+fn uuids_by_address(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> {
     let mut gpus = BTreeMap::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
-        if let Ok((pci, uuid)) = device.and_then(|one| Ok((one.pci_info()?, one.uuid()?))) {
+        if let Ok((pci, uuid)) = device.and_then(|device| Ok((device.pci_info()?, device.uuid()?)))
+        {
             gpus.insert(pci.bus_id, uuid);
         }
     }
     Ok(gpus)
 }
 
-/// A set that all GPUs report to; none if no GPU can.
+/// Registers an event set for the XID errors of all GPUs that support it; `None` if none does.
 fn register(nvml: &Nvml) -> Result<Option<nvml_wrapper::EventSet<'_>>, NvmlError> {
-    let mut able = Vec::new();
+    let mut supported = Vec::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
         let xids = EventTypes::CRITICAL_XID_ERROR;
-        match device.and_then(|one| Ok((one.supported_event_types()?, one))) {
-            Ok((types, device)) if types.contains(xids) => able.push(device),
+        match device.and_then(|device| Ok((device.supported_event_types()?, device))) {
+            Ok((types, device)) if types.contains(xids) => supported.push(device),
             Ok(_) | Err(_) => {}
         }
     }
-    if able.is_empty() {
+    if supported.is_empty() {
         return Ok(None);
     }
     let mut set = match nvml.create_event_set() {
         Err(NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported) => return Ok(None),
         set => set?,
     };
-    for device in able {
+    for device in supported {
         set = device
             .register_events(EventTypes::CRITICAL_XID_ERROR, set)
             .map_err(|failed| failed.error)?;
@@ -317,21 +325,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_error_counts_once_whoever_tells_of_it_first() {
+    fn an_error_counts_once_whichever_source_reports_it_first() {
         let start = Instant::now();
-        let mut echoes = Echoes::default();
-        let mut is_news = |number, by, after_ms| {
+        let mut deduplicator = Deduplicator::default();
+        let mut is_new = |number, source, after_ms| {
             let xid = Xid { gpu: "a".into(), number };
-            echoes.is_news(&xid, by, start + Duration::from_millis(after_ms))
+            deduplicator.is_new(&xid, source, start + Duration::from_millis(after_ms))
         };
-        assert!(is_news(79, Teller::Kernel, 0));
-        assert!(!is_news(79, Teller::Nvml, 300));
-        assert!(!is_news(79, Teller::Kernel, 400), "it takes several lines");
-        assert!(is_news(79, Teller::Nvml, 500), "it is another one");
-        assert!(is_news(74, Teller::Nvml, 600));
-        assert!(!is_news(74, Teller::Kernel, 700));
-        // What NVML had nobody to tell, and a later one.
-        assert!(is_news(94, Teller::Kernel, 1_000));
-        assert!(is_news(94, Teller::Nvml, 9_000));
+        assert!(is_new(79, XidSource::Kernel, 0));
+        assert!(!is_new(79, XidSource::Nvml, 300));
+        assert!(!is_new(79, XidSource::Kernel, 400), "a further line of the same error");
+        assert!(is_new(79, XidSource::Nvml, 500), "a second error");
+        assert!(is_new(74, XidSource::Nvml, 600));
+        assert!(!is_new(74, XidSource::Kernel, 700));
+        // An error that NVML missed, and a separate one later.
+        assert!(is_new(94, XidSource::Kernel, 1_000));
+        assert!(is_new(94, XidSource::Nvml, 9_000));
     }
 }
