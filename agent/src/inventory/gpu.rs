@@ -1,5 +1,5 @@
-//! Discovery of GPUs, and their names. NVML is loaded at run time: a machine without it has none,
-//! and says so. It is asked in `health`.
+//! Loads NVML, and names GPUs. NVML is loaded at run time; a node without it reports no GPUs. The
+//! queries are in `health`.
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
@@ -11,23 +11,23 @@ pub(crate) use yard_common::gpu::model_name;
 use yard_common::gpu::{GpuDevice, MigProfile};
 use yard_common::limits::NODE_DEVICES_MAX;
 
-/// Files that the library goes by; the first is what the driver installs.
+/// The file names of the library. The driver installs the first.
 const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
 /// Where the list of GPUs comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GpuFinding {
-    /// NVML named them.
+    /// NVML listed the GPUs.
     Nvml,
     /// There is no NVML: no driver, so no GPUs.
     NoLibrary,
-    /// There is NVML alone, as in containers that were given no GPU: no driver, so no GPUs.
+    /// NVML is installed without a driver, as in a container that was given no GPU.
     NoDriver,
-    /// NVML is there and does not work.
+    /// NVML is installed, but fails.
     Failed(String),
-    /// NVML did not answer in time.
+    /// NVML did not respond in time.
     TimedOut,
-    /// They are made up.
+    /// The GPUs are fake, for development.
     Fake,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for GpuFinding {
     }
 }
 
-/// Made-up GPUs.
+/// Creates fake GPUs, named after the node.
 pub(crate) fn fake(count: u16, node: &str) -> Vec<GpuDevice> {
     let device = |number| GpuDevice {
         uuid: format!("GPU-fake-{node}-{number}"),
@@ -57,7 +57,7 @@ pub(crate) fn fake(count: u16, node: &str) -> Vec<GpuDevice> {
 }
 
 impl GpuFinding {
-    /// Why the library cannot be used, which is no fault where there is no driver.
+    /// Classifies an error from loading NVML. A missing driver is not a failure.
     pub(crate) fn of(error: &NvmlError) -> GpuFinding {
         match error {
             NvmlError::DriverNotLoaded | NvmlError::LibraryNotFound => GpuFinding::NoDriver,
@@ -65,20 +65,20 @@ impl GpuFinding {
         }
     }
 
-    /// Whether the machine has no GPUs, as far as anybody can tell.
+    /// Whether the node has no driver, and thus no usable GPUs.
     pub(crate) fn is_none(&self) -> bool {
         matches!(self, GpuFinding::NoLibrary | GpuFinding::NoDriver)
     }
 }
 
-/// The library of NVML: that of a file, or where the system has it. None: there is none.
+/// Loads NVML from `file`, or else from the system's library path. Returns `None` if it is missing.
 ///
 /// # Errors
-/// If it is there, and does not work.
+/// If the library exists, but cannot be initialized.
 pub(crate) fn load(file: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
-    let own = file.map(Path::as_os_str).into_iter();
-    let usual = LIBRARIES.iter().map(OsStr::new).filter(|_| file.is_none());
-    for library in own.chain(usual) {
+    let configured = file.map(Path::as_os_str).into_iter();
+    let defaults = LIBRARIES.iter().map(OsStr::new).filter(|_| file.is_none());
+    for library in configured.chain(defaults) {
         match Nvml::builder().lib_path(library).init() {
             Ok(nvml) => return Ok(Some(nvml)),
             Err(NvmlError::LibloadingError(_)) => {}
@@ -99,13 +99,13 @@ mod tests {
 
     #[test]
     fn profiles_are_read_from_names() {
-        let found = profile("NVIDIA A100-SXM4-80GB MIG 1g.10gb").unwrap();
-        assert_eq!(found.to_string(), "1g.10gb");
+        let parsed = profile("NVIDIA A100-SXM4-80GB MIG 1g.10gb").unwrap();
+        assert_eq!(parsed.to_string(), "1g.10gb");
         assert_eq!(profile("NVIDIA H100 80GB HBM3"), None);
     }
 
     #[test]
-    fn a_library_that_is_not_there_is_no_error() {
+    fn a_missing_library_is_not_an_error() {
         assert!(load(Some(Path::new("/does/not/exist.so"))).unwrap().is_none());
     }
 }

@@ -1,10 +1,10 @@
-//! Hardware facts for people, which no job is placed by: processors, networks, disks.
+//! Informational hardware facts, which scheduling does not use: processors, networks and disks.
 
 use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORKS_MAX};
 use std::fs;
 use std::path::Path;
 
-/// The machine, but for its GPUs.
+/// The node's hardware, except its GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hardware {
     /// The processor, as the kernel names it.
@@ -19,10 +19,10 @@ pub(crate) struct Hardware {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Network {
     pub(crate) name: String,
-    /// Megabits a second; 0: not known.
+    /// Megabits per second; 0 if unknown.
     pub(crate) speed_mbit: u64,
     pub(crate) up: bool,
-    /// Its device for direct access to memory, with the state of the port; empty: none.
+    /// The RDMA device and the state of its port; empty if there is none.
     pub(crate) rdma: String,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Disk {
     pub(crate) free_bytes: u64,
 }
 
-/// Looks at this machine.
+/// Detects this node's hardware.
 pub(crate) fn detect() -> Hardware {
     let sys = Path::new("/sys");
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -48,26 +48,26 @@ pub(crate) fn detect() -> Hardware {
 }
 
 fn cpu_model(cpuinfo: &str) -> String {
-    let named = |line: &str| {
+    let parse_model = |line: &str| {
         let (key, value) = line.split_once(':')?;
         let key = key.trim();
-        (key == "model name" || key == "Processor").then(|| short(value.trim()))
+        (key == "model name" || key == "Processor").then(|| truncate_label(value.trim()))
     };
-    cpuinfo.lines().find_map(named).unwrap_or_default()
+    cpuinfo.lines().find_map(parse_model).unwrap_or_default()
 }
 
-/// The text of a small file of the kernel.
-pub(super) fn text(path: &Path) -> Option<String> {
-    fs::read_to_string(path).ok().map(|text| short(text.trim()))
+/// Reads a small sysfs file, trimmed and truncated.
+pub(super) fn read_attribute(path: &Path) -> Option<String> {
+    fs::read_to_string(path).ok().map(|text| truncate_label(text.trim()))
 }
 
-fn short(text: &str) -> String {
+fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
 
-/// Names in a folder of the kernel, sorted.
-pub(super) fn names(folder: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+/// The sorted names in a directory; empty if it cannot be read.
+pub(super) fn sorted_entries(directory: &Path) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let mut names: Vec<String> = names.collect();
     names.sort();
@@ -75,54 +75,60 @@ pub(super) fn names(folder: &Path) -> Vec<String> {
 }
 
 fn numa(sys: &Path) -> Vec<String> {
-    let folder = sys.join("devices/system/node");
+    let directory = sys.join("devices/system/node");
     let number = |name: &String| name.strip_prefix("node")?.parse::<u32>().ok();
-    let mut nodes: Vec<u32> = names(&folder).iter().filter_map(number).collect();
+    let mut nodes: Vec<u32> = sorted_entries(&directory).iter().filter_map(number).collect();
     nodes.sort_unstable();
-    let cpus = |node: &u32| text(&folder.join(format!("node{node}/cpulist"))).unwrap_or_default();
+    let cpus = |node: &u32| {
+        read_attribute(&directory.join(format!("node{node}/cpulist"))).unwrap_or_default()
+    };
     nodes.iter().take(NETWORKS_MAX).map(cpus).collect()
 }
 
-/// Interfaces of real devices: what software made up has no device behind it.
+/// Lists the physical interfaces. Virtual ones have no `device` entry.
 fn networks(sys: &Path) -> Vec<Network> {
-    let folder = sys.join("class/net");
-    let one = |name: &String| {
-        let home = folder.join(name);
-        let device = home.join("device");
+    let directory = sys.join("class/net");
+    let describe_interface = |name: &String| {
+        let interface_dir = directory.join(name);
+        let device = interface_dir.join("device");
         if !device.exists() {
             return None;
         }
-        let speed = text(&home.join("speed")).and_then(|text| text.parse().ok());
-        let up = text(&home.join("operstate")).is_some_and(|state| state == "up");
-        let rdma = names(&device.join("infiniband"));
-        let rdma = rdma.first().map(|device| port(sys, device)).unwrap_or_default();
-        Some(Network { name: short(name), speed_mbit: speed.unwrap_or(0), up, rdma })
+        let speed = read_attribute(&interface_dir.join("speed")).and_then(|text| text.parse().ok());
+        let up =
+            read_attribute(&interface_dir.join("operstate")).is_some_and(|state| state == "up");
+        let rdma = sorted_entries(&device.join("infiniband"));
+        let rdma = rdma.first().map(|device| describe_rdma_device(sys, device)).unwrap_or_default();
+        Some(Network { name: truncate_label(name), speed_mbit: speed.unwrap_or(0), up, rdma })
     };
-    let mut found: Vec<Network> = names(&folder).iter().filter_map(one).collect();
-    // Devices without an interface of their own.
-    for device in names(&sys.join("class/infiniband")) {
-        let told = port(sys, &device);
-        if !found.iter().any(|network| network.rdma == told) {
-            found.push(Network { name: short(&device), rdma: told, ..Network::default() });
+    let mut interfaces: Vec<Network> =
+        sorted_entries(&directory).iter().filter_map(describe_interface).collect();
+    // Add the RDMA devices that have no network interface.
+    for device in sorted_entries(&sys.join("class/infiniband")) {
+        let rdma = describe_rdma_device(sys, &device);
+        if !interfaces.iter().any(|network| network.rdma == rdma) {
+            interfaces.push(Network { name: truncate_label(&device), rdma, ..Network::default() });
         }
     }
-    found.truncate(NETWORKS_MAX);
-    found
+    interfaces.truncate(NETWORKS_MAX);
+    interfaces
 }
 
 /// `mlx5_0 (4: ACTIVE, 200 Gb/sec (4X HDR))`: a device with the state and speed of its first port.
-fn port(sys: &Path, device: &str) -> String {
+fn describe_rdma_device(sys: &Path, device: &str) -> String {
     let ports = sys.join("class/infiniband").join(device).join("ports");
-    let first = names(&ports).into_iter().next();
-    let read = |file: &str| first.as_ref().and_then(|port| text(&ports.join(port).join(file)));
+    let first = sorted_entries(&ports).into_iter().next();
+    let read =
+        |file: &str| first.as_ref().and_then(|port| read_attribute(&ports.join(port).join(file)));
     match (read("state"), read("rate")) {
-        (Some(state), Some(rate)) => short(&format!("{device} ({state}, {rate})")),
-        (Some(state), None) => short(&format!("{device} ({state})")),
-        (None, _) => short(device),
+        (Some(state), Some(rate)) => truncate_label(&format!("{device} ({state}, {rate})")),
+        (Some(state), None) => truncate_label(&format!("{device} ({state})")),
+        (None, _) => truncate_label(device),
     }
 }
 
-/// File systems on disks of this machine. Those of other machines may hang, and are not touched.
+/// Lists the file systems on local disks. Network file systems may hang, so they are never
+/// accessed.
 fn disks() -> Vec<Disk> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mut disks: Vec<Disk> = local_mounts(&mounts).into_iter().filter_map(disk).collect();
@@ -130,36 +136,37 @@ fn disks() -> Vec<Disk> {
     disks
 }
 
-fn disk((at, kind): (String, String)) -> Option<Disk> {
-    let found = nix::sys::statvfs::statvfs(at.as_str()).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+fn disk((mount_point, kind): (String, String)) -> Option<Disk> {
+    let stats = nix::sys::statvfs::statvfs(mount_point.as_str()).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Some(Disk {
-        mounted_at: short(&at),
-        kind: short(&kind),
-        bytes: bytes(found.blocks()),
-        free_bytes: bytes(found.blocks_available()),
+        mounted_at: truncate_label(&mount_point),
+        kind: truncate_label(&kind),
+        bytes: bytes(stats.blocks()),
+        free_bytes: bytes(stats.blocks_available()),
     })
 }
 
-/// Where file systems of local disks are mounted, each device once, and their kinds.
+/// Returns the mount point and type of each local file system, once per device.
 fn local_mounts(mounts: &str) -> Vec<(String, String)> {
-    const LOCAL: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
-    let mut seen = Vec::new();
-    let mut found = Vec::new();
+    const LOCAL_FILE_SYSTEMS: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
+    let mut seen_devices = Vec::new();
+    let mut local_mounts = Vec::new();
     for line in mounts.lines() {
-        let mut words = line.split(' ');
-        let (Some(device), Some(at), Some(kind)) = (words.next(), words.next(), words.next())
+        let mut fields = line.split(' ');
+        let (Some(device), Some(mount_point), Some(kind)) =
+            (fields.next(), fields.next(), fields.next())
         else {
             continue;
         };
-        // The root may lie on something else, and is what everything is below.
-        let local = LOCAL.contains(&kind) || at == "/";
-        if local && !seen.contains(&device) {
-            seen.push(device);
-            found.push((at.replace("\\040", " "), kind.to_string()));
+        // Always include the root, whatever its type.
+        let is_local = LOCAL_FILE_SYSTEMS.contains(&kind) || mount_point == "/";
+        if is_local && !seen_devices.contains(&device) {
+            seen_devices.push(device);
+            local_mounts.push((mount_point.replace("\\040", " "), kind.to_string()));
         }
     }
-    found
+    local_mounts
 }
 
 #[cfg(test)]
@@ -173,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_have_speed_and_what_reaches_memory_directly() {
+    fn networks_report_their_speed_and_rdma_device() {
         let sys = tempfile::tempdir().unwrap();
         let root = sys.path();
         for (path, text) in [
@@ -191,11 +198,13 @@ mod tests {
         ] {
             write(root, path, text);
         }
-        let found = networks(root);
-        let told: Vec<_> =
-            found.iter().map(|one| (&*one.name, one.speed_mbit, one.up, &*one.rdma)).collect();
+        let interfaces = networks(root);
+        let summary: Vec<_> = interfaces
+            .iter()
+            .map(|network| (&*network.name, network.speed_mbit, network.up, &*network.rdma))
+            .collect();
         assert_eq!(
-            told,
+            summary,
             [
                 ("eth0", 100_000, true, "mlx5_0 (4: ACTIVE, 200 Gb/sec (4X HDR))"),
                 ("eth1", 0, false, ""),
@@ -205,17 +214,18 @@ mod tests {
     }
 
     #[test]
-    fn disks_of_other_machines_are_not_touched() {
+    fn network_file_systems_are_skipped() {
         let mounts = "overlay / overlay rw 0 0\nproc /proc proc rw 0 0\n\
                       /dev/sda1 /data\\040one xfs rw 0 0\n/dev/sda1 /again xfs rw 0 0\n\
                       server:/home /home nfs4 rw 0 0\nbad\n";
-        let found = local_mounts(mounts);
-        let told: Vec<_> = found.iter().map(|(at, kind)| (&**at, &**kind)).collect();
-        assert_eq!(told, [("/", "overlay"), ("/data one", "xfs")]);
+        let local = local_mounts(mounts);
+        let summary: Vec<_> =
+            local.iter().map(|(mount_point, kind)| (&**mount_point, &**kind)).collect();
+        assert_eq!(summary, [("/", "overlay"), ("/data one", "xfs")]);
     }
 
     #[test]
-    fn processors_are_named_and_grouped() {
+    fn reads_the_cpu_model_and_numa_nodes() {
         let sys = tempfile::tempdir().unwrap();
         write(sys.path(), "devices/system/node/node10/cpulist", "8-11\n");
         write(sys.path(), "devices/system/node/node2/cpulist", "0-7\n");

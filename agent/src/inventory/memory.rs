@@ -1,5 +1,5 @@
-//! How much memory jobs get: that of the machine, or of the control group that the agent is
-//! confined to, without the memory of GPUs, and without what is kept for the system.
+//! How much memory jobs get: that of the machine or of the agent's cgroup, minus GPU memory and a
+//! reserve for the system.
 
 use std::fs;
 use std::path::Path;
@@ -12,52 +12,53 @@ const GIB: u64 = 1 << 30;
 /// Memory in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Memory {
-    /// All that there is.
+    /// The usable total.
     pub(super) total: u64,
-    /// What jobs do not get of it.
+    /// The part that is reserved for the system.
     pub(super) reserved: u64,
 }
 
 impl Memory {
-    /// What jobs get; never less than what they were `promised`, as long as it is there.
+    /// The memory for jobs. It is never less than the `promised` bytes that running jobs already
+    /// hold, unless the total is.
     pub(super) fn for_jobs(self, promised: u64) -> u64 {
         self.total.saturating_sub(self.reserved).max(promised.min(self.total))
     }
 }
 
-/// Looks at this machine; none if it does not say what it has. `gpu_nodes`: NUMA nodes that are the
-/// memory of GPUs.
+/// Detects this node's memory, or returns `None` if it cannot be read. `gpu_nodes` are the NUMA
+/// nodes that represent GPU memory.
 pub(super) fn detect(reserve: Option<Bytes>, gpu_nodes: &[u32]) -> Option<Memory> {
     let mut system = System::new().ok()?;
     system.refresh_memory();
     if system.total_memory() == 0 {
         return None;
     }
-    // Where the memory of GPUs is coherent, the kernel counts it as its own.
-    let of_gpus = of_nodes(Path::new("/sys/devices/system/node"), gpu_nodes);
-    let of_machine = system.total_memory().saturating_sub(of_gpus);
-    let of_group = system.cgroup_limits().map(|limits| limits.total_memory);
-    let of_group = of_group.filter(|bytes| *bytes > 0);
-    let total = of_group.map_or(of_machine, |bytes| bytes.min(of_machine));
-    let reserved = reserve.map_or_else(|| suits(total), |bytes| bytes.0.min(total));
+    // The kernel counts cache-coherent GPU memory as system memory.
+    let gpu_bytes = numa_memory_bytes(Path::new("/sys/devices/system/node"), gpu_nodes);
+    let machine_bytes = system.total_memory().saturating_sub(gpu_bytes);
+    let cgroup_bytes = system.cgroup_limits().map(|limits| limits.total_memory);
+    let cgroup_bytes = cgroup_bytes.filter(|bytes| *bytes > 0);
+    let total = cgroup_bytes.map_or(machine_bytes, |bytes| bytes.min(machine_bytes));
+    let reserved = reserve.map_or_else(|| default_reserve(total), |bytes| bytes.0.min(total));
     Some(Memory { total, reserved })
 }
 
-/// What the kernel, daemons and their caches need beside jobs: a sixteenth, for a large machine no
-/// more than 8 GiB, for a small one no less than 256 MiB, for a tiny one a quarter.
-fn suits(total: u64) -> u64 {
+/// The reserve for the kernel, daemons and their caches: a sixteenth of the total, between 256 MiB
+/// and 8 GiB, but at most a quarter.
+fn default_reserve(total: u64) -> u64 {
     (total / 16).clamp(256 * MIB, 8 * GIB).min(total / 4)
 }
 
-/// The memory of NUMA nodes.
-fn of_nodes(folder: &Path, nodes: &[u32]) -> u64 {
-    let of_node = |node: &u32| {
-        let text = fs::read_to_string(folder.join(format!("node{node}/meminfo"))).ok()?;
+/// The total memory of the given NUMA nodes.
+fn numa_memory_bytes(directory: &Path, nodes: &[u32]) -> u64 {
+    let node_kib = |node: &u32| {
+        let text = fs::read_to_string(directory.join(format!("node{node}/meminfo"))).ok()?;
         // `Node 2 MemTotal:       99614720 kB`
         let line = text.lines().find(|line| line.contains("MemTotal:"))?;
         line.split_whitespace().nth(3)?.parse::<u64>().ok()
     };
-    nodes.iter().filter_map(of_node).sum::<u64>() * 1_024
+    nodes.iter().filter_map(node_kib).sum::<u64>() * 1_024
 }
 
 #[cfg(test)]
@@ -65,8 +66,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_and_large_machines_keep_what_suits_them() {
-        for (total, kept) in [
+    fn the_default_reserve_scales_with_the_machine() {
+        for (total, reserved) in [
             (0, 0),
             (512 * MIB, 128 * MIB),
             (2 * GIB, 256 * MIB),
@@ -74,12 +75,12 @@ mod tests {
             (64 * GIB, 4 * GIB),
             (2_048 * GIB, 8 * GIB),
         ] {
-            assert_eq!(suits(total), kept, "{total}");
+            assert_eq!(default_reserve(total), reserved, "{total}");
         }
     }
 
     #[test]
-    fn what_was_promised_is_not_taken_back() {
+    fn allocated_memory_is_not_taken_back() {
         let memory = Memory { total: 64 * GIB, reserved: 4 * GIB };
         assert_eq!(memory.for_jobs(0), 60 * GIB);
         assert_eq!(memory.for_jobs(20 * GIB), 60 * GIB);
@@ -88,15 +89,15 @@ mod tests {
     }
 
     #[test]
-    fn memory_of_gpus_is_not_that_of_the_machine() {
+    fn sums_the_memory_of_gpu_numa_nodes() {
         let sys = tempfile::tempdir().unwrap();
         for (node, kib) in [(0, 500_000_000), (2, 99_614_720), (3, 0)] {
-            let at = sys.path().join(format!("node{node}"));
-            fs::create_dir(&at).unwrap();
+            let node_dir = sys.path().join(format!("node{node}"));
+            fs::create_dir(&node_dir).unwrap();
             let text = format!("Node {node} MemTotal:       {kib} kB\nNode {node} MemFree: 7 kB\n");
-            fs::write(at.join("meminfo"), text).unwrap();
+            fs::write(node_dir.join("meminfo"), text).unwrap();
         }
-        assert_eq!(of_nodes(sys.path(), &[2, 3, 9]), 95 * GIB);
-        assert_eq!(of_nodes(sys.path(), &[]), 0);
+        assert_eq!(numa_memory_bytes(sys.path(), &[2, 3, 9]), 95 * GIB);
+        assert_eq!(numa_memory_bytes(sys.path(), &[]), 0);
     }
 }

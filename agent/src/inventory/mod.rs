@@ -1,4 +1,4 @@
-//! The inventory of the machine, for the coordinator and for people.
+//! The node's inventory: resources and capabilities for the scheduler, and facts for display.
 
 mod capability;
 pub(crate) mod gpu;
@@ -32,82 +32,83 @@ pub struct Offered {
     pub memory: Option<Bytes>,
 }
 
-/// Where to look, and what to say instead.
+/// Settings for detection, and overrides of detected values.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The directory whose disk holds scratch and logs.
     pub root: PathBuf,
-    /// Our own program, which tries whether images can be mounted; none: that is not tried.
+    /// The `yard` executable, which tests whether images can be mounted; `None` skips that test.
     pub program: Option<PathBuf>,
-    /// Address that other nodes reach this one by; none: its host name.
+    /// The address at which other nodes reach this one; `None` uses the host name.
     pub address: Option<String>,
     /// Labels from the configuration, sorted by key.
     pub labels: Vec<(String, String)>,
-    /// Pretend to have so many GPUs: for `yard dev` alone.
+    /// The number of fake GPUs to report; only for `yard dev`.
     pub gpus_fake: Option<u16>,
     /// The node's name, which fake GPUs are named after.
     pub node: String,
     /// The version of our program.
     pub version: String,
-    /// Memory that jobs do not get; none: as much as suits the machine.
+    /// Memory reserved for the system; `None` derives it from the total.
     pub memory_reserve: Option<Bytes>,
     /// Resources to report instead of the detected ones.
     pub offered: Offered,
-    /// How this boot is called, if not as the kernel does.
+    /// Overrides the kernel's boot id.
     pub boot: Option<BootId>,
-    /// Directories in which jobs look for programs.
+    /// The `PATH` of jobs.
     pub job_path: String,
-    /// Where the agent listens for those of other nodes, or why it does not; 0: it needs no port.
+    /// The port on which the agent listens for other agents, or why it cannot; 0 if none is needed.
     pub peer_port: Result<u16, String>,
-    /// A directory that all nodes see.
+    /// A directory that all nodes share.
     pub shared_dir: Option<PathBuf>,
     /// Programs that mount volumes of the kind `custom`, by name.
     pub volume_programs: Vec<(String, String)>,
 }
 
-/// What was found.
+/// The detected facts about a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// What the coordinator schedules by.
+    /// The resources and capabilities that scheduling uses.
     pub inventory: Inventory,
     /// Host name.
     pub hostname: String,
     /// Release of the kernel.
     pub kernel: String,
-    /// How ranks are held together and limited.
+    /// A description of the cgroup support that contains and limits ranks.
     pub cgroups: String,
-    /// Memory in bytes that jobs do not get.
+    /// Memory reserved for the system, in bytes.
     pub(crate) memory_reserved: u64,
-    /// What nothing is placed by.
+    /// Informational facts, which scheduling does not use.
     pub(crate) hardware: Hardware,
 }
 
-/// Why the machine cannot be described. What cannot be read is not known: told as nothing, it would
-/// be taken from jobs that need it.
+/// Why the inventory cannot be taken. An unreadable value is an error, since reporting it as zero
+/// would take the resource from jobs that need it.
 #[derive(Debug, Error)]
 pub enum InventoryError {
-    /// The boot has no id.
+    /// The boot id cannot be read.
     #[error("cannot read the boot id")]
     Boot(#[source] io::Error),
-    /// Nobody says how many CPUs there are.
+    /// The number of CPUs cannot be read.
     #[error("cannot read the number of CPUs")]
     Cpus(#[source] io::Error),
-    /// Nobody says how much memory there is.
+    /// The memory size cannot be read.
     #[error("cannot read the memory size from /proc/meminfo")]
     Memory,
-    /// The file system does not answer.
+    /// The size of the data directory's file system cannot be read.
     #[error("cannot read the size of the disk that holds {0}: {1}")]
     Disk(PathBuf, nix::errno::Errno),
-    /// The machine has no name.
+    /// The host name cannot be read.
     #[error("cannot read the host name: {0}")]
     Hostname(nix::errno::Errno),
 }
 
-/// Looks at the machine, but for its GPUs, which are handed in. A file system may hang, so not on a
-/// thread that others wait for. `gpu_nodes`: NUMA nodes that are the memory of GPUs.
+/// Takes the node's inventory. The caller supplies the GPUs, and in `gpu_nodes` the NUMA nodes that
+/// represent their memory. Blocks, possibly forever on a hung file system, so it needs its own
+/// thread.
 ///
 /// # Errors
-/// If something of it cannot be read.
+/// If a required value cannot be read.
 pub fn take(
     options: &Options,
     cgroups: &Support,
@@ -119,10 +120,10 @@ pub fn take(
         None => process::boot_id().map_err(InventoryError::Boot)?,
     };
     let hostname = nix::unistd::gethostname().map_err(InventoryError::Hostname)?;
-    let hostname = short(&hostname.to_string_lossy());
+    let hostname = truncate_label(&hostname.to_string_lossy());
     let cpus = std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
     let memory = memory::detect(options.memory_reserve, gpu_nodes).ok_or(InventoryError::Memory)?;
-    // What was granted before some was kept back stays granted until it is given back.
+    // Memory that was allocated before the reserve grew stays available until it is released.
     let for_jobs = memory.for_jobs(cgroups.promised_memory());
     let offered = options.offered;
     let amounts = Amounts {
@@ -163,20 +164,20 @@ pub fn take(
     })
 }
 
-/// The size of a disk after a look that found `now`. Some file systems (ZFS) have a size that
-/// changes with what others of the same pool use: each byte would be news for the whole cluster.
+/// The disk size to report: `before`, unless `now` differs by more than 1/64. On some file systems
+/// (ZFS), the size varies with the pool's usage, and each change would update the cluster's state.
 pub(crate) fn steady_size(before: u64, now: u64) -> u64 {
     if before.abs_diff(now) <= before / 64 { before } else { now }
 }
 
 /// Size of the file system that holds a directory.
 fn disk_bytes(root: &Path) -> Result<u64, InventoryError> {
-    let found = nix::sys::statvfs::statvfs(root);
-    let found = found.map_err(|error| InventoryError::Disk(root.into(), error))?;
-    Ok(found.blocks().saturating_mul(found.fragment_size()))
+    let stats = nix::sys::statvfs::statvfs(root);
+    let stats = stats.map_err(|error| InventoryError::Disk(root.into(), error))?;
+    Ok(stats.blocks().saturating_mul(stats.fragment_size()))
 }
 
-fn short(text: &str) -> String {
+fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
 
@@ -185,21 +186,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_that_breathes_is_no_news() {
-        for (now, told) in [(6_400, 6_400), (6_301, 6_400), (6_500, 6_400), (6_299, 6_299), (0, 0)]
+    fn small_changes_of_the_disk_size_are_ignored() {
+        for (now, reported) in
+            [(6_400, 6_400), (6_301, 6_400), (6_500, 6_400), (6_299, 6_299), (0, 0)]
         {
-            assert_eq!(steady_size(6_400, now), told);
+            assert_eq!(steady_size(6_400, now), reported);
         }
     }
 
     #[test]
-    fn a_disk_that_does_not_answer_is_not_an_empty_one() {
+    fn an_unreadable_disk_is_an_error() {
         let error = disk_bytes(Path::new("/does/not/exist")).unwrap_err().to_string();
         assert!(error.contains("/does/not/exist: ENOENT"), "{error}");
     }
 
     #[test]
-    fn this_machine_has_something_to_give() {
+    fn the_local_machine_reports_cpus_memory_and_gpus() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options {
             root: directory.path().into(),
