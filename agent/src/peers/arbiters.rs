@@ -1,10 +1,10 @@
-//! Arbiters: an agent without a lease asks other ones whether they have none either, and answers
-//! them. The rule is that of [`yard_core::lease::arbiter`].
+//! Arbiters: an agent without a lease asks other agents whether they have none either, and answers
+//! the same question for them. [`yard_core::lease::arbiter`] defines the protocol.
 //!
-//! **Invariant:** terms are in force before they are written, and written before the leader hears
-//! of it: it gives a node up on that word.
+//! **Invariant:** new terms take effect before they are written to disk, and are on disk before the
+//! leader gets the receipt. The leader relies on that receipt when it marks a node `Lost`.
 
-use super::link::at;
+use super::link::host_and_port;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,66 +22,74 @@ use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, Expect, channel};
 
-/// The file of the terms.
-const FILE: &str = "arbiters";
-/// How long an arbiter may take, with the connection: machines are busy with their ranks.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The node file that stores the terms.
+const TERMS_FILE: &str = "arbiters";
+/// The timeout of a request, including the connection. It is long because ranks keep nodes busy.
+const VOUCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node as an arbiter of others.
 #[derive(Clone, Debug)]
 pub(crate) struct Arbiter {
-    /// None before a leader has told any.
+    /// `None` until a leader has sent terms.
     terms: watch::Sender<Option<Terms>>,
-    held: watch::Receiver<Lease>,
+    own_lease: watch::Receiver<Lease>,
     node_files: NodeFiles,
 }
 
 impl Arbiter {
-    /// Begins with what is on disk. `held`: the node's own lease.
+    /// Loads the stored terms.
     pub(crate) fn load(
         node_files: NodeFiles,
-        held: watch::Receiver<Lease>,
+        own_lease: watch::Receiver<Lease>,
     ) -> Result<Arbiter, NodeFilesError> {
-        Ok(Arbiter { terms: watch::Sender::new(node_files.read(FILE)?), held, node_files })
+        Ok(Arbiter {
+            terms: watch::Sender::new(node_files.read(TERMS_FILE)?),
+            own_lease,
+            node_files,
+        })
     }
 
-    /// The terms in force, and news of later ones.
+    /// Subscribes to the terms in effect.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Terms>> {
         self.terms.subscribe()
     }
 
-    /// Takes terms that a leader has sent.
-    pub(crate) async fn learn(&self, told: &Terms) -> Result<Receipt, NodeFilesError> {
-        let kept = told.after(self.terms.borrow().as_ref());
-        let receipt = told.receipt(&kept);
-        if self.terms.borrow().as_ref() != Some(&kept) {
-            self.terms.send_replace(Some(kept.clone()));
+    /// Applies and stores terms that a leader has sent, and returns the receipt for them.
+    pub(crate) async fn learn(&self, received: &Terms) -> Result<Receipt, NodeFilesError> {
+        let merged = received.after(self.terms.borrow().as_ref());
+        let receipt = received.receipt(&merged);
+        if self.terms.borrow().as_ref() != Some(&merged) {
+            self.terms.send_replace(Some(merged.clone()));
             let node_files = self.node_files.clone();
-            let saved = tokio::task::spawn_blocking(move || node_files.write(FILE, &kept));
+            let saved = tokio::task::spawn_blocking(move || node_files.write(TERMS_FILE, &merged));
             saved.await.expect("writing a file does not panic")?;
         }
         Ok(receipt)
     }
 
-    /// Its answer to another node.
+    /// Whether this node vouches for `asker`.
     pub(super) fn vouches(&self, asker: NodeId, question: Question) -> bool {
-        let holds_lease = held_now(&self.held.borrow()).is_some();
+        let holds_lease = held_now(&self.own_lease.borrow()).is_some();
         let terms = self.terms.borrow();
         terms.as_ref().is_some_and(|terms| terms.vouches(asker, question, holds_lease))
     }
 }
 
-/// Asks all arbiters at once, until enough vouch or all have had their time. None: too few did.
+/// Asks all arbiters concurrently, until enough of them vouch. Returns `None` if too few do so in
+/// time.
 pub(crate) fn poll(
     tls: &Arc<ClientTls>,
     terms: &Terms,
     lease: LeaseId,
 ) -> impl Future<Output = Option<Poll>> + use<> {
-    // The time is read with the terms at hand: later ones may be in force when the poll runs.
+    // Read the time together with the terms: newer terms may be in effect when the future runs.
     let mut poll = Poll::new(terms, lease, boot_ms());
     let mut answers = JoinSet::new();
     for contact in &terms.arbiters {
-        answers.spawn(timeout(ANSWER, ask(Arc::clone(tls), contact.clone(), poll.question)));
+        answers.spawn(timeout(
+            VOUCH_TIMEOUT,
+            request_vouch(Arc::clone(tls), contact.clone(), poll.question),
+        ));
     }
     async move {
         while let Some(answer) = answers.join_next().await {
@@ -95,12 +103,17 @@ pub(crate) fn poll(
     }
 }
 
-/// Asks one, on a connection that ends with its answer. Returns it if it vouches.
-async fn ask(tls: Arc<ClientTls>, contact: Contact, question: Question) -> Option<NodeId> {
+/// Asks one arbiter, on a new connection. Returns its id if it vouches.
+async fn request_vouch(
+    tls: Arc<ClientTls>,
+    contact: Contact,
+    question: Question,
+) -> Option<NodeId> {
     let Contact { node, host, port } = contact;
-    let channel = channel(&at(&host, port)?, &tls, Expect::Only(Principal::Node(node))).ok()?;
+    let channel =
+        channel(&host_and_port(&host, port)?, &tls, Expect::Only(Principal::Node(node))).ok()?;
     let request = VouchRequest { question: question.to_payload().ok()? };
     let answer = PeerServiceClient::new(channel).vouch(request).await;
-    let unheard = |status| tracing::debug!(%node, %status, "request to an arbiter failed");
-    answer.map_err(unheard).ok()?.into_inner().vouches.then_some(node)
+    let log_failure = |status| tracing::debug!(%node, %status, "request to an arbiter failed");
+    answer.map_err(log_failure).ok()?.into_inner().vouches.then_some(node)
 }

@@ -1,8 +1,8 @@
-//! Blobs of an image for the other nodes of a gang: each that this node fetches for the same gang,
-//! as soon as it begins to come in.
+//! Serves image blobs to the other nodes of a gang. Each blob that this node downloads for that
+//! gang is available as soon as its download starts.
 
-use super::fetch::{AHEAD, NOTHING, Sending};
-use super::orders;
+use super::fetch::{ContentSender, KEEPALIVE_INTERVAL, READ_AHEAD_PIECES};
+use super::read_orders;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,40 +17,41 @@ use yard_common::id::NodeId;
 use yard_proto::internal::TreePiece;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a caller may be ahead of this node. A node with another processor never wants the same.
-const AHEAD_OF_US: Duration = Duration::from_secs(10);
-/// Between two looks whether the blob has begun to come.
-const LOOK: Duration = Duration::from_millis(20);
+/// How long a request waits for this node to start the download. A node with a different CPU
+/// architecture never downloads the same blob.
+const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the download has started.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Out = mpsc::Sender<Result<TreePiece, Status>>;
+type PieceSender = mpsc::Sender<Result<TreePiece, Status>>;
 
-/// What another node asks for.
-pub(super) struct Wanted {
+/// Another node's request for a blob.
+pub(super) struct BlobRequest {
     pub(super) images: Arc<Images>,
     pub(super) caller: NodeId,
-    /// The directory of the assignment that both have a part in.
-    pub(super) home: PathBuf,
+    /// The shim directory of this node's assignment in the gang.
+    pub(super) shim_dir: PathBuf,
     pub(super) key: String,
     pub(super) offset: u64,
 }
 
-impl Wanted {
-    /// All of it, until it is stopped.
+impl BlobRequest {
+    /// Streams the blob from `offset`, until it is complete or `stop` is cancelled.
     pub(super) fn pieces(
         self,
         permit: OwnedSemaphorePermit,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
-        let (out, queue) = mpsc::channel(AHEAD);
+        let (outbound, queue) = mpsc::channel(READ_AHEAD_PIECES);
         let send = async move {
-            let from = match self.open(&out).await {
-                Ok(from) => from,
-                Err(status) => return drop(out.send(Err(status)).await),
+            let content = match self.open(&outbound).await {
+                Ok(content) => content,
+                Err(status) => return drop(outbound.send(Err(status)).await),
             };
-            let mut sending = Sending { from, offset: self.offset, _permit: permit };
-            while let Some(piece) = sending.next().await {
+            let mut sender = ContentSender { content, offset: self.offset, _permit: permit };
+            while let Some(piece) = sender.next().await {
                 let is_last = piece.is_err();
-                if out.send(piece).await.is_err() || is_last {
+                if outbound.send(piece).await.is_err() || is_last {
                     return;
                 }
             }
@@ -59,28 +60,31 @@ impl Wanted {
         ReceiverStream::new(queue)
     }
 
-    /// Waits for it, and says each second that there is nothing yet.
-    async fn open(&self, out: &Out) -> Result<Readable, Status> {
-        let (since, mut told, mut is_admitted) = (Instant::now(), Instant::now(), false);
+    /// Waits for the download to start, and sends an empty piece every second as a keepalive.
+    async fn open(&self, outbound: &PieceSender) -> Result<Readable, Status> {
+        let started_at = Instant::now();
+        let mut last_keepalive_at = Instant::now();
+        let mut is_admitted = false;
         loop {
-            if !is_admitted && let Some(orders) = orders(&self.home).await {
-                is_admitted = orders.assignment.nodes.iter().any(|it| it.node == Some(self.caller));
+            if !is_admitted && let Some(orders) = read_orders(&self.shim_dir).await {
+                is_admitted =
+                    orders.assignment.nodes.iter().any(|peer| peer.node == Some(self.caller));
                 if !is_admitted {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            let is_ours =
-                is_admitted && cache::answers(&self.home, Kind::Images).contains(&self.key);
-            match is_ours.then(|| self.images.open(&self.key)) {
+            let is_gang_blob =
+                is_admitted && cache::answers(&self.shim_dir, Kind::Images).contains(&self.key);
+            match is_gang_blob.then(|| self.images.open(&self.key)) {
                 Some(Some(readable)) => return Ok(readable),
-                None if since.elapsed() > AHEAD_OF_US => {
+                None if started_at.elapsed() > DOWNLOAD_START_TIMEOUT => {
                     return Err(Status::not_found("this node is not downloading that blob"));
                 }
-                Some(None) | None => sleep(LOOK).await,
+                Some(None) | None => sleep(POLL_INTERVAL).await,
             }
-            if told.elapsed() >= NOTHING {
-                told = Instant::now();
-                out.send(Ok(TreePiece::default())).await.map_err(|_| Status::cancelled(""))?;
+            if last_keepalive_at.elapsed() >= KEEPALIVE_INTERVAL {
+                last_keepalive_at = Instant::now();
+                outbound.send(Ok(TreePiece::default())).await.map_err(|_| Status::cancelled(""))?;
             }
         }
     }

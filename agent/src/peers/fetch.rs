@@ -1,7 +1,7 @@
-//! Contents that one node has and others need: the files and the images of jobs. An agent reads
-//! them from another one, and serves what it has itself, also while it still comes in.
+//! Transfers job code and images between nodes. An agent fetches content from another agent, and
+//! serves its own, even while it is still downloading it.
 
-use super::link::at;
+use super::link::host_and_port;
 use crate::cluster::link::describe_status;
 use bytes::Bytes;
 use std::io;
@@ -25,96 +25,96 @@ use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, Expect, channel_over, dial};
 
-/// How long a connection to another node may take, and then the answer: machines are busy with
-/// their ranks, and a member takes over from one that hangs.
-const CONNECTION: Duration = Duration::from_secs(3);
-const ANSWER: Duration = Duration::from_secs(10);
-/// Pieces that are read before they can be sent.
-pub(super) const AHEAD: usize = 2;
-/// How often a node says that there is nothing new.
-pub(super) const NOTHING: Duration = Duration::from_secs(1);
+/// The timeouts of the connection and of the response. Ranks keep nodes busy, but a coordinator
+/// takes over from a node that hangs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many pieces are read ahead of the receiver.
+pub(super) const READ_AHEAD_PIECES: usize = 2;
+/// How often an empty piece is sent while no new data is available.
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why another node gives nothing.
+/// Why content cannot be fetched from another node.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
-    /// There is no connection: a firewall may be between.
+    /// No connection could be opened, perhaps because of a firewall.
     #[error("the node is unreachable")]
     Unreached,
-    /// It is busy, has nothing, or does not let us in.
+    /// The node is busy, lacks the content, or denies access.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Asks another node for the content that a member has named.
+/// Fetches content from the node that a coordinator has named as its source.
 pub(crate) async fn fetch(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
     offset: u64,
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let request = FetchRequest { content: source.name.clone(), offset };
-    ask(tls, source, |mut client| async move { client.fetch(request).await }).await
+    open_stream(tls, source, |mut client| async move { client.fetch(request).await }).await
 }
 
-/// Asks another node of a gang for a blob of their image.
+/// Fetches an image blob from another node of the gang.
 pub(crate) async fn fetch_blob(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
     request: FetchBlobRequest,
 ) -> Result<Streaming<TreePiece>, FetchError> {
-    ask(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
+    open_stream(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
 }
 
-async fn ask<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>(
+async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
     call: impl FnOnce(PeerServiceClient<Channel>) -> F,
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
-    let address = at(&source.address, port).ok_or(FetchError::Unreached)?;
+    let address = host_and_port(&source.address, port).ok_or(FetchError::Unreached)?;
     let expect = Expect::Only(Principal::Node(NodeId(source.node_id)));
-    let is_reached = Arc::new(AtomicBool::new(false));
-    let reached = Arc::clone(&is_reached);
+    let is_connected = Arc::new(AtomicBool::new(false));
+    let connected_flag = Arc::clone(&is_connected);
     let dial = move |host, port| {
-        let reached = Arc::clone(&reached);
+        let connected_flag = Arc::clone(&connected_flag);
         async move {
             let socket = dial(host, port).await?;
-            reached.store(true, Ordering::Relaxed);
+            connected_flag.store(true, Ordering::Relaxed);
             Ok(socket)
         }
     };
     let channel = channel_over(&address, tls, expect, dial);
     let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
-    let mut asked = pin!(call(PeerServiceClient::new(channel)));
-    let answer = match timeout(CONNECTION, &mut asked).await {
-        Err(_) if !is_reached.load(Ordering::Relaxed) => return Err(FetchError::Unreached),
-        // A machine may be too busy with its ranks to answer at once.
-        Err(_) => timeout(ANSWER, asked).await,
-        answered => answered,
+    let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
+    let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
+        Err(_) if !is_connected.load(Ordering::Relaxed) => return Err(FetchError::Unreached),
+        // The node is reachable, but may be too busy with its ranks to respond quickly.
+        Err(_) => timeout(RESPONSE_TIMEOUT, pending_call).await,
+        result => result,
     };
-    let answer = answer.map_err(|_| FetchError::Refused("the node does not respond".into()))?;
-    Ok(answer.map_err(|status| FetchError::Refused(describe_status(&status)))?.into_inner())
+    let response = response.map_err(|_| FetchError::Refused("the node does not respond".into()))?;
+    Ok(response.map_err(|status| FetchError::Refused(describe_status(&status)))?.into_inner())
 }
 
-/// A content on its way to another node.
-pub(super) struct Sending {
-    pub(super) from: Readable,
+/// Sends content to another node.
+pub(super) struct ContentSender {
+    pub(super) content: Readable,
     pub(super) offset: u64,
-    /// Its place among those that are sent.
+    /// Counts against the limit of concurrent readers.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-impl Sending {
-    /// All that is left of it, until it is stopped.
+impl ContentSender {
+    /// Streams the content from `offset`, until it is complete or `stop` is cancelled.
     pub(super) fn pieces(
         mut self,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
-        let (out, queue) = mpsc::channel(AHEAD);
+        let (outbound, queue) = mpsc::channel(READ_AHEAD_PIECES);
         let send = async move {
             while let Some(piece) = self.next().await {
                 let is_last = piece.is_err();
-                // Whoever reads it may have left.
-                if out.send(piece).await.is_err() || is_last {
+                // The reader may have disconnected.
+                if outbound.send(piece).await.is_err() || is_last {
                     return;
                 }
             }
@@ -128,10 +128,10 @@ impl Sending {
         ReceiverStream::new(queue)
     }
 
-    /// The next piece; none: that was all.
+    /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
     pub(super) async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         loop {
-            let Progress { held, size } = *self.from.progress.borrow_and_update();
+            let Progress { held, size } = *self.content.progress.borrow_and_update();
             if held > self.offset {
                 let data = match self.read(held).await {
                     Ok(data) => data,
@@ -143,7 +143,7 @@ impl Sending {
             if size > 0 && self.offset >= size {
                 return None;
             }
-            match timeout(NOTHING, self.from.progress.changed()).await {
+            match timeout(KEEPALIVE_INTERVAL, self.content.progress.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => {
                     return Some(Err(Status::aborted("this node aborted its own download")));
@@ -154,7 +154,8 @@ impl Sending {
     }
 
     async fn read(&self, held: u64) -> io::Result<Bytes> {
-        let (file, offset) = (Arc::clone(&self.from.file), self.offset);
+        let file = Arc::clone(&self.content.file);
+        let offset = self.offset;
         let len = usize::try_from(held - offset).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
         let read = move || {
             let mut bytes = vec![0; len];

@@ -1,9 +1,11 @@
-//! The port of an agent, at which other agents call.
+//! The agent's gRPC listener for other agents.
 
-use super::admission::{Refused, admit, node_of};
-use super::blobs::Wanted;
-use super::fetch::Sending;
-use super::{Arbiter, SHIM, connect_soon, orders, say};
+use super::admission::{Refused, admit, authenticate_node};
+use super::blobs::BlobRequest;
+use super::fetch::ContentSender;
+use super::{
+    Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_when_ready, read_orders, send_to_shim,
+};
 use crate::limits::{
     IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
 };
@@ -40,134 +42,144 @@ use yard_runtime::identity::{Identity, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{Admit, Caller, Incoming, ServerTls, Sockets, TlsError, Tunnel};
 
-/// Pings when nothing else happens, and how long an answer may take.
-const PING: Duration = Duration::from_secs(10);
+/// The interval and the timeout of HTTP/2 keepalive pings.
+const HTTP2_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// An open port.
+/// A bound port that is not served yet.
 #[derive(Debug)]
 pub(crate) struct Listener {
     incoming: Incoming<Sockets, TcpStream>,
     tls: Arc<ServerTls>,
 }
 
-/// Why there is none.
+/// Why the agent cannot listen.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ListenError {
     /// The certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The address is taken, or not one of this machine.
+    /// The address is in use, or does not belong to this machine.
     #[error(transparent)]
     Bind(#[from] io::Error),
 }
 
 impl Listener {
-    /// Opens it.
-    pub(crate) async fn bind(at: SocketAddr, own: &Identity) -> Result<Listener, ListenError> {
-        let tls = ServerTls::new(own, Admit::Known)?;
-        let incoming = Incoming::bind(at, tls.clone()).await?;
+    /// Binds the address, with the node's identity for TLS.
+    pub(crate) async fn bind(
+        address: SocketAddr,
+        identity: &Identity,
+    ) -> Result<Listener, ListenError> {
+        let tls = ServerTls::new(identity, Admit::Known)?;
+        let incoming = Incoming::bind(address, tls.clone()).await?;
         Ok(Listener { incoming, tls })
     }
 
-    /// Its port.
+    /// The bound port.
     pub(crate) fn port(&self) -> u16 {
         self.incoming.local_addr().map_or(0, |address| address.port())
     }
 
-    /// Serves until it is stopped. The certificate is read anew from a folder when it is replaced.
+    /// Serves until `stop` is cancelled. Reloads the certificate from `identity_dir` when it
+    /// changes.
     pub(crate) async fn run(
         self,
         paths: Paths,
         trees: Arc<Trees>,
         images: Arc<Images>,
         arbiter: Arbiter,
-        (folder, replaced): (PathBuf, watch::Receiver<u64>),
+        (identity_dir, certificate_changes): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let Listener { incoming, tls } = self;
         let readers = Arc::new(Semaphore::new(PEER_READERS_MAX));
         let blob_readers = Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
-        let gate =
-            Gate { paths, trees, images, arbiter, readers, blob_readers, stop: stop.clone() };
+        let service =
+            PeerServer { paths, trees, images, arbiter, readers, blob_readers, stop: stop.clone() };
         let server = Server::builder()
-            .http2_keepalive_interval(Some(PING))
-            .http2_keepalive_timeout(Some(PING))
+            .http2_keepalive_interval(Some(HTTP2_KEEPALIVE))
+            .http2_keepalive_timeout(Some(HTTP2_KEEPALIVE))
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-            .add_service(PeerServiceServer::new(gate))
+            .add_service(PeerServiceServer::new(service))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tokio::select! {
-            ended = server => if let Err(error) = ended {
+            result = server => if let Err(error) = result {
                 let error: &(dyn std::error::Error + 'static) = &error;
                 tracing::error!(error, "the listener for other nodes failed");
             },
-            () = renew(&tls, folder, replaced) => {}
+            () = reload_certificates(&tls, identity_dir, certificate_changes) => {}
         }
         stop.cancelled().await;
     }
 }
 
-/// Uses each new certificate of the node.
-async fn renew(tls: &ServerTls, folder: PathBuf, mut replaced: watch::Receiver<u64>) {
-    while replaced.changed().await.is_ok() {
-        let folder = folder.clone();
-        let read = tokio::task::spawn_blocking(move || Identity::load(&folder)).await;
-        let used = read.ok().and_then(Result::ok).map(|identity| tls.replace(&identity));
-        if !matches!(used, Some(Ok(()))) {
+/// Loads each new certificate of the node into `tls`.
+async fn reload_certificates(
+    tls: &ServerTls,
+    identity_dir: PathBuf,
+    mut certificate_changes: watch::Receiver<u64>,
+) {
+    while certificate_changes.changed().await.is_ok() {
+        let identity_dir = identity_dir.clone();
+        let loaded = tokio::task::spawn_blocking(move || Identity::load(&identity_dir)).await;
+        let applied = loaded.ok().and_then(Result::ok).map(|identity| tls.replace(&identity));
+        if !matches!(applied, Some(Ok(()))) {
             tracing::warn!("cannot use the new certificate for connections from other nodes yet");
         }
     }
     std::future::pending().await
 }
 
-/// Lets calls through to shims, gives out contents, and vouches.
-struct Gate {
+/// The gRPC service: connects links to shims, serves content, and answers as an arbiter.
+struct PeerServer {
     paths: Paths,
     trees: Arc<Trees>,
     images: Arc<Images>,
     arbiter: Arbiter,
-    /// Places of those that read contents.
+    /// Limits the concurrent readers of content.
     readers: Arc<Semaphore>,
-    /// The same for blobs of images, of which each node reads several at a time.
+    /// Limits the concurrent readers of image blobs. Each node reads several blobs at a time.
     blob_readers: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Gate {
-    /// The shim that a call is for, as soon as it listens: the other node may be quicker.
-    async fn find(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
-        let (home, until) = (self.paths.shim(call.id), Instant::now() + SHIM.0);
-        let nothing =
+impl PeerServer {
+    /// Authorizes the caller and connects to the shim. Waits briefly, since the caller may have
+    /// received its assignment first.
+    async fn connect_to_shim(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
+        let shim_dir = self.paths.shim(call.id);
+        let deadline = Instant::now() + SHIM_START_TIMEOUT;
+        let not_running =
             || Status::not_found(format!("assignment {} is not running on this node", call.id));
         let orders = loop {
-            match orders(&home).await {
+            match read_orders(&shim_dir).await {
                 Some(orders) => break orders,
-                None if Instant::now() >= until => return Err(nothing()),
-                None => sleep(SHIM.1).await,
+                None if Instant::now() >= deadline => return Err(not_running()),
+                None => sleep(SHIM_POLL_INTERVAL).await,
             }
         };
         let admitted = admit(caller, wall_ms(), call.node_rank, &orders.assignment);
         admitted.map_err(|refused| Status::permission_denied(refused.to_string()))?;
-        connect_soon(&home).await.map_err(|_| nothing())
+        connect_when_ready(&shim_dir).await.map_err(|_| not_running())
     }
 }
 
-/// A place among those that read.
-fn place(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
+/// Takes a reader slot, or fails if all are in use.
+fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     let busy =
         |_| Status::resource_exhausted("too many nodes are already downloading from this node");
-    Arc::clone(places).try_acquire_owned().map_err(busy)
+    Arc::clone(permits).try_acquire_owned().map_err(busy)
 }
 
-/// The node behind a call.
+/// The peer that sent a request, if it is a node.
 fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
-    // Before anything is looked for: users and members have certificates too.
+    // Check this first: users and coordinators also have valid certificates.
     let caller = caller.filter(|caller| matches!(caller.principal, Principal::Node(_)));
     caller.ok_or_else(|| Status::unauthenticated("a node certificate is required"))
 }
 
 #[tonic::async_trait]
-impl PeerService for Gate {
+impl PeerService for PeerServer {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<RelayPiece, Status>> + Send>>;
     type FetchStream = ReceiverStream<Result<TreePiece, Status>>;
     type FetchBlobStream = Self::FetchStream;
@@ -177,19 +189,19 @@ impl PeerService for Gate {
         request: Request<FetchRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
         let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let node = node_of(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let node = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
         let FetchRequest { content, offset } = request.into_inner();
         let name = Hash::try_from(content.as_ref());
         let name =
             name.map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
-        let from = self
+        let content = self
             .trees
             .open(name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
-        let sending = Sending { from, offset, _permit: place(&self.readers)? };
-        // The name is a secret.
+        let sender = ContentSender { content, offset, _permit: acquire_permit(&self.readers)? };
+        // Do not log the name: it is a secret.
         tracing::debug!(%node, offset, "serving content to another node");
-        Ok(Response::new(sending.pieces(self.stop.clone())))
+        Ok(Response::new(sender.pieces(self.stop.clone())))
     }
 
     async fn fetch_blob(
@@ -197,12 +209,16 @@ impl PeerService for Gate {
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<Self::FetchBlobStream>, Status> {
         let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let caller = node_of(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let caller = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
         let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
         let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
-        let home = self.paths.shim(AssignmentId { allocation: AllocationId(allocation_id), group });
-        let wanted = Wanted { images: Arc::clone(&self.images), caller, home, key, offset };
-        Ok(Response::new(wanted.pieces(place(&self.blob_readers)?, self.stop.clone())))
+        let shim_dir =
+            self.paths.shim(AssignmentId { allocation: AllocationId(allocation_id), group });
+        let blob_request =
+            BlobRequest { images: Arc::clone(&self.images), caller, shim_dir, key, offset };
+        Ok(Response::new(
+            blob_request.pieces(acquire_permit(&self.blob_readers)?, self.stop.clone()),
+        ))
     }
 
     async fn vouch(
@@ -210,7 +226,7 @@ impl PeerService for Gate {
         request: Request<VouchRequest>,
     ) -> Result<Response<VouchResponse>, Status> {
         let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let node = node_of(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let node = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
         let question = Question::from_payload(&request.get_ref().question);
         let question = question.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches(node, question) }))
@@ -225,17 +241,18 @@ impl PeerService for Gate {
         let call = call.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")
         })?;
-        let mut shim = self.find(&call, &caller).await?;
-        let gone = |error: io::Error| Status::unavailable(error.to_string());
-        say(&mut shim, &Message::Neighbour(call.node_rank)).await.map_err(gone)?;
-        let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+        let mut shim = self.connect_to_shim(&call, &caller).await?;
+        let unavailable = |error: io::Error| Status::unavailable(error.to_string());
+        send_to_shim(&mut shim, &Message::Neighbour(call.node_rank)).await.map_err(unavailable)?;
+        let (outbound, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let inbound = request.into_inner().map(|piece| piece.map(|piece| piece.data));
-        let (mut far, stop) = (Tunnel::new(inbound, out), self.stop.clone());
-        // It ends with either side.
+        let mut tunnel = Tunnel::new(inbound, outbound);
+        let stop = self.stop.clone();
+        // The link closes with either side.
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                _ = copy_bidirectional(&mut shim, &mut far) => {}
+                _ = copy_bidirectional(&mut shim, &mut tunnel) => {}
             }
         });
         let pieces = ReceiverStream::new(queue).map(|data| Ok(RelayPiece { data }));

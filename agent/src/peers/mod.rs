@@ -1,14 +1,14 @@
-//! What agents say to each other: links of gangs, which carry what their shims say, contents
-//! that many nodes need ([`fetch()`]), and whether anybody leads ([`arbiters`]).
+//! Communication between agents: gang links, which carry the messages of shims; content that many
+//! nodes need ([`fetch()`]); and checks whether the cluster has a leader ([`arbiters`]).
 //!
-//! Every agent listens at one port, with TLS. For each assignment of a gang that needs it, an agent
-//! opens a link to the agent of the parent in the gang's tree
-//! (`yard_agent_shim::shim::gang`), and joins it
-//! with a socket of its own shim. A link that breaks is opened again; the shims lose nothing by it.
+//! Every agent listens on one TLS port. For each assignment that needs a link, the agent connects
+//! to the agent of its parent in the gang's tree (`yard_agent_shim::shim::gang`), and splices that
+//! connection to a socket of its own shim. A broken link is reopened, and the shims lose no
+//! messages.
 //!
-//! **Invariant:** a link leads to the shim of one assignment and to nothing else, and only for the
-//! node that is its child in the same gang ([`admission`]). The coordinator has told the agent who
-//! that is; no other secret is needed.
+//! **Invariant:** a link leads only to the shim of one assignment, and is open only to that shim's
+//! children in the same gang ([`admission`]). The agent knows their node ids from the coordinator,
+//! so no other secret is needed.
 
 mod admission;
 mod arbiters;
@@ -45,50 +45,52 @@ use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
-/// For how long a shim that is about to start is waited for, and how often it is looked for.
-const SHIM: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(5));
+/// How long to wait for a shim that is about to start, and how often to check for it.
+const SHIM_START_TIMEOUT: Duration = Duration::from_secs(2);
+const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What links need of the agent.
+/// Maintains the gang links of this node's assignments.
 #[derive(Clone, Debug)]
 pub(crate) struct Links {
     /// The node's name.
     pub(crate) node: String,
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
-    /// Members carry links where there is no other way.
+    /// The coordinators, which relay a link if there is no direct connection.
     pub(crate) members: watch::Receiver<Roster>,
 }
 
 impl Links {
-    /// Keeps a link for each assignment that needs one: those that are there, and those that are
-    /// told. Ends when it is stopped.
+    /// Maintains a link for each existing assignment that needs one, and for each that arrives on
+    /// `assigned`, until `stop` is cancelled.
     pub(crate) async fn run(
         self,
         mut assigned: mpsc::Receiver<AssignmentId>,
         stop: CancellationToken,
     ) {
-        let (mut links, mut known) = (JoinSet::new(), BTreeSet::new());
-        let keep = |links: &mut JoinSet<AssignmentId>, known: &mut BTreeSet<_>, id| {
-            if known.insert(id) {
-                let own = self.clone();
-                links.spawn(async move {
-                    link::keep(&own, id).await;
+        let mut tasks = JoinSet::new();
+        let mut linked = BTreeSet::new();
+        let start_link = |tasks: &mut JoinSet<AssignmentId>, linked: &mut BTreeSet<_>, id| {
+            if linked.insert(id) {
+                let links = self.clone();
+                tasks.spawn(async move {
+                    link::maintain(&links, id).await;
                     id
                 });
             }
         };
-        // Those that an agent before this one left running.
-        let found = std::fs::read_dir(self.paths.shims()).into_iter().flatten().flatten();
-        for id in found.filter_map(|entry| from_tag(entry.file_name().to_str()?)) {
-            keep(&mut links, &mut known, id);
+        // Adopt the shims that a previous agent left running.
+        let entries = std::fs::read_dir(self.paths.shims()).into_iter().flatten().flatten();
+        for id in entries.filter_map(|entry| from_tag(entry.file_name().to_str()?)) {
+            start_link(&mut tasks, &mut linked, id);
         }
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some(id) = assigned.recv() => keep(&mut links, &mut known, id),
-                Some(ended) = links.join_next() => match ended {
+                Some(id) = assigned.recv() => start_link(&mut tasks, &mut linked, id),
+                Some(result) = tasks.join_next() => match result {
                     Ok(id) => {
-                        known.remove(&id);
+                        linked.remove(&id);
                     }
                     Err(error) => tracing::error!(%error, "a gang link task panicked"),
                 },
@@ -97,41 +99,41 @@ impl Links {
     }
 }
 
-/// A connection to the shim of an assignment for another node of its gang, whose way leads through
-/// a member; none: there is no such shim.
+/// Connects to an assignment's shim for a link that a coordinator relays from `node_rank`. Returns
+/// `None` if there is no such shim, or `node_rank` is not its child.
 pub(crate) async fn carried(paths: &Paths, id: AssignmentId, node_rank: u32) -> Option<UnixStream> {
-    let home = paths.shim(id);
-    let orders = orders(&home).await?;
+    let shim_dir = paths.shim(id);
+    let orders = read_orders(&shim_dir).await?;
     let is_child = parent(node_rank) == Some(orders.assignment.node_rank);
-    let mut shim = connect(&home).await.ok().filter(|_| is_child)?;
-    say(&mut shim, &Message::Neighbour(node_rank)).await.ok()?;
+    let mut shim = connect(&shim_dir).await.ok().filter(|_| is_child)?;
+    send_to_shim(&mut shim, &Message::Neighbour(node_rank)).await.ok()?;
     Some(shim)
 }
 
-/// What the shim in a directory was told; none: it is gone, or cannot be read.
-async fn orders(home: &Path) -> Option<Orders> {
-    let bytes = tokio::fs::read(home.join(DETAIL)).await.ok()?;
+/// Reads a shim's orders. Returns `None` if they are missing or invalid.
+async fn read_orders(shim_dir: &Path) -> Option<Orders> {
+    let bytes = tokio::fs::read(shim_dir.join(DETAIL)).await.ok()?;
     Orders::from_bytes(&bytes).ok()
 }
 
-/// Opens a connection to a shim, for what another node of the gang says.
-async fn connect(home: &Path) -> io::Result<UnixStream> {
-    let directory = File::open(home)?;
+/// Connects to a shim's socket for gang messages.
+async fn connect(shim_dir: &Path) -> io::Result<UnixStream> {
+    let directory = File::open(shim_dir)?;
     UnixStream::connect(short_path(&directory, GANG)).await
 }
 
-/// The same for one that may be about to start.
-async fn connect_soon(home: &Path) -> io::Result<UnixStream> {
-    let until = Instant::now() + SHIM.0;
+/// Like [`connect`], but waits for a shim that is about to start.
+async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
+    let deadline = Instant::now() + SHIM_START_TIMEOUT;
     loop {
-        match connect(home).await {
-            Err(_) if Instant::now() < until => sleep(SHIM.1).await,
+        match connect(shim_dir).await {
+            Err(_) if Instant::now() < deadline => sleep(SHIM_POLL_INTERVAL).await,
             connected => return connected,
         }
     }
 }
 
-/// Says something to a shim, as only its own agent may.
-async fn say(shim: &mut UnixStream, message: &Message) -> io::Result<()> {
+/// Sends a message that a shim accepts only from its own agent.
+async fn send_to_shim(shim: &mut UnixStream, message: &Message) -> io::Result<()> {
     shim.write_all(&frame(message)).await
 }
