@@ -1,16 +1,17 @@
-//! The setup of the pool: what an operator has every machine of a pool do before it takes work.
+//! The pool's setup script, which every node of the pool runs before it accepts jobs.
 //!
 //! ```text
-//!   control stream --wanted--> Runner --> run      bash, in a group of its own, with a deadline
-//!   health         <--told----        \-> output   what it wrote, bounded
+//!   control stream --desired setup--> Runner --> run      bash, in its own cgroup, with a timeout
+//!   health         <--status---------        \-> output   the script's log, limited in size
 //! ```
 //!
-//! It runs when the coordinator has said that it is wanted now, and this boot has not done it. A
-//! run that an agent did not see the end of counts for nothing: what is left of it is ended, and
-//! it is run again. So a script can reboot the node and continue, a limited number of times.
+//! The script runs once the coordinator has confirmed the desired revision, unless that revision
+//! has already succeeded in this boot. A run whose exit no agent observed does not count: its
+//! processes are killed, and the script runs again. So a script can reboot the node and continue, a
+//! limited number of times.
 //!
-//! **Invariants:** one run at a time. A run is on disk as begun before it begins, and as done
-//! before that is told.
+//! **Invariants:** only one run is active at a time. A run is recorded on disk before it starts,
+//! and its success is recorded before it is reported.
 
 pub(crate) mod output;
 mod reboot;
@@ -33,12 +34,12 @@ use yard_common::id::{BootId, Incarnation};
 use yard_core::command::{Setup, SetupId, SetupReport, SetupStage};
 use yard_runtime::shutdown::CancellationToken;
 
-/// What a machine's owner says of it.
+/// The node's own settings for pool setups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Whether it may run here.
+    /// Whether setup scripts may run on this node.
     pub allowed: bool,
-    /// `PATH` of it.
+    /// The script's `PATH`.
     pub path: String,
     /// Reboots the node when the script requests it; empty: such a request is a failure.
     pub reboot_command: Vec<String>,
@@ -51,16 +52,16 @@ impl Default for Options {
     }
 }
 
-/// What the pool wants, as it was heard last.
+/// The pool's setup, as last received from the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DesiredSetup {
-    /// The life of the cluster in which it was heard.
+    /// The cluster's incarnation when it was received.
     #[n(0)]
     pub(crate) life: u32,
-    /// Which.
+    /// The revision and hash of the setup.
     #[n(1)]
     pub(crate) id: SetupId,
-    /// What to run.
+    /// The script; `None` if the pool has no setup.
     #[n(2)]
     pub(crate) setup: Option<Setup>,
     /// Name of the pool.
@@ -69,19 +70,20 @@ pub(crate) struct DesiredSetup {
 }
 
 impl DesiredSetup {
-    /// What is wanted after a word of the coordinator; none: that one knows less than we do.
+    /// Applies an update from the coordinator, which omits the script if `id` is unchanged. Returns
+    /// `None` if the update is older than `self`.
     ///
     /// # Errors
-    /// If the text is missing.
+    /// If the update names a new setup, but lacks its script.
     pub(crate) fn after(
         &self,
-        life: Incarnation,
+        incarnation: Incarnation,
         id: SetupId,
         setup: Option<Setup>,
         pool: String,
     ) -> Result<Option<DesiredSetup>, &'static str> {
-        let life = life.0;
-        if (life, id.revision) < (self.life, self.id.revision) {
+        let incarnation = incarnation.0;
+        if (incarnation, id.revision) < (self.life, self.id.revision) {
             return Ok(None);
         }
         let setup = match setup {
@@ -90,18 +92,18 @@ impl DesiredSetup {
             None => return Err("the setup script is missing"),
             setup => setup,
         };
-        Ok(Some(DesiredSetup { life, id, setup, pool }))
+        Ok(Some(DesiredSetup { life: incarnation, id, setup, pool }))
     }
 }
 
-/// What was heard, and whether it was heard since the agent began.
+/// The desired setup, and whether a coordinator has confirmed it since the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SetupRequest {
     pub(crate) wanted: DesiredSetup,
     pub(crate) is_confirmed: bool,
 }
 
-/// That a boot of the machine has done one.
+/// Records that a setup succeeded in one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Done {
     #[n(0)]
@@ -112,19 +114,19 @@ pub(crate) struct Done {
     at_wall_ms: u64,
 }
 
-/// What outlasts the agent.
+/// The setup state that survives agent restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct SetupFile {
-    /// What was heard last.
+    /// The last desired setup that was received.
     #[n(0)]
     pub(crate) wanted: DesiredSetup,
-    /// What was done last.
+    /// The last success.
     #[n(1)]
     pub(crate) done: Option<Done>,
-    /// The number of the last run; 0: there was none.
+    /// The number of the last run; 0 if there was none.
     #[n(2)]
     pub(crate) runs: u32,
-    /// Whether it was not seen to end.
+    /// Whether the last run started, and its exit has not been observed.
     #[n(3)]
     pub(crate) is_running: bool,
     /// The boot in which a run began that has neither succeeded nor failed.
@@ -136,16 +138,16 @@ pub(crate) struct SetupFile {
     pub(crate) reboots: u32,
 }
 
-/// What is told of it.
+/// The setup status that the node reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SetupStatus {
     pub(crate) report: Option<SetupReport>,
-    /// Why the machine takes no work.
+    /// Why the node accepts no jobs, if the setup is the cause.
     pub(crate) why: Option<String>,
 }
 
 impl SetupFile {
-    /// As the last agent left it.
+    /// Loads the state that the previous agent saved.
     pub(crate) fn load(node_files: &NodeFiles) -> Result<SetupFile, NodeFilesError> {
         Ok(node_files.read("setup")?.unwrap_or_default())
     }
@@ -154,7 +156,7 @@ impl SetupFile {
         node_files.write("setup", self)
     }
 
-    /// What is told before anything is heard.
+    /// The status that follows from the stored state: the last success, if it was in this boot.
     pub(crate) fn initial_status(&self, boot: BootId) -> SetupStatus {
         let done = self.done.filter(|done| done.boot == boot);
         let report = done.map(|done| SetupReport {
@@ -166,7 +168,7 @@ impl SetupFile {
     }
 }
 
-/// Where it runs.
+/// The node on which setups run.
 #[derive(Clone, Debug)]
 pub(crate) struct SetupContext {
     pub(crate) options: Options,
@@ -176,113 +178,118 @@ pub(crate) struct SetupContext {
     pub(crate) boot: BootId,
 }
 
-/// Runs what is wanted.
+/// Runs the desired setup, and retries it after failures.
 #[derive(Debug)]
 pub(crate) struct Runner {
     pub(crate) context: SetupContext,
     pub(crate) node_files: NodeFiles,
     pub(crate) file: SetupFile,
+    /// Receives the desired setup.
     pub(crate) heard: watch::Receiver<SetupRequest>,
-    /// The last check of itself that the node was asked for.
+    /// The number of the last health check that was requested. A new one retries a failed setup.
     pub(crate) asked: watch::Receiver<u32>,
+    /// Publishes the status.
     pub(crate) told: watch::Sender<SetupStatus>,
 }
 
-/// When it is tried again.
+/// The retry schedule after failures, with exponential backoff.
 #[derive(Clone, Copy, Debug, Default)]
-struct Again {
+struct Retry {
     at: Option<Instant>,
     failures: u32,
 }
 
-impl Again {
-    fn after_failure(self) -> Again {
+impl Retry {
+    fn after_failure(self) -> Retry {
         let doubled = SETUP_PAUSE_MS.checked_shl(self.failures).unwrap_or(SETUP_PAUSE_MS_MAX);
         let pause = Duration::from_millis(doubled.min(SETUP_PAUSE_MS_MAX));
-        // Beyond that the pause grows no more.
-        Again { at: Some(Instant::now() + pause), failures: (self.failures + 1).min(16) }
+        // Cap the count: the pause has reached its maximum by then.
+        Retry { at: Some(Instant::now() + pause), failures: (self.failures + 1).min(16) }
     }
 }
 
 impl Runner {
-    /// Works until it is stopped.
+    /// Runs until `stop` is cancelled.
     ///
     /// # Errors
-    /// If the agent's files fail.
+    /// If the state cannot be saved.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
-        self.end_last().await?;
+        self.clean_up_interrupted_run().await?;
         if self.file.unfinished_in.take_if(|boot| *boot != self.context.boot).is_some() {
             self.file.reboots = self.file.reboots.saturating_add(1);
             self.save().await?;
         }
-        let mut again = Again::default();
+        let mut retry = Retry::default();
         loop {
-            if self.accept().await? {
-                again = Again::default();
+            if self.apply_request().await? {
+                retry = Retry::default();
             }
-            let due = self.is_due();
-            let is_exhausted = due && self.file.reboots > SETUP_REBOOTS_MAX;
-            let at = again.at.filter(|_| due && !is_exhausted);
+            let is_due = self.is_due();
+            let is_exhausted = is_due && self.file.reboots > SETUP_REBOOTS_MAX;
+            let retry_at = retry.at.filter(|_| is_due && !is_exhausted);
             if is_exhausted {
-                let (id, failure) = (self.file.wanted.id, too_many_reboots());
+                let id = self.file.wanted.id;
+                let failure = too_many_reboots();
                 if !self.has_failed(id) {
                     tracing::warn!(%id, how = failure.how, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
-            } else if due && self.context.options.allowed && at.is_none() {
+            } else if is_due && self.context.options.allowed && retry_at.is_none() {
                 self.asked.mark_unchanged();
-                match self.once(&stop).await? {
-                    Outcome::Done => again = Again::default(),
-                    Outcome::Failed(_) => again = again.after_failure(),
-                    Outcome::Cut if stop.is_cancelled() => return Ok(()),
-                    Outcome::Cut => {}
+                match self.run_once(&stop).await? {
+                    Outcome::Done => retry = Retry::default(),
+                    Outcome::Failed(_) => retry = retry.after_failure(),
+                    Outcome::Interrupted if stop.is_cancelled() => return Ok(()),
+                    Outcome::Interrupted => {}
                 }
                 continue;
             }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                heard = self.heard.changed() => {
-                    if heard.is_err() {
+                changed = self.heard.changed() => {
+                    if changed.is_err() {
                         return Ok(());
                     }
                 }
-                () = sleep_until(at.unwrap_or_else(Instant::now)), if at.is_some() => {
-                    again.at = None;
+                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
+                    retry.at = None;
                 }
-                asked = self.asked.changed(), if at.is_some() || is_exhausted => {
-                    if asked.is_err() {
+                changed = self.asked.changed(), if retry_at.is_some() || is_exhausted => {
+                    if changed.is_err() {
                         return Ok(());
                     }
-                    again.at = None;
+                    retry.at = None;
                     self.file.reboots = 0;
                 }
             }
         }
     }
 
-    /// Ends what a run left that an agent before this one did not see the end of.
-    async fn end_last(&mut self) -> Result<(), Fatal> {
+    /// Kills the processes of a run whose exit the previous agent did not observe.
+    async fn clean_up_interrupted_run(&mut self) -> Result<(), Fatal> {
         if !self.file.is_running {
             return Ok(());
         }
         tracing::warn!(run = self.file.runs, "pool setup was interrupted; running it again");
-        run::end(&self.context, self.file.runs).await;
+        run::kill_leftovers(&self.context, self.file.runs).await;
         self.file.is_running = false;
         self.save().await
     }
 
-    /// Takes in what was heard. Returns whether something else is wanted than before.
-    async fn accept(&mut self) -> Result<bool, Fatal> {
-        let heard = self.heard.borrow_and_update().clone();
-        let is_new = heard.wanted.id != self.file.wanted.id;
+    /// Stores the latest request, and publishes any status that needs no run. Returns whether the
+    /// desired setup has changed.
+    async fn apply_request(&mut self) -> Result<bool, Fatal> {
+        let request = self.heard.borrow_and_update().clone();
+        let is_new = request.wanted.id != self.file.wanted.id;
         if is_new {
-            (self.file.unfinished_in, self.file.reboots) = (None, 0);
+            self.file.unfinished_in = None;
+            self.file.reboots = 0;
         }
-        if heard.wanted != self.file.wanted {
-            self.file.wanted = heard.wanted;
+        if request.wanted != self.file.wanted {
+            self.file.wanted = request.wanted;
             self.save().await?;
         }
-        if !heard.is_confirmed {
+        if !request.is_confirmed {
             return Ok(is_new);
         }
         if !self.file.wanted.id.is_some() {
@@ -302,20 +309,20 @@ impl Runner {
     }
 
     fn is_due(&self) -> bool {
-        let wanted = self.file.wanted.id.is_some() && self.heard.borrow().is_confirmed;
-        wanted && !self.is_done()
+        let is_desired = self.file.wanted.id.is_some() && self.heard.borrow().is_confirmed;
+        is_desired && !self.is_done()
     }
 
-    /// Runs it once.
-    async fn once(&mut self, stop: &CancellationToken) -> Result<Outcome, Fatal> {
+    /// Runs the script once, and records and reports the outcome.
+    async fn run_once(&mut self, stop: &CancellationToken) -> Result<Outcome, Fatal> {
         let DesiredSetup { id, setup: Some(setup), pool, .. } = self.file.wanted.clone() else {
-            return Ok(Outcome::Cut);
+            return Ok(Outcome::Interrupted);
         };
         self.file.runs = self.file.runs.wrapping_add(1).max(1);
         self.file.is_running = true;
         self.file.unfinished_in = Some(self.context.boot);
         self.save().await?;
-        // While it is tried again, what is told is how it failed.
+        // During a retry, keep reporting the previous failure.
         if !self.has_failed(id) {
             self.publish(SetupStage::Running, Some(format!("{id} is running")));
         }
@@ -326,7 +333,7 @@ impl Runner {
         let outcome = run.finish(interrupted(self.heard.clone(), id, stop)).await;
         let outcome = self.follow_reboot(outcome, started, stop).await;
         self.file.is_running = false;
-        if outcome != Outcome::Cut {
+        if outcome != Outcome::Interrupted {
             self.file.unfinished_in = None;
         }
         if outcome == Outcome::Done {
@@ -340,11 +347,12 @@ impl Runner {
                 self.told.send_replace(self.file.initial_status(self.context.boot));
             }
             Outcome::Failed(failure) => {
-                let (how, output) = (failure.how.as_str(), failure.tail.as_str());
+                let how = failure.how.as_str();
+                let output = failure.tail.as_str();
                 tracing::warn!(%id, run = number, how, output, "pool setup failed");
                 self.report_failure(id, failure);
             }
-            Outcome::Cut => tracing::info!(%id, run = number, "pool setup was interrupted"),
+            Outcome::Interrupted => tracing::info!(%id, run = number, "pool setup was interrupted"),
         }
         Ok(outcome)
     }
@@ -357,7 +365,7 @@ impl Runner {
         stop: &CancellationToken,
     ) -> Outcome {
         let is_requested = match &outcome {
-            Outcome::Cut => return outcome,
+            Outcome::Interrupted => return outcome,
             Outcome::Done => false,
             Outcome::Failed(failure) => failure.code == Some(reboot::EXIT_CODE),
         };
@@ -379,7 +387,7 @@ impl Runner {
         self.publish(SetupStage::Running, Some(format!("{id} is rebooting the node")));
         let wait = Duration::from_millis(SETUP_REBOOT_MS);
         match timeout(wait, interrupted(self.heard.clone(), id, stop)).await {
-            Ok(()) => Outcome::Cut,
+            Ok(()) => Outcome::Interrupted,
             Err(_) => Outcome::Failed(Failure::of("a reboot that did not happen")),
         }
     }
@@ -389,29 +397,31 @@ impl Runner {
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
 
-    /// Tells how it failed. A further failure of the same kind is no news: the last line may have
-    /// a time in it, and thousands of machines would tell of it for as long as it fails.
+    /// Reports a failure, unless the last one was of the same kind. The script's last line may
+    /// contain a timestamp, and thousands of nodes would otherwise report every retry.
     fn report_failure(&self, id: SetupId, failure: &Failure) {
-        let begin = format!("{id} failed with {}", failure.how);
-        let is_known = self.told.borrow().why.as_ref().is_some_and(|why| why.starts_with(&begin));
-        if self.has_failed(id) && is_known {
+        let prefix = format!("{id} failed with {}", failure.how);
+        let is_reported =
+            self.told.borrow().why.as_ref().is_some_and(|why| why.starts_with(&prefix));
+        if self.has_failed(id) && is_reported {
             return;
         }
-        let why = match failure.why.as_str() {
-            "" => begin,
-            line => format!("{begin}: {line}"),
+        let why = match failure.last_line.as_str() {
+            "" => prefix,
+            line => format!("{prefix}: {line}"),
         };
         self.publish(SetupStage::Failed, Some(why));
     }
 
     fn publish(&self, stage: SetupStage, why: Option<String>) {
         let id = self.file.wanted.id;
-        self.told.send_if_modified(|told| {
-            let same = told.report.is_some_and(|report| (report.id, report.stage) == (id, stage));
-            if same && told.why == why {
+        self.told.send_if_modified(|status| {
+            let is_same_stage =
+                status.report.is_some_and(|report| (report.id, report.stage) == (id, stage));
+            if is_same_stage && status.why == why {
                 return false;
             }
-            *told = SetupStatus {
+            *status = SetupStatus {
                 report: Some(SetupReport { id, stage, since_wall_ms: wall_ms() }),
                 why,
             };
@@ -420,7 +430,8 @@ impl Runner {
     }
 
     async fn save(&self) -> Result<(), Fatal> {
-        let (node_files, file) = (self.node_files.clone(), self.file.clone());
+        let node_files = self.node_files.clone();
+        let file = self.file.clone();
         let saved = tokio::task::spawn_blocking(move || file.save(&node_files)).await;
         Ok(saved.expect("writing a file does not panic")?)
     }
@@ -428,12 +439,12 @@ impl Runner {
 
 /// Waits until the agent stops, or a revision other than `id` is wanted.
 async fn interrupted(
-    mut heard: watch::Receiver<SetupRequest>,
+    mut requests: watch::Receiver<SetupRequest>,
     id: SetupId,
     stop: &CancellationToken,
 ) {
     tokio::select! {
-        _ = heard.wait_for(|request| request.wanted.id != id) => {}
+        _ = requests.wait_for(|request| request.wanted.id != id) => {}
         () = stop.cancelled() => {}
     }
 }

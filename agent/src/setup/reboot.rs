@@ -14,18 +14,20 @@ const SCHEDULED: &str = "/run/systemd/shutdown/scheduled";
 /// Time limit of the reboot command and of a query to systemd.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the node is about to shut down, by a command that ran after `since`. `reboot` returns
-/// before that happens, so a script that ends with it appears to succeed.
+/// Whether the node is about to shut down, by a command that ran after `since`. `reboot` exits
+/// before the shutdown starts, so a script whose last command is `reboot` appears to succeed.
 pub(super) async fn is_pending(since: SystemTime) -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
     let planned = Path::new(SCHEDULED).metadata().and_then(|file| file.modified());
     // A shutdown passes these stages in order, so it cannot slip between the checks.
-    planned.is_ok_and(|at| at >= since) || is_delayed().await || shutdown::is_in_progress().await
+    planned.is_ok_and(|planned_at| planned_at >= since)
+        || is_delayed().await
+        || shutdown::is_in_progress().await
 }
 
-/// Runs the node's `reboot_command`. The error completes "failed with".
+/// Runs the node's `reboot_command`. The error is a phrase that follows "failed with".
 pub(super) async fn start(command: &[String], path: &str) -> Result<(), String> {
     let Some((program, arguments)) = command.split_first() else {
         return Err("a reboot request, but agent.toml has no reboot_command".into());
@@ -40,16 +42,17 @@ async fn is_delayed() -> bool {
     let property = ["org.freedesktop.login1.Manager", "PreparingForShutdown"];
     let mut command = Command::new("busctl");
     command.arg("get-property").args(object).args(property);
-    run(&mut command).await.is_ok_and(|answer| answer.trim() == "b true")
+    run(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
 }
 
-/// The stdout of a command, or why it failed.
+/// Runs a command with a timeout. Returns its stdout, or why it failed.
 pub(crate) async fn run(command: &mut Command) -> Result<String, String> {
     let output = timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match output.status.success() {
-        true => Ok(text(&output.stdout)),
-        false => Err(text(&output.stderr).lines().last().unwrap_or("no message").into()),
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(text(&output.stderr).lines().last().unwrap_or("no message").into())
     }
 }

@@ -1,8 +1,8 @@
 //! One run of the setup.
 //!
-//! What it starts is in its process group, and, where there are control groups, in one of its
-//! own. Its process group ends with it. After a failure all else that it started ends too; after a
-//! success a daemon that left the process group stays.
+//! The script runs in its own process group and, where cgroups are available, in its own cgroup.
+//! The process group is killed when the script exits. After a failure, all its other processes are
+//! killed too; after a success, a daemon that left the process group keeps running.
 
 use super::SetupContext;
 use super::output::Output;
@@ -23,14 +23,14 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_common::spec::interpreter::plain_text;
 use yard_core::command::Setup;
 
-/// How long output is still taken after its end: a daemon may hold it open for ever.
-const DRAIN: Duration = Duration::from_secs(1);
-/// Between two looks at what is to end.
-const LOOK: Duration = Duration::from_millis(10);
-/// Waits to be let go, so that nothing of it is started before it is where it is found again.
-const WORDS: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/null";
+/// How long output is still read after the script exits. A daemon may hold the pipe open forever.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to check whether killed processes have exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Waits for a line on stdin before it runs the script, so that every process starts in the cgroup.
+const GATE_SCRIPT: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/null";
 
-/// What is to be run.
+/// The parameters of one run.
 #[derive(Debug)]
 pub(super) struct Run<'a> {
     pub(super) context: &'a SetupContext,
@@ -39,25 +39,25 @@ pub(super) struct Run<'a> {
     pub(super) pool: &'a str,
 }
 
-/// How it ended.
+/// The outcome of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
     Failed(Failure),
-    /// It is not wanted any more.
-    Cut,
+    /// The agent is stopping, or the desired setup has changed.
+    Interrupted,
 }
 
-/// How it failed.
+/// The details of a failed run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Failure {
-    /// `exit code 3`.
+    /// A phrase that follows "failed with", such as `exit code 3`.
     pub(super) how: String,
-    /// Its last line, if it wrote any.
-    pub(super) why: String,
-    /// The end of its output.
+    /// The script's last line of output, if any.
+    pub(super) last_line: String,
+    /// The end of the script's output.
     pub(super) tail: String,
-    /// Its exit code, if it exited.
+    /// The exit code, if the script exited normally.
     pub(super) code: Option<i32>,
 }
 
@@ -67,48 +67,48 @@ impl Failure {
     }
 }
 
-/// The variable that all that it starts has in its environment.
-fn mark(context: &SetupContext, number: u32) -> String {
-    format!("{MARK}={}", mark_value(context, number))
+/// The environment entry, `NAME=value`, that identifies all processes of a run.
+fn marker_entry(context: &SetupContext, number: u32) -> String {
+    format!("{MARKER_VARIABLE}={}", marker_value(context, number))
 }
 
-const MARK: &str = "YARD_SETUP_RUN";
+const MARKER_VARIABLE: &str = "YARD_SETUP_RUN";
 
-fn mark_value(context: &SetupContext, number: u32) -> String {
+fn marker_value(context: &SetupContext, number: u32) -> String {
     format!("{}:{number}", context.paths.root().display())
 }
 
-fn tag(number: u32) -> String {
+fn cgroup_name(number: u32) -> String {
     format!("setup-{number}")
 }
 
-/// Ends all that a run has left.
-pub(super) async fn end(context: &SetupContext, number: u32) {
-    let group = context.cgroups.find(&tag(number));
-    let mut orphans = Orphans::new(group, mark(context, number), Vec::new());
-    let late = Instant::now() + Duration::from_millis(SETUP_KILL_MS);
+/// Kills all remaining processes of a run, and waits for them to exit.
+pub(super) async fn kill_leftovers(context: &SetupContext, number: u32) {
+    let group = context.cgroups.find(&cgroup_name(number));
+    let mut orphans = Orphans::new(group, marker_entry(context, number), Vec::new());
+    let deadline = Instant::now() + Duration::from_millis(SETUP_KILL_MS);
     loop {
-        // It reads the environment of every process of the machine.
-        let looked = tokio::task::spawn_blocking(move || {
-            let ended = orphans.kill();
-            (orphans, ended)
+        // This blocks: it reads the environment of every process on the node.
+        let sweep = tokio::task::spawn_blocking(move || {
+            let all_exited = orphans.kill();
+            (orphans, all_exited)
         });
-        let (looked, ended) = looked.await.expect("looking at processes does not panic");
-        if ended {
+        let (remaining, all_exited) = sweep.await.expect("looking at processes does not panic");
+        if all_exited {
             return;
         }
-        if Instant::now() >= late {
+        if Instant::now() >= deadline {
             tracing::warn!(run = number, "setup processes have not exited after being killed");
             return;
         }
-        orphans = looked;
-        sleep(LOOK).await;
+        orphans = remaining;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Run<'_> {
-    /// Runs to its end, or until `cut` is there.
-    pub(super) async fn finish(self, cut: impl Future<Output = ()>) -> Outcome {
+    /// Runs the script until it exits or times out, or `interrupt` completes.
+    pub(super) async fn finish(self, interrupt: impl Future<Output = ()>) -> Outcome {
         let mut output = Output::begin(&self.context.paths, self.number).await;
         let (mut child, mut pipe) = match self.start().await {
             Ok(started) => started,
@@ -117,18 +117,20 @@ impl Run<'_> {
             }
         };
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-        let time = Duration::from_millis(self.setup.timeout_ms);
-        let ended = tokio::select! {
-            ended = timeout(time, supervise(&mut child, &mut pipe, &mut output)) => Some(ended),
-            () = cut => None,
+        let time_limit = Duration::from_millis(self.setup.timeout_ms);
+        let result = tokio::select! {
+            result = timeout(time_limit, supervise(&mut child, &mut pipe, &mut output)) => {
+                Some(result)
+            }
+            () = interrupt => None,
         };
-        // Unless it is gone already, and with it the number of its group.
-        if let Some(group) = group.filter(|_| !matches!(ended, Some(Ok(Ok(_))))) {
+        // If the script has exited, its group was already killed, and the id may have been reused.
+        if let Some(group) = group.filter(|_| !matches!(result, Some(Ok(Ok(_))))) {
             kill_group(group);
         }
         let failed =
-            |how, code| Failure { how, why: output.last_line(), tail: output.tail(), code };
-        let failure = match ended {
+            |how, code| Failure { how, last_line: output.last_line(), tail: output.tail(), code };
+        let failure = match result {
             Some(Ok(Ok(status))) if status.success() => None,
             Some(Ok(Ok(status))) => Some(failed(describe_exit(status), status.code())),
             Some(Ok(Err(error))) => Some(Failure::of(format!("an unknown exit status: {error}"))),
@@ -137,53 +139,54 @@ impl Run<'_> {
                 Some(failed(how, None))
             }
             None => {
-                self.clear(&mut child).await;
-                return Outcome::Cut;
+                self.clean_up(&mut child).await;
+                return Outcome::Interrupted;
             }
         };
         match failure {
             None => Outcome::Done,
             Some(failure) => {
-                self.clear(&mut child).await;
+                self.clean_up(&mut child).await;
                 Outcome::Failed(failure)
             }
         }
     }
 
-    /// Ends all of it.
-    async fn clear(&self, child: &mut Child) {
-        // It is killed: this does not take long.
+    /// Reaps the script, and kills all its remaining processes.
+    async fn clean_up(&self, child: &mut Child) {
+        // The script has exited or was killed, so this wait is short.
         let _ = timeout(Duration::from_millis(SETUP_KILL_MS), child.wait()).await;
-        end(self.context, self.number).await;
+        kill_leftovers(self.context, self.number).await;
     }
 
     async fn start(&self) -> io::Result<(Child, pipe::Receiver)> {
         let (sender, receiver) = pipe::pipe()?;
-        let out = sender.into_blocking_fd()?;
+        let write_end = sender.into_blocking_fd()?;
         let mut command = Command::new("/bin/bash");
-        command.args(["-c", WORDS, "setup", &*plain_text(&self.setup.command)]);
+        command.args(["-c", GATE_SCRIPT, "setup", &*plain_text(&self.setup.command)]);
         command.env_clear().envs(self.setup.variables.iter().map(|(name, value)| (name, value)));
-        let own = [
-            ("HOME", home()),
+        let defaults = [
+            ("HOME", home_dir()),
             ("PATH", self.context.options.path.clone()),
             ("LANG", "C.UTF-8".into()),
             ("YARD_NODE_NAME", self.context.node.clone()),
             ("YARD_POOL", self.pool.to_string()),
-            (MARK, mark_value(self.context, self.number)),
+            (MARKER_VARIABLE, marker_value(self.context, self.number)),
         ];
-        for (name, value) in own {
-            // What the operator says of the first three wins; the others cannot be set.
-            if !self.setup.variables.iter().any(|(set, _)| set == name) {
+        for (name, value) in defaults {
+            // The setup's own variables override the first three. Validation rejects the other
+            // names.
+            if !self.setup.variables.iter().any(|(defined, _)| defined == name) {
                 command.env(name, value);
             }
         }
         command.current_dir("/").process_group(0).kill_on_drop(true);
-        command.stdin(Stdio::piped()).stdout(out.try_clone()?).stderr(out);
+        command.stdin(Stdio::piped()).stdout(write_end.try_clone()?).stderr(write_end);
         let mut child = command.spawn()?;
-        // The command holds the writing end: output would never end.
+        // The command holds the pipe's write end, which would prevent EOF.
         drop(command);
         if let Some(pid) = child.id() {
-            self.settle(pid);
+            self.move_to_cgroup(pid);
         }
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(b"go\n").await?;
@@ -191,47 +194,49 @@ impl Run<'_> {
         Ok((child, receiver))
     }
 
-    /// Puts the waiting process where all that it starts is found.
-    fn settle(&self, pid: u32) {
-        // The agent's own is low, and what it starts inherits that.
+    /// Moves the waiting process into the run's cgroup, where all its descendants can be found.
+    fn move_to_cgroup(&self, pid: u32) {
+        // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
         self.context.cgroups.remove_empty(|name| name.starts_with("setup-"));
-        let group = self.context.cgroups.find(&tag(self.number));
-        let Some(at) = group.v2().or(group.v1().next()) else { return };
-        let entered = fs::create_dir_all(at)
-            .and_then(|()| fs::write(at.join("cgroup.procs"), pid.to_string()));
+        let group = self.context.cgroups.find(&cgroup_name(self.number));
+        let Some(cgroup_dir) = group.v2().or(group.v1().next()) else { return };
+        let entered = fs::create_dir_all(cgroup_dir)
+            .and_then(|()| fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()));
         if let Err(error) = entered {
-            tracing::warn!(%error, group = %at.display(), "cannot move the setup into its cgroup");
+            let group = cgroup_dir.display();
+            tracing::warn!(%error, %group, "cannot move the setup into its cgroup");
         }
     }
 }
 
-/// The home of the agent's account.
-fn home() -> String {
+/// The home directory of the agent's user.
+fn home_dir() -> String {
     let user = User::from_uid(geteuid()).ok().flatten();
     user.map_or_else(|| "/".to_string(), |user| user.dir.to_string_lossy().into_owned())
 }
 
+/// Copies the script's output to the log until the script exits, and returns its status.
 async fn supervise(
     child: &mut Child,
     pipe: &mut pipe::Receiver,
     output: &mut Output,
 ) -> io::Result<ExitStatus> {
     let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-    let mut taking = Box::pin(output.take(pipe));
-    let mut taken = false;
+    let mut copying = Box::pin(output.copy_from(pipe));
+    let mut is_eof = false;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            () = &mut taking, if !taken => taken = true,
+            () = &mut copying, if !is_eof => is_eof = true,
         }
     };
-    // What is left of its process group ends with it, and its output with that.
+    // Kill the rest of the process group, which also closes its ends of the pipe.
     if let Some(group) = group {
         kill_group(group);
     }
-    if !taken {
-        let _ = timeout(DRAIN, taking).await;
+    if !is_eof {
+        let _ = timeout(DRAIN_TIMEOUT, copying).await;
     }
     Ok(status)
 }
