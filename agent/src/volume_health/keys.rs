@@ -9,8 +9,8 @@ use yard_agent_volumes::mounts::{Rotation, rotate};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{NamedSecret, SecretsRequest};
 
-/// How long the coordinators may take. Without them, each mount keeps its key.
-const FETCH_MAX: Duration = Duration::from_secs(5);
+/// The timeout of a secret request. Without a response, each mount keeps its key.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A mount with a secret.
 pub(super) struct KeyedMount {
@@ -32,15 +32,15 @@ pub(super) async fn refresh(
     let mut outcomes = Vec::new();
     for KeyedMount { directory, secret, user } in mounts {
         let secrets = match fetched.remove(&user) {
-            Some(known) => known,
-            None => match timeout(FETCH_MAX, fetch(cluster, user)).await {
+            Some(cached) => cached,
+            None => match timeout(FETCH_TIMEOUT, fetch(cluster, user)).await {
                 Ok(secrets) => secrets,
                 Err(_) => break,
             },
         };
         if let Some(secrets) = &secrets {
-            let found = secrets.iter().find(|one| *one.name == *secret);
-            let value = found.and_then(|one| one.value.as_ref()).map(|value| &value.data[..]);
+            let entry = secrets.iter().find(|entry| *entry.name == *secret);
+            let value = entry.and_then(|entry| entry.value.as_ref()).map(|value| &value.data[..]);
             let outcome = rotate(program, &directory, value).await;
             outcomes.push((directory, outcome));
         }
@@ -51,8 +51,9 @@ pub(super) async fn refresh(
 
 /// The secrets of an assignment's volumes; none if it has finished meanwhile.
 async fn fetch(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
-    let (allocation_id, group) = (id.allocation.0, id.group.into());
+    let allocation_id = id.allocation.0;
+    let group = id.group.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: true };
-    let ask = |mut client: link::Client| async move { client.secrets(request).await };
-    link::ask_quickly(cluster, ask).await.ok().map(|response| response.secrets)
+    let call = |mut client: link::Client| async move { client.secrets(request).await };
+    link::ask_quickly(cluster, call).await.ok().map(|response| response.secrets)
 }

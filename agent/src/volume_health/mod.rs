@@ -1,8 +1,8 @@
-//! Whether the servers of mounted volumes answer.
+//! Monitors whether the servers of mounted volumes respond.
 //!
-//! `watcher` probes each volume, `server` judges a server by the results, and `report` turns that
-//! into facts, conditions and capabilities of the node. `keys` passes rotated secrets to the
-//! mounts, and `notices` reports faults and key changes in the logs of jobs.
+//! `watcher` probes each volume, `server` derives a server's state from the results, and `report`
+//! turns that into facts, conditions and capabilities of the node. `keys` passes rotated secrets to
+//! the mounts, and `notices` reports faults and key changes in the logs of jobs.
 
 mod keys;
 mod notices;

@@ -20,7 +20,7 @@ const TAIL_BYTES: usize = 4 * 1024;
 /// The problem of a mount that could not switch to the new value of its secret.
 const OLD_KEY: &str = "still uses its previous key";
 
-/// Messages by topic. A job's logs get each topic once for as long as it lasts.
+/// Messages by topic. A job's log gets one message per topic, until its cause clears and recurs.
 type Messages = BTreeMap<&'static str, String>;
 
 /// The state of a mount's key, and the topics that each job has received.
@@ -92,16 +92,16 @@ impl Notices {
     }
 }
 
-/// A client's error, as the job's owner reads it.
+/// Describes a mount client's error for the job's owner.
 pub(crate) fn describe_error(error: &ClientError) -> String {
     format!("writes may be lost: {} ({})", error.cause, error.quote)
 }
 
 /// Appends a message to the logs of the task that an assignment started last.
-pub(super) fn write(paths: &Paths, share: &AssignmentStatus, target: &str, message: &str) {
-    let bytes = std::fs::read(paths.shim(share.id).join(DETAIL)).unwrap_or_default();
+pub(super) fn write(paths: &Paths, assignment: &AssignmentStatus, target: &str, message: &str) {
+    let bytes = std::fs::read(paths.shim(assignment.id).join(DETAIL)).unwrap_or_default();
     let Ok(orders) = Orders::from_bytes(&bytes) else { return };
-    let position = usize::try_from(share.started.saturating_sub(1)).unwrap_or(0);
+    let position = usize::try_from(assignment.started.saturating_sub(1)).unwrap_or(0);
     if let Some(log) = JobLog::of(paths, &orders, position) {
         log.append(&format!("mounts: {target}: {message}"));
     }
@@ -116,7 +116,8 @@ pub(crate) struct JobLog {
 impl JobLog {
     /// The log of the task at a position in the chain of an assignment.
     pub(crate) fn of(paths: &Paths, orders: &Orders, position: usize) -> Option<JobLog> {
-        let (job, (task, attempt)) = (orders.assignment.job, orders.chain.tasks().nth(position)?);
+        let job = orders.assignment.job;
+        let (task, attempt) = orders.chain.tasks().nth(position)?;
         let rank = Writer::Rank(orders.assignment.first_rank());
         Some(JobLog {
             job,
@@ -137,7 +138,7 @@ impl JobLog {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK);
         let Ok(file) = yard_agent_sys::open_given(&self.path, &options) else { return false };
-        let length = file.metadata().map_or(0, |found| found.len());
+        let length = file.metadata().map_or(0, |metadata| metadata.len());
         let mut tail = [0; TAIL_BYTES];
         let read = file.read_at(&mut tail, length.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);
         String::from_utf8_lossy(&tail[..read]).contains(text)

@@ -1,5 +1,5 @@
-//! What the node tells of its volumes: facts for people, conditions, and capabilities that it lacks
-//! while a server is silent.
+//! Reports the node's volumes: as facts for display, as health conditions, and as capabilities that
+//! the node lacks while a server is unresponsive.
 
 use super::server::Server;
 use crate::limits::{
@@ -12,25 +12,25 @@ use yard_core::command::capability::CUSTOM;
 use yard_core::launch::MountSpec;
 use yard_proto::v1;
 
-/// What it takes to tell of a use, but for its path.
+/// The estimated size of a reported use, excluding its path.
 const USE_BYTES: usize = 32;
 
-/// A volume, as it was seen last.
+/// The last known status of a volume.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VolumeStatus {
     pub(crate) facts: v1::MountFacts,
     pub(super) directory: String,
-    /// That it answers, as a capability.
-    pub(super) answers: Option<Box<str>>,
-    /// Whether nothing comes from its server, and whether jobs are kept away for it.
-    pub(super) is_silent: bool,
-    pub(super) bars: bool,
+    /// The name of the capability that says that the volume's server responds.
+    pub(super) capability: Option<Box<str>>,
+    pub(super) is_unresponsive: bool,
+    /// Whether the server has been unresponsive for so long that jobs that need it go elsewhere.
+    pub(super) blocks_jobs: bool,
 }
 
-/// Who has a volume, and where a job finds it.
+/// The assignments that use a volume, each with the path at which its job sees the volume.
 pub(super) type Uses = Vec<(AssignmentId, String)>;
 
-/// Facts of a volume, which has a problem or none since then.
+/// Builds a volume's facts. `since_wall_ms` is when its problem started or cleared.
 pub(super) fn facts(
     spec: &MountSpec,
     uses: &Uses,
@@ -49,102 +49,112 @@ pub(super) fn facts(
         kind: spec.kind.to_string(),
         source: spec.source.to_string(),
         uses: uses.iter().map(mount_use).collect(),
-        bytes: server.room().bytes,
-        free_bytes: server.room().free,
+        bytes: server.capacity().bytes,
+        free_bytes: server.capacity().free,
         problem: server.problem().unwrap_or_default().into(),
         since_wall_ms,
         node: node.into(),
     }
 }
 
-/// Leaves out what is too much to tell: of volumes those that are well first.
-pub(super) fn bound(all: &mut Vec<VolumeStatus>) {
-    all.sort_by_key(|one| one.facts.problem.is_empty());
-    all.truncate(MOUNTS_TOLD_MAX);
-    let mut left = MOUNT_USES_BYTES_MAX;
-    for one in all {
-        one.facts.uses.retain(|one| {
-            let rest = left.checked_sub(USE_BYTES + one.path.len());
-            left = rest.unwrap_or(left);
+/// Cuts the report to its size limits, and drops healthy volumes and their uses first.
+pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
+    volumes.sort_by_key(|volume| volume.facts.problem.is_empty());
+    volumes.truncate(MOUNTS_TOLD_MAX);
+    let mut bytes_left = MOUNT_USES_BYTES_MAX;
+    for volume in volumes {
+        volume.facts.uses.retain(|mount_use| {
+            let rest = bytes_left.checked_sub(USE_BYTES + mount_use.path.len());
+            bytes_left = rest.unwrap_or(bytes_left);
             rest.is_some()
         });
     }
 }
 
-/// What is said of a volume that cannot be used, to those who need it.
-fn words(one: &VolumeStatus) -> String {
-    let v1::MountFacts { kind, source, problem, .. } = &one.facts;
-    // What only a program understands may be a secret.
+/// Explains to the jobs that need a volume why it is unavailable.
+fn unavailable_reason(volume: &VolumeStatus) -> String {
+    let v1::MountFacts { kind, source, problem, .. } = &volume.facts;
+    // The source of a custom volume is opaque, and may contain a secret.
     let source = if kind.starts_with(CUSTOM) { kind } else { source };
     let mut text = format!("{source} {problem}");
     text.truncate(text.floor_char_boundary(LABEL_BYTES_MAX));
     text
 }
 
-/// Volumes that cannot be used, as conditions of the node. Everybody reads them, so they do not say
-/// where a volume is.
+/// Returns a health condition for each volume with a problem. All users can read conditions, so
+/// they omit the volume's source.
 pub(crate) fn away(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
-    let away = volumes.iter().filter(|one| !one.facts.problem.is_empty());
-    away.map(move |one| v1::HealthCondition {
+    let failed = volumes.iter().filter(|volume| !volume.facts.problem.is_empty());
+    failed.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
-        since_wall_ms: one.facts.since_wall_ms,
-        why: format!("a volume of kind {} {}", one.facts.kind, one.facts.problem),
+        since_wall_ms: volume.facts.since_wall_ms,
+        why: format!("a volume of kind {} {}", volume.facts.kind, volume.facts.problem),
         ..v1::HealthCondition::default()
     })
 }
 
-/// What the agent can do for jobs, but for what needs these volumes.
+/// Adds a missing capability for each volume whose unresponsive server blocks jobs.
 pub(crate) fn with_away(
-    all: Option<Box<[Capability]>>,
+    capabilities: Option<Box<[Capability]>>,
     volumes: &[VolumeStatus],
 ) -> Option<Box<[Capability]>> {
-    let mut all = all?.into_vec();
-    let lacks = volumes.iter().filter(|one| one.bars).filter_map(|one| {
-        let (name, lacks) = (one.answers.clone()?, Some(words(one).into()));
+    let mut capabilities = capabilities?.into_vec();
+    let lacks = volumes.iter().filter(|volume| volume.blocks_jobs).filter_map(|volume| {
+        let name = volume.capability.clone()?;
+        let lacks = Some(unavailable_reason(volume).into());
         Some(Capability { name, found: "".into(), lacks })
     });
     let mut lacks: Vec<Capability> = lacks.collect();
     lacks.sort_by(|a, b| a.name.cmp(&b.name));
-    // One volume has a mount for each account.
+    // A volume is mounted once per user account.
     lacks.dedup_by(|a, b| a.name == b.name);
-    // With more than there may be, a node is not listened to at all.
-    lacks.truncate(VOLUMES_AWAY_MAX.min(CAPABILITIES_MAX.saturating_sub(all.len())));
-    all.append(&mut lacks);
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    Some(all.into())
+    // Coordinators reject the whole report if it exceeds the limit.
+    lacks.truncate(VOLUMES_AWAY_MAX.min(CAPABILITIES_MAX.saturating_sub(capabilities.len())));
+    capabilities.append(&mut lacks);
+    capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+    Some(capabilities.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_agent_volumes::mounts::SILENT;
+    use yard_agent_volumes::mounts::UNRESPONSIVE;
     use yard_common::id::AllocationId;
     use yard_core::command::check_capabilities;
 
-    /// A volume of so many jobs, and whether nothing comes from its server.
-    fn watched(source: &str, uses: usize, is_silent: bool) -> VolumeStatus {
+    /// The status of a volume with `uses` jobs.
+    fn volume_status(source: &str, uses: usize, is_unresponsive: bool) -> VolumeStatus {
         let mount_use = v1::MountUse { path: "/data".into(), ..v1::MountUse::default() };
         let facts = v1::MountFacts {
             kind: "nfs".into(),
             source: source.into(),
             uses: vec![mount_use; uses],
-            problem: if is_silent { SILENT.into() } else { String::new() },
+            problem: if is_unresponsive { UNRESPONSIVE.into() } else { String::new() },
             ..v1::MountFacts::default()
         };
-        let answers = Some(format!("volume.{source}").into());
-        VolumeStatus { facts, directory: source.into(), answers, is_silent, bars: is_silent }
+        let capability = Some(format!("volume.{source}").into());
+        VolumeStatus {
+            facts,
+            directory: source.into(),
+            capability,
+            is_unresponsive,
+            blocks_jobs: is_unresponsive,
+        }
     }
 
-    fn own(count: usize) -> Option<Box<[Capability]>> {
-        let own =
-            |at| Capability { name: format!("a{at:02}").into(), found: "".into(), lacks: None };
-        Some((0..count).map(own).collect())
+    fn agent_capabilities(count: usize) -> Option<Box<[Capability]>> {
+        let capability = |index| Capability {
+            name: format!("a{index:02}").into(),
+            found: "".into(),
+            lacks: None,
+        };
+        Some((0..count).map(capability).collect())
     }
 
     #[test]
-    fn facts_say_who_has_it_and_what_is_wrong() {
+    fn facts_list_the_users_and_the_problem() {
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
         let spec = MountSpec {
             kind: "nfs".into(),
@@ -164,32 +174,36 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_volume_is_a_condition_and_a_capability_less() {
-        let (well, silent) = (watched("nas:/a", 1, false), watched("nas:/b", 1, true));
-        assert_eq!(away(std::slice::from_ref(&well)).count(), 0);
-        assert_eq!(with_away(own(1), &[well]), own(1));
-        let conditions: Vec<_> = away(std::slice::from_ref(&silent)).collect();
+    fn an_unresponsive_volume_raises_a_condition_and_removes_a_capability() {
+        let healthy = volume_status("nas:/a", 1, false);
+        let unresponsive = volume_status("nas:/b", 1, true);
+        assert_eq!(away(std::slice::from_ref(&healthy)).count(), 0);
+        assert_eq!(with_away(agent_capabilities(1), &[healthy]), agent_capabilities(1));
+        let conditions: Vec<_> = away(std::slice::from_ref(&unresponsive)).collect();
         assert_eq!(conditions[0].why, "a volume of kind nfs does not answer");
-        // Two accounts have it: it is one volume.
-        let told = with_away(own(1), &[silent.clone(), silent]).unwrap();
-        assert_eq!(told.len(), 2);
-        assert_eq!(&*told[1].name, "volume.nas:/b");
-        assert_eq!(told[1].lacks.as_deref(), Some("nas:/b does not answer"));
+        // The mounts of two accounts count as one volume.
+        let reported =
+            with_away(agent_capabilities(1), &[unresponsive.clone(), unresponsive]).unwrap();
+        assert_eq!(reported.len(), 2);
+        assert_eq!(&*reported[1].name, "volume.nas:/b");
+        assert_eq!(reported[1].lacks.as_deref(), Some("nas:/b does not answer"));
     }
 
     #[test]
-    fn a_node_that_can_do_much_is_heard_when_many_volumes_hang() {
-        let silent: Vec<_> = (0..20).map(|at| watched(&format!("nas:/{at:02}"), 1, true)).collect();
-        let told = with_away(own(60), &silent).unwrap();
-        assert_eq!((told.len(), check_capabilities(&told)), (CAPABILITIES_MAX, Ok(())));
+    fn many_hung_volumes_do_not_exceed_the_capability_limit() {
+        let unresponsive: Vec<_> =
+            (0..20).map(|index| volume_status(&format!("nas:/{index:02}"), 1, true)).collect();
+        let reported = with_away(agent_capabilities(60), &unresponsive).unwrap();
+        assert_eq!((reported.len(), check_capabilities(&reported)), (CAPABILITIES_MAX, Ok(())));
     }
 
     #[test]
-    fn of_very_many_uses_those_of_silent_volumes_are_told() {
-        let mut all = vec![watched("nas:/a", 5_000, false), watched("nas:/b", 200, true)];
-        bound(&mut all);
-        assert_eq!(all[0].facts.uses.len(), 200);
-        let left = MOUNT_USES_BYTES_MAX / (USE_BYTES + "/data".len()) - 200;
-        assert_eq!(all[1].facts.uses.len(), left);
+    fn truncation_keeps_the_uses_of_unresponsive_volumes() {
+        let mut volumes =
+            vec![volume_status("nas:/a", 5_000, false), volume_status("nas:/b", 200, true)];
+        truncate_report(&mut volumes);
+        assert_eq!(volumes[0].facts.uses.len(), 200);
+        let remaining_uses = MOUNT_USES_BYTES_MAX / (USE_BYTES + "/data".len()) - 200;
+        assert_eq!(volumes[1].facts.uses.len(), remaining_uses);
     }
 }

@@ -1,39 +1,40 @@
-//! What looks at a volume say of its server: whether jobs can use it, for how long nothing has come
-//! from it, and whether that keeps jobs away. Nothing here looks or waits: time is an argument.
+//! The state of a volume's server, derived from probe results: whether the volume is usable, how
+//! long the server has been unresponsive, and whether that blocks jobs. This module does no I/O,
+//! and takes time as an argument.
 //!
-//! Only a server from which nothing comes keeps jobs away: whatever else is wrong with a mount, the
-//! next job may mend by mounting anew, or hears of it.
+//! Only an unresponsive server blocks jobs. After any other problem, the next job either recovers
+//! by mounting again, or gets the error.
 
 use std::mem::discriminant;
 use std::time::Duration;
 use tokio::time::Instant;
-use yard_agent_volumes::mounts::{Capacity, SILENT};
+use yard_agent_volumes::mounts::{Capacity, UNRESPONSIVE};
 
-/// How long a server must be silent, beyond the time for a look, until jobs are kept away from it.
-/// Each time that it comes back, it is twice as long: a server that is slow now and then must not
-/// take nodes from jobs again and again.
-const PATIENCE: Duration = Duration::from_secs(20);
-const PATIENCE_MAX: Duration = Duration::from_secs(120);
+/// How long a server must stay unresponsive, after the probe timeout, before it blocks jobs. The
+/// period doubles each time that the server recovers from blocking, so that an occasionally slow
+/// server does not keep taking nodes away from jobs.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(120);
 
-/// What a look comes to.
+/// The result of a probe.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProbeOutcome {
-    /// It answers, and says how much room there is.
-    Answer(Capacity),
-    /// It is not mounted yet, or not any more, which says nothing of its server.
+    /// The server responded with its capacity.
+    Responsive(Capacity),
+    /// The volume is not mounted, which says nothing about its server.
     NotMounted,
-    /// Nothing comes from its server.
-    Silence,
-    /// It cannot be used: why.
+    /// The server did not respond.
+    NoResponse,
+    /// The volume is unusable, for the given reason.
     Problem(String),
 }
 
-/// What is known of it.
+/// The last known state of a server.
 #[derive(Debug)]
 enum State {
-    Well,
-    /// Since when.
-    Silent(Instant),
+    Healthy,
+    /// Holds the time since which it has not responded.
+    Unresponsive(Instant),
     Broken(String),
 }
 
@@ -41,70 +42,69 @@ enum State {
 #[derive(Debug)]
 pub(super) struct Server {
     state: State,
-    room: Capacity,
-    patience: Duration,
+    capacity: Capacity,
+    grace_period: Duration,
 }
 
 impl Server {
-    /// One of which nothing bad is known.
+    /// A server that is assumed to be healthy.
     pub(super) fn new() -> Server {
-        Server { state: State::Well, room: Capacity::default(), patience: PATIENCE }
+        Server { state: State::Healthy, capacity: Capacity::default(), grace_period: GRACE_PERIOD }
     }
 
-    /// Takes in what a look has found. Returns whether that is news: the words of a problem may
-    /// change from look to look. `is_used`: a mount that nobody has is taken away, and what becomes
-    /// of a look meanwhile says nothing.
+    /// Records a probe result. Returns whether the kind of state changed; the text of a problem may
+    /// vary between probes. Errors are ignored unless `is_used`, since an unused volume is being
+    /// unmounted.
     #[must_use]
-    pub(super) fn learn(&mut self, found: ProbeOutcome, is_used: bool, now: Instant) -> bool {
-        let state = match found {
-            ProbeOutcome::Answer(room) => {
-                self.room = room;
-                State::Well
+    pub(super) fn record(&mut self, outcome: ProbeOutcome, is_used: bool, now: Instant) -> bool {
+        let state = match outcome {
+            ProbeOutcome::Responsive(capacity) => {
+                self.capacity = capacity;
+                State::Healthy
             }
-            ProbeOutcome::Silence => State::Silent(now),
+            ProbeOutcome::NoResponse => State::Unresponsive(now),
             ProbeOutcome::Problem(why) if is_used => State::Broken(why),
             ProbeOutcome::Problem(_) | ProbeOutcome::NotMounted => return false,
         };
         if discriminant(&state) == discriminant(&self.state) {
             return false;
         }
-        if self.bars(now) {
-            self.patience = (2 * self.patience).min(PATIENCE_MAX);
+        if self.blocks_jobs(now) {
+            self.grace_period = (2 * self.grace_period).min(GRACE_PERIOD_MAX);
         }
         self.state = state;
         true
     }
 
-    /// Whether nothing comes from it.
-    pub(super) fn is_silent(&self) -> bool {
-        matches!(self.state, State::Silent(_))
+    pub(super) fn is_unresponsive(&self) -> bool {
+        matches!(self.state, State::Unresponsive(_))
     }
 
-    /// For how long nothing has come from it, if nothing does.
-    pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
+    /// How long the server has been unresponsive, if it is.
+    pub(super) fn unresponsive_for(&self, now: Instant) -> Option<Duration> {
         match self.state {
-            State::Silent(since) => Some(now.duration_since(since)),
-            State::Well | State::Broken(_) => None,
+            State::Unresponsive(since) => Some(now.duration_since(since)),
+            State::Healthy | State::Broken(_) => None,
         }
     }
 
-    /// Whether jobs that need it are kept away.
-    pub(super) fn bars(&self, now: Instant) -> bool {
-        self.silence(now).is_some_and(|silence| silence >= self.patience)
+    /// Whether jobs that need this server must not be placed on the node.
+    pub(super) fn blocks_jobs(&self, now: Instant) -> bool {
+        self.unresponsive_for(now).is_some_and(|elapsed| elapsed >= self.grace_period)
     }
 
     /// Why the volume cannot be used.
     pub(super) fn problem(&self) -> Option<&str> {
         match &self.state {
-            State::Well => None,
-            State::Silent(_) => Some(SILENT),
+            State::Healthy => None,
+            State::Unresponsive(_) => Some(UNRESPONSIVE),
             State::Broken(why) => Some(why),
         }
     }
 
-    /// What it said last of its room.
-    pub(super) fn room(&self) -> Capacity {
-        self.room
+    /// The capacity that the server last reported.
+    pub(super) fn capacity(&self) -> Capacity {
+        self.capacity
     }
 }
 
@@ -112,63 +112,68 @@ impl Server {
 mod tests {
     use super::*;
 
-    const ROOM: Capacity = Capacity { bytes: 9, free: 4 };
+    const CAPACITY: Capacity = Capacity { bytes: 9, free: 4 };
 
     fn broken(why: &str) -> ProbeOutcome {
         ProbeOutcome::Problem(why.into())
     }
 
     #[test]
-    fn a_problem_is_news_once_and_only_silence_keeps_jobs_away() {
-        let (mut server, start) = (Server::new(), Instant::now());
+    fn a_problem_is_reported_once_and_only_unresponsiveness_blocks_jobs() {
+        let mut server = Server::new();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert!(!server.learn(ProbeOutcome::Answer(ROOM), true, at(0)));
-        assert!(server.learn(broken("has lost its client"), true, at(1)));
-        assert!(!server.learn(broken("fails: Input/output error"), true, at(2)));
-        assert_eq!((server.problem(), server.room()), (Some("has lost its client"), ROOM));
-        // The next job mounts it anew.
-        assert!(!server.bars(at(1_000)));
-        assert!(server.learn(ProbeOutcome::Silence, true, at(3)));
-        assert!(!server.learn(ProbeOutcome::Silence, true, at(20)));
-        assert!(server.is_silent() && !server.bars(at(22)) && server.bars(at(23)));
-        assert_eq!(server.silence(at(23)), Some(Duration::from_secs(20)));
-        assert!(server.learn(broken("refuses its credentials"), true, at(30)));
-        assert!(!server.is_silent() && !server.bars(at(1_000)));
-        assert_eq!(server.silence(at(1_000)), None);
-        assert!(server.learn(ProbeOutcome::Answer(ROOM), true, at(31)));
+        assert!(!server.record(ProbeOutcome::Responsive(CAPACITY), true, at(0)));
+        assert!(server.record(broken("has lost its client"), true, at(1)));
+        assert!(!server.record(broken("fails: Input/output error"), true, at(2)));
+        assert_eq!((server.problem(), server.capacity()), (Some("has lost its client"), CAPACITY));
+        // The next job mounts the volume again.
+        assert!(!server.blocks_jobs(at(1_000)));
+        assert!(server.record(ProbeOutcome::NoResponse, true, at(3)));
+        assert!(!server.record(ProbeOutcome::NoResponse, true, at(20)));
+        assert!(
+            server.is_unresponsive() && !server.blocks_jobs(at(22)) && server.blocks_jobs(at(23))
+        );
+        assert_eq!(server.unresponsive_for(at(23)), Some(Duration::from_secs(20)));
+        assert!(server.record(broken("refuses its credentials"), true, at(30)));
+        assert!(!server.is_unresponsive() && !server.blocks_jobs(at(1_000)));
+        assert_eq!(server.unresponsive_for(at(1_000)), None);
+        assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, at(31)));
         assert_eq!(server.problem(), None);
     }
 
     #[test]
-    fn what_becomes_of_a_mount_that_is_taken_away_says_nothing() {
-        let (mut server, now) = (Server::new(), Instant::now());
-        assert!(!server.learn(ProbeOutcome::NotMounted, true, now));
-        assert!(!server.learn(broken("has lost its client"), false, now));
+    fn probe_errors_during_an_unmount_are_ignored() {
+        let mut server = Server::new();
+        let now = Instant::now();
+        assert!(!server.record(ProbeOutcome::NotMounted, true, now));
+        assert!(!server.record(broken("has lost its client"), false, now));
         assert_eq!(server.problem(), None);
-        // The last job that had it was killed, and the connection cut for it.
-        assert!(server.learn(ProbeOutcome::Silence, true, now));
-        assert!(!server.learn(ProbeOutcome::NotMounted, false, now));
-        assert!(!server.learn(broken("has lost its client"), false, now));
-        assert!(server.bars(now + PATIENCE));
+        // The volume's last job was killed, and the connection was aborted to release it.
+        assert!(server.record(ProbeOutcome::NoResponse, true, now));
+        assert!(!server.record(ProbeOutcome::NotMounted, false, now));
+        assert!(!server.record(broken("has lost its client"), false, now));
+        assert!(server.blocks_jobs(now + GRACE_PERIOD));
     }
 
     #[test]
-    fn a_server_that_is_slow_now_and_then_keeps_its_jobs() {
-        let (mut server, mut now) = (Server::new(), Instant::now());
-        for patience in [20, 40, 80, 120, 120].map(Duration::from_secs) {
-            assert!(server.learn(ProbeOutcome::Silence, true, now));
-            assert!(!server.bars(now + patience - Duration::from_secs(1)));
-            now += patience;
-            assert!(server.bars(now));
-            assert!(server.learn(ProbeOutcome::Answer(ROOM), true, now));
+    fn the_grace_period_doubles_for_a_flapping_server() {
+        let mut server = Server::new();
+        let mut now = Instant::now();
+        for grace_period in [20, 40, 80, 120, 120].map(Duration::from_secs) {
+            assert!(server.record(ProbeOutcome::NoResponse, true, now));
+            assert!(!server.blocks_jobs(now + grace_period - Duration::from_secs(1)));
+            now += grace_period;
+            assert!(server.blocks_jobs(now));
+            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, now));
         }
-        // One that comes back in time is given no more of it.
+        // The period does not grow if the server recovers within it.
         let mut server = Server::new();
         for _ in 0..3 {
-            assert!(server.learn(ProbeOutcome::Silence, true, now));
-            now += PATIENCE / 2;
-            assert!(server.learn(ProbeOutcome::Answer(ROOM), true, now));
+            assert!(server.record(ProbeOutcome::NoResponse, true, now));
+            now += GRACE_PERIOD / 2;
+            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, now));
         }
-        assert_eq!(server.patience, PATIENCE);
+        assert_eq!(server.grace_period, GRACE_PERIOD);
     }
 }

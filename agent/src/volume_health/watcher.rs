@@ -1,15 +1,16 @@
-//! Watches over the volumes that are mounted: looks at each of them now and again.
+//! Periodically probes the mounted volumes.
 //!
-//! A look is a process of its own, and there is one at a time for a volume. One that hangs is
-//! waited for: what it ends with is the first word of a server that answers again. What looks say
-//! of a server is `server`'s matter, what is told of it `report`'s.
+//! Each probe is a separate process, and a volume has at most one at a time. A hung probe is
+//! awaited, since its result is the first sign that the server responds again. `server` interprets
+//! the results, and `report` reports them.
 //!
-//! With its last job a volume is gone. If its server did not answer then, it is mounted for a
-//! moment now and again, so that jobs come back when it answers, and not before.
+//! A volume is unmounted when its last job finishes. If its server was unresponsive then, the
+//! watcher keeps mounting it briefly, so that jobs return to the node only once the server
+//! responds.
 
 use super::keys::{self, KeyedMount};
 use super::notices::{self, Notices};
-use super::report::{Uses, VolumeStatus, bound, facts};
+use super::report::{Uses, VolumeStatus, facts, truncate_report};
 use super::server::{ProbeOutcome, Server};
 use crate::cluster::Cluster;
 use crate::driver::{self, AssignmentStatus};
@@ -24,51 +25,52 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, from_tag, tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, Failure, MOUNT_TIMEOUT, Order, PROBE_TIMEOUT, Rotation, SILENT, Task, WHAT,
-    client_errors, let_go, mount, table, touch_until,
+    Capacity, Failure, MOUNT_TIMEOUT, Order, PROBE_TIMEOUT, Rotation, SPEC_FILE, Task,
+    UNRESPONSIVE, client_errors, let_go, mount, run_helper_with, table,
 };
 use yard_agent_volumes::proxy::Proxy;
 use yard_core::agent::AssignmentId;
 use yard_core::launch::MountSpec;
 use yard_runtime::shutdown::CancellationToken;
 
-/// Between two looks at a volume that is well.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Between two at one that is not.
-const TRY_EVERY: Duration = Duration::from_secs(5);
-/// Between two requests for the current secrets of mounted volumes.
-const KEYS_EVERY: Duration = Duration::from_secs(10);
-/// How long one is tried that nobody has any more.
-const TRIES_MAX: Duration = Duration::from_secs(3_600);
-/// Between two looks at which volumes there are.
-const SCAN: Duration = Duration::from_secs(2);
-/// Of very many volumes, each is looked at less often: so long after each other.
-const PACE: Duration = Duration::from_millis(200);
-/// Looks at a time, but for those that hang; and how many of these there are for one server.
-const LOOKS_MAX: usize = 8;
-/// A look that takes so long is killed, and begun anew when it has ended: a process that waits for
-/// an old connection hears nothing of a new one.
-const HANG_MAX: Duration = Duration::from_secs(600);
-/// How long a server of NFS must be silent until its volume is taken from what was killed: one that
-/// another takes over from is back before, and gets what was written last.
-const NFS_PATIENCE: Duration = Duration::from_secs(300);
-/// No assignment is called so.
-const WATCHER: &str = "watcher";
+/// The interval between probes of a healthy volume.
+const HEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between probes of an unhealthy volume.
+const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between requests for the current secrets of mounted volumes.
+const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// How long an unresponsive volume is still probed after its last job.
+const UNUSED_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
+/// The interval between scans of the volumes directory.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// With many volumes, intervals grow to this duration times their number.
+const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(200);
+/// The limit on concurrent probes that do not hang, and separately on hung probes per server.
+const CONCURRENT_PROBES_MAX: usize = 8;
+/// A probe is killed after this long, and restarted once it has exited: a process that waits on an
+/// old connection does not notice a new one.
+const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long an NFS server must be unresponsive before a killed job's mount is aborted. A server
+/// that fails over returns sooner, and still receives the last writes.
+const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
+/// The name under which the watcher uses a volume. It collides with no assignment's tag.
+const WATCHER_USER: &str = "watcher";
 
-/// How a volume was mounted last: with its credentials, so never on a disk.
+/// The last mount request for a volume. It contains credentials, so it is never written to disk.
 struct LastMount {
     order: Order,
     since: Instant,
-    /// Whether whoever mounted it first is done.
+    /// Whether the first mount has succeeded or timed out.
     is_done: bool,
-    /// Whether there was no answer, and the watcher has not heard of it yet.
-    is_silent: bool,
+    /// Whether the mount timed out, and the watcher has not processed that yet.
+    timed_out: bool,
 }
 
-/// What the watcher and those who mount know of volumes.
+/// The volume state that the watcher shares with the tasks that mount volumes.
 pub(crate) struct Volumes {
-    /// By the directory of each.
-    orders: Mutex<BTreeMap<String, LastMount>>,
+    /// Keyed by the volume's directory.
+    last_mounts: Mutex<BTreeMap<String, LastMount>>,
+    /// The published status of each volume.
     seen: watch::Sender<Vec<VolumeStatus>>,
     proxy: Proxy,
 }
@@ -82,18 +84,18 @@ impl fmt::Debug for Volumes {
 impl Volumes {
     pub(crate) fn new(seen: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> Volumes {
         let proxy = proxy.or_environment(|name| std::env::var(name).ok());
-        Volumes { orders: Mutex::default(), seen, proxy }
+        Volumes { last_mounts: Mutex::default(), seen, proxy }
     }
 
-    fn orders(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
-        // Nothing panics while it is held.
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
+        // No code panics while it holds the lock.
+        self.last_mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Mounts a volume for an assignment, unless it is there already.
+    /// Mounts a volume for an assignment, unless it is already mounted.
     ///
     /// # Errors
-    /// For people: what its client said, and what to do.
+    /// The mount client's error, and how to fix it.
     pub(crate) async fn mount(&self, program: &Path, order: &Order) -> Result<(), Failure> {
         let mut order = order.clone();
         if let Task::Mount(request) = &mut order.task {
@@ -101,45 +103,50 @@ impl Volumes {
         }
         let since = Instant::now();
         {
-            let mut orders = self.orders();
-            let before = orders.get(&order.directory);
-            let (is_done, is_silent) =
-                before.map_or((false, false), |known| (known.is_done, known.is_silent));
-            let known = LastMount { order: order.clone(), since, is_done, is_silent };
-            orders.insert(order.directory.clone(), known);
+            let mut last_mounts = self.last_mounts();
+            let before = last_mounts.get(&order.directory);
+            let (is_done, timed_out) = before
+                .map_or((false, false), |last_mount| (last_mount.is_done, last_mount.timed_out));
+            let last_mount = LastMount { order: order.clone(), since, is_done, timed_out };
+            last_mounts.insert(order.directory.clone(), last_mount);
         }
         let mounted = mount(program, &order).await;
         if !matches!(mounted, Some(Err(_)))
-            && let Some(known) = self.orders().get_mut(&order.directory)
+            && let Some(last_mount) = self.last_mounts().get_mut(&order.directory)
         {
-            (known.is_done, known.is_silent) = (true, mounted.is_none());
+            last_mount.is_done = true;
+            last_mount.timed_out = mounted.is_none();
         }
-        let late = || Err(format!("no answer within {} s", MOUNT_TIMEOUT.as_secs()).into());
-        mounted.unwrap_or_else(late)
+        let timeout_error =
+            || Err(format!("no answer within {} s", MOUNT_TIMEOUT.as_secs()).into());
+        mounted.unwrap_or_else(timeout_error)
     }
 
-    /// Whether nothing comes from the server of a volume.
+    /// Whether the server of a volume is unresponsive.
     pub(crate) fn is_silent(&self, directory: &str) -> bool {
-        self.seen.borrow().iter().any(|one| one.directory == directory && one.is_silent)
+        self.seen
+            .borrow()
+            .iter()
+            .any(|volume| volume.directory == directory && volume.is_unresponsive)
     }
 }
 
-/// One that is watched.
+/// A watched volume.
 struct Volume {
     spec: MountSpec,
     uses: Uses,
     server: Server,
-    /// Since when its server is as it is.
+    /// When the server's state last changed.
     since_wall_ms: u64,
-    /// When it is looked at next; while it is looked at, when that takes too long.
+    /// When the next probe is due; during a probe, when that probe times out.
     due: Instant,
-    looks: bool,
-    /// Since when nobody has it.
-    unused: Option<Instant>,
+    is_probing: bool,
+    /// Since when no assignment has used the volume.
+    unused_since: Option<Instant>,
     notices: Notices,
 }
 
-/// What the watcher uses of the agent.
+/// The parts of the agent that the watcher uses.
 pub(crate) struct Context {
     /// The node's name.
     pub(crate) name: String,
@@ -151,15 +158,15 @@ pub(crate) struct Context {
     pub(crate) cluster: Arc<Cluster>,
 }
 
-/// Watches until it is stopped.
+/// The task that probes volumes, refreshes their keys, and publishes their status.
 pub(crate) struct Watcher {
     context: Context,
     volumes: BTreeMap<String, Volume>,
-    looks: JoinSet<(String, ProbeOutcome)>,
-    /// Those that were taken away from a job that was killed and waits for them.
-    freed: BTreeSet<(String, AssignmentId)>,
-    /// What takes them away.
-    frees: JoinSet<()>,
+    probes: JoinSet<(String, ProbeOutcome)>,
+    /// The mounts that were aborted to unblock a killed assignment.
+    aborted: BTreeSet<(String, AssignmentId)>,
+    /// The running aborts.
+    abort_tasks: JoinSet<()>,
     /// The running key refresh, if there is one, and when the next one is due.
     refresh: JoinSet<Vec<(String, Rotation)>>,
     refresh_due: Instant,
@@ -170,125 +177,140 @@ impl Watcher {
         Watcher {
             context,
             volumes: BTreeMap::new(),
-            looks: JoinSet::new(),
-            freed: BTreeSet::new(),
-            frees: JoinSet::new(),
+            probes: JoinSet::new(),
+            aborted: BTreeSet::new(),
+            abort_tasks: JoinSet::new(),
             refresh: JoinSet::new(),
             refresh_due: Instant::now(),
         }
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut scans = interval(SCAN);
+        let mut scans = interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = scans.tick() => self.scan(),
-                Some(Ok((at, found))) = self.looks.join_next(), if !self.looks.is_empty() => {
+                Some(Ok(finished)) = self.probes.join_next(), if !self.probes.is_empty() => {
+                    let (directory, outcome) = finished;
                     let count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
-                    let pace = PACE.saturating_mul(count);
-                    let is_new = self.is_new(&at);
-                    if let Some(volume) = self.volumes.get_mut(&at) {
-                        volume.uses = uses_of(Path::new(&at));
-                        volume.see(found, is_new, pace);
+                    let interval_min = INTERVAL_PER_VOLUME.saturating_mul(count);
+                    let is_first_mount = self.is_first_mount(&directory);
+                    if let Some(volume) = self.volumes.get_mut(&directory) {
+                        volume.uses = uses_of(Path::new(&directory));
+                        volume.on_probe_result(outcome, is_first_mount, interval_min);
                     }
                 }
-                Some(_) = self.frees.join_next(), if !self.frees.is_empty() => {}
+                Some(_) = self.abort_tasks.join_next(), if !self.abort_tasks.is_empty() => {}
                 Some(outcomes) = self.refresh.join_next(), if !self.refresh.is_empty() => {
                     self.record_keys(outcomes.unwrap_or_default());
                 }
             }
-            self.begin();
+            self.start_due_probes();
             self.refresh_keys();
             if self.volumes.is_empty() && self.context.volumes.seen.borrow().is_empty() {
                 continue;
             }
-            // Whoever waits for the driver hears of its end.
-            let Ok((_, shares)) = self.context.driver.shares().await else { continue };
-            self.free_killed(&shares);
-            self.notify_jobs(&shares);
-            self.publish(&shares);
+            // If the driver has stopped, the task that awaits it reports that.
+            let Ok((_, assignments)) = self.context.driver.shares().await else { continue };
+            self.abort_mounts_of_killed_jobs(&assignments);
+            self.notify_jobs(&assignments);
+            self.publish(&assignments);
         }
     }
 
-    /// Whether it is being mounted for the first time. Whoever does so waits for an answer, and
-    /// tells if there is none.
-    fn is_new(&self, directory: &str) -> bool {
-        self.context.volumes.orders().get(directory).is_some_and(|known| !known.is_done)
+    /// Whether a volume's first mount is still in progress. The mounting task reports its own
+    /// timeout.
+    fn is_first_mount(&self, directory: &str) -> bool {
+        self.context
+            .volumes
+            .last_mounts()
+            .get(directory)
+            .is_some_and(|last_mount| !last_mount.is_done)
     }
 
-    /// Finds out which there are.
+    /// Updates the set of watched volumes from the volumes directory.
     fn scan(&mut self) {
-        let mut there = read_all(&self.context.paths.volumes());
-        let mut orders = self.context.volumes.orders();
-        for (directory, known) in orders.iter_mut().filter(|(_, known)| known.is_silent) {
-            known.is_silent = false;
-            let Task::Mount(wanted) = &known.order.task else { continue };
-            let new = || Volume::new(wanted.spec.clone(), Vec::new());
-            let volume = self.volumes.entry(directory.clone()).or_insert_with(new);
-            volume.learn(ProbeOutcome::Silence, known.since);
+        let mut on_disk = read_volumes(&self.context.paths.volumes());
+        let mut last_mounts = self.context.volumes.last_mounts();
+        for (directory, last_mount) in
+            last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.timed_out)
+        {
+            last_mount.timed_out = false;
+            let Task::Mount(request) = &last_mount.order.task else { continue };
+            let new_volume = || Volume::new(request.spec.clone(), Vec::new());
+            let volume = self.volumes.entry(directory.clone()).or_insert_with(new_volume);
+            volume.record(ProbeOutcome::NoResponse, last_mount.since);
         }
         self.volumes.retain(|directory, volume| {
-            let found = there.remove(directory);
-            volume.uses = found.map_or_else(Vec::new, |(_, uses)| uses);
+            let entry = on_disk.remove(directory);
+            volume.uses = entry.map_or_else(Vec::new, |(_, uses)| uses);
             if !volume.uses.is_empty() {
-                volume.unused = None;
+                volume.unused_since = None;
                 return true;
             }
-            let unused = volume.unused.get_or_insert_with(Instant::now);
-            let stays = volume.looks && volume.server.problem().is_none()
-                || volume.server.is_silent()
-                    && orders.contains_key(directory)
-                    && unused.elapsed() < TRIES_MAX;
-            if !stays {
-                orders.remove(directory);
+            let unused_since = volume.unused_since.get_or_insert_with(Instant::now);
+            let keep = volume.is_probing && volume.server.problem().is_none()
+                || volume.server.is_unresponsive()
+                    && last_mounts.contains_key(directory)
+                    && unused_since.elapsed() < UNUSED_RETRY_PERIOD;
+            if !keep {
+                last_mounts.remove(directory);
             }
-            stays
+            keep
         });
-        let new = there.into_iter().filter(|(_, (_, uses))| !uses.is_empty());
+        let added = on_disk.into_iter().filter(|(_, (_, uses))| !uses.is_empty());
         self.volumes
-            .extend(new.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))));
+            .extend(added.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))));
         let volumes = &self.volumes;
-        // One that was there for a moment only was never seen.
-        let is_young = |known: &LastMount| known.since.elapsed() < 2 * MOUNT_TIMEOUT;
-        orders.retain(|at, known| volumes.contains_key(at) || is_young(known));
-        self.freed.retain(|(directory, _)| volumes.contains_key(directory));
+        // Keep recent requests, whose volumes may not have been scanned yet, and drop the others.
+        let is_recent = |last_mount: &LastMount| last_mount.since.elapsed() < 2 * MOUNT_TIMEOUT;
+        last_mounts.retain(|directory, last_mount| {
+            volumes.contains_key(directory) || is_recent(last_mount)
+        });
+        self.aborted.retain(|(directory, _)| volumes.contains_key(directory));
     }
 
-    /// Begins the looks that are due.
-    fn begin(&mut self) {
+    /// Starts the probes that are due, and handles those that have timed out.
+    fn start_due_probes(&mut self) {
         let now = Instant::now();
-        let (mut quick, mut hang) = (0, BTreeMap::<Option<Box<str>>, usize>::new());
-        for volume in self.volumes.values().filter(|one| one.looks) {
-            match volume.server.is_silent() {
-                false => quick += 1,
-                true => *hang.entry(volume.spec.answers.clone()).or_default() += 1,
+        let mut active_probes = 0;
+        let mut hung_probes = BTreeMap::<Option<Box<str>>, usize>::new();
+        for volume in self.volumes.values().filter(|volume| volume.is_probing) {
+            if volume.server.is_unresponsive() {
+                *hung_probes.entry(volume.spec.answers.clone()).or_default() += 1;
+            } else {
+                active_probes += 1;
             }
         }
-        let orders = self.context.volumes.orders();
-        for (directory, volume) in self.volumes.iter_mut().filter(|(_, one)| one.due <= now) {
-            let known = orders.get(directory);
-            if volume.looks {
-                volume.late(known.is_some_and(|known| !known.is_done));
+        let last_mounts = self.context.volumes.last_mounts();
+        for (directory, volume) in self.volumes.iter_mut().filter(|(_, volume)| volume.due <= now) {
+            let last_mount = last_mounts.get(directory);
+            if volume.is_probing {
+                volume.on_probe_timeout(last_mount.is_some_and(|last_mount| !last_mount.is_done));
                 continue;
             }
-            let hangs = hang.get(&volume.spec.answers).is_some_and(|count| *count >= LOOKS_MAX);
-            if quick >= LOOKS_MAX || hangs {
+            let too_many_hung = hung_probes
+                .get(&volume.spec.answers)
+                .is_some_and(|count| *count >= CONCURRENT_PROBES_MAX);
+            if active_probes >= CONCURRENT_PROBES_MAX || too_many_hung {
                 continue;
             }
-            quick += 1;
-            (volume.looks, volume.due) = (true, now + PROBE_TIMEOUT);
-            let (program, at) = (self.context.program.clone(), directory.clone());
-            let order = known.map(|known| known.order.clone());
+            active_probes += 1;
+            volume.is_probing = true;
+            volume.due = now + PROBE_TIMEOUT;
+            let program = self.context.program.clone();
+            let directory = directory.clone();
+            let order = last_mount.map(|last_mount| last_mount.order.clone());
             match order.filter(|_| volume.uses.is_empty()) {
-                None => self.looks.spawn(async move {
-                    let found = probe(&program, &at).await;
-                    (at, found)
+                None => self.probes.spawn(async move {
+                    let outcome = probe(&program, &directory).await;
+                    (directory, outcome)
                 }),
-                Some(order) => self.looks.spawn(async move {
-                    let found = try_anew(&program, order).await;
-                    (at, found)
+                Some(order) => self.probes.spawn(async move {
+                    let outcome = probe_by_mounting(&program, order).await;
+                    (directory, outcome)
                 }),
             };
         }
@@ -301,14 +323,17 @@ impl Watcher {
             return;
         }
         let keyed = self.volumes.iter().filter_map(|(directory, volume)| {
-            let (secret, user) = (volume.spec.secret.clone()?, volume.uses.first()?.0);
+            let secret = volume.spec.secret.clone()?;
+            let user = volume.uses.first()?.0;
             Some(KeyedMount { directory: directory.clone(), secret, user })
         });
         let mounts: Vec<KeyedMount> = keyed.collect();
-        let pace = PACE.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
-        self.refresh_due = now + KEYS_EVERY.max(pace);
+        let interval_min =
+            INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
+        self.refresh_due = now + KEY_REFRESH_INTERVAL.max(interval_min);
         if !mounts.is_empty() {
-            let (cluster, program) = (self.context.cluster.clone(), self.context.program.clone());
+            let cluster = self.context.cluster.clone();
+            let program = self.context.program.clone();
             self.refresh.spawn(async move { keys::refresh(&cluster, &program, mounts).await });
         }
     }
@@ -324,65 +349,75 @@ impl Watcher {
     }
 
     /// Writes new faults and key changes to the logs of the jobs that they affect.
-    fn notify_jobs(&mut self, shares: &[AssignmentStatus]) {
+    fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
             let Volume { spec, uses, server, notices, .. } = volume;
             notices.retain(|id| uses.iter().any(|(user, _)| *user == id));
             // Calls to a server that does not respond block, and may still succeed.
-            let fault = server.problem().filter(|_| !server.is_silent());
+            let fault = server.problem().filter(|_| !server.is_unresponsive());
             for (id, target) in uses.iter() {
                 // A job that has exited may still be waiting for its uploads.
-                let share = shares.iter().find(|share| share.id == *id && share.started > 0);
-                let Some(share) = share else { continue };
-                let errors = match spec.read_only {
-                    true => Vec::new(),
-                    false => client_errors(directory, &tag(*id)),
-                };
+                let assignment = assignments
+                    .iter()
+                    .find(|assignment| assignment.id == *id && assignment.started > 0);
+                let Some(assignment) = assignment else { continue };
+                let errors =
+                    if spec.read_only { Vec::new() } else { client_errors(directory, &tag(*id)) };
                 for message in notices.take(*id, fault, &errors) {
-                    notices::write(&self.context.paths, share, target, &message);
+                    notices::write(&self.context.paths, assignment, target, &message);
                 }
             }
         }
     }
 
-    /// A process that waits for a server may hear no kill: with FUSE at any time, with NFS while
-    /// its last writes are on their way. So what was killed gets its volume taken away, unless
-    /// others have it too. They are waited for: the server may come back, and get what they write.
-    fn free_killed(&mut self, shares: &[AssignmentStatus]) {
+    /// Aborts the mounts on which killed jobs are stuck. A process that waits for a server may
+    /// ignore SIGKILL: always with FUSE, and with NFS while its last writes are in flight. A mount
+    /// that other jobs use is left alone, since the server may return and receive their writes.
+    fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {
             // A client may retry a throttled read for a minute, and aborting a read loses nothing.
             let read_only = volume.spec.read_only.then_some(Duration::ZERO);
-            let Some(silence) = volume.server.silence(now).or(read_only) else { continue };
+            let Some(unresponsive_for) = volume.server.unresponsive_for(now).or(read_only) else {
+                continue;
+            };
             for (id, _) in &volume.uses {
-                let hangs = shares.iter().any(|share| share.id == *id && hangs_at_its_end(share));
-                if !hangs
-                    || self.freed.contains(&(directory.clone(), *id))
-                    || !can_be_freed(directory, silence)
+                let is_stuck = assignments
+                    .iter()
+                    .any(|assignment| assignment.id == *id && is_stuck_stopping(assignment));
+                if !is_stuck
+                    || self.aborted.contains(&(directory.clone(), *id))
+                    || !can_abort_mount(directory, unresponsive_for)
                 {
                     continue;
                 }
-                self.freed.insert((directory.clone(), *id));
-                let (program, at) = (self.context.program.clone(), directory.clone());
+                self.aborted.insert((directory.clone(), *id));
+                let program = self.context.program.clone();
+                let directory = directory.clone();
                 let user = tag(*id);
-                self.frees.spawn(async move { let_go(&program, &at, &user, true).await });
+                self.abort_tasks
+                    .spawn(async move { let_go(&program, &directory, &user, true).await });
             }
         }
     }
 
-    /// Tells what is known, if that has changed.
-    fn publish(&self, shares: &[AssignmentStatus]) {
+    /// Publishes the status of all volumes, if it has changed.
+    fn publish(&self, assignments: &[AssignmentStatus]) {
         let job_of = |id: AssignmentId| {
-            shares.iter().find(|share| share.id == id).map_or(0, |share| share.job.0)
+            assignments
+                .iter()
+                .find(|assignment| assignment.id == id)
+                .map_or(0, |assignment| assignment.job.0)
         };
-        let watched = self.volumes.iter();
-        let watched = watched.map(|(at, volume)| volume.watched(at, &self.context.name, job_of));
-        let mut all: Vec<VolumeStatus> = watched.collect();
-        bound(&mut all);
-        self.context.volumes.seen.send_if_modified(|told| {
-            let is_news = *told != all;
-            *told = all;
-            is_news
+        let status = |(directory, volume): (&String, &Volume)| {
+            volume.status(directory, &self.context.name, job_of)
+        };
+        let mut statuses: Vec<VolumeStatus> = self.volumes.iter().map(status).collect();
+        truncate_report(&mut statuses);
+        self.context.volumes.seen.send_if_modified(|published| {
+            let changed = *published != statuses;
+            *published = statuses;
+            changed
         });
     }
 }
@@ -394,43 +429,50 @@ impl Volume {
             uses,
             server: Server::new(),
             since_wall_ms: wall_ms(),
-            due: Instant::now() + SCAN,
-            looks: false,
-            unused: None,
+            due: Instant::now() + SCAN_INTERVAL,
+            is_probing: false,
+            unused_since: None,
             notices: Notices::default(),
         }
     }
 
-    /// A look has ended. `is_new`: it is being mounted for the first time, and what does not work
-    /// yet is no problem.
-    fn see(&mut self, found: ProbeOutcome, is_new: bool, pace: Duration) {
-        self.looks = false;
-        let is_well = matches!(found, ProbeOutcome::Answer(_) | ProbeOutcome::NotMounted);
-        let (every, now) = (if is_well { LOOK_EVERY } else { TRY_EVERY }, Instant::now());
-        if !is_new || is_well {
-            self.learn(found, now);
+    /// Records a finished probe, and schedules the next. Failures during the first mount are
+    /// ignored.
+    fn on_probe_result(
+        &mut self,
+        outcome: ProbeOutcome,
+        is_first_mount: bool,
+        interval_min: Duration,
+    ) {
+        self.is_probing = false;
+        let is_healthy = matches!(outcome, ProbeOutcome::Responsive(_) | ProbeOutcome::NotMounted);
+        let probe_interval =
+            if is_healthy { HEALTHY_PROBE_INTERVAL } else { UNHEALTHY_PROBE_INTERVAL };
+        let now = Instant::now();
+        if !is_first_mount || is_healthy {
+            self.record(outcome, now);
         }
-        self.due = now + every.max(pace);
+        self.due = now + probe_interval.max(interval_min);
     }
 
-    /// A look takes too long.
-    fn late(&mut self, is_new: bool) {
+    /// Marks the server unresponsive because a probe timed out, except during the first mount.
+    fn on_probe_timeout(&mut self, is_first_mount: bool) {
         let now = Instant::now();
-        if is_new {
-            self.due = now + SCAN;
+        if is_first_mount {
+            self.due = now + SCAN_INTERVAL;
             return;
         }
-        self.learn(ProbeOutcome::Silence, now);
-        self.due = now + 2 * HANG_MAX;
+        self.record(ProbeOutcome::NoResponse, now);
+        self.due = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
-    fn learn(&mut self, found: ProbeOutcome, now: Instant) {
-        if self.server.learn(found, !self.uses.is_empty(), now) {
+    fn record(&mut self, outcome: ProbeOutcome, now: Instant) {
+        if self.server.record(outcome, !self.uses.is_empty(), now) {
             self.since_wall_ms = wall_ms();
         }
     }
 
-    fn watched(
+    fn status(
         &self,
         directory: &str,
         node: &str,
@@ -444,39 +486,40 @@ impl Volume {
         VolumeStatus {
             facts,
             directory: directory.into(),
-            answers: self.spec.answers.clone(),
-            is_silent: self.server.is_silent(),
-            bars: self.server.bars(Instant::now()),
+            capability: self.spec.answers.clone(),
+            is_unresponsive: self.server.is_unresponsive(),
+            blocks_jobs: self.server.blocks_jobs(Instant::now()),
         }
     }
 }
 
-/// Whether processes of an assignment were killed as it is to end, and do not end. What only a task
-/// of it left behind says nothing of the next.
-fn hangs_at_its_end(share: &AssignmentStatus) -> bool {
-    share.stops && share.stuck.is_some()
+/// Whether an assignment is stopping, and its killed processes do not exit. A process that one task
+/// of a chain left behind says nothing about the next task.
+fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
+    assignment.stops && assignment.stuck.is_some()
 }
 
-/// Whether a volume may be taken from what was killed, after such a silence.
-fn can_be_freed(directory: &str, silence: Duration) -> bool {
-    let at = Path::new(directory).join("at");
-    let Some(found) = table::find(&at).ok().flatten() else { return false };
-    // If nobody knows, somebody may have it.
-    let is_shared = table::is_shared(&found, &at).unwrap_or(true);
-    is_time(&found.kind, silence, is_shared)
+/// Whether a killed job's mount may be aborted after the server was unresponsive for this long.
+fn can_abort_mount(directory: &str, unresponsive_for: Duration) -> bool {
+    let mount_point = Path::new(directory).join("at");
+    let Some(entry) = table::find(&mount_point).ok().flatten() else { return false };
+    // If in doubt, assume that another mount shares the connection.
+    let is_shared = table::is_shared(&entry, &mount_point).unwrap_or(true);
+    may_abort(&entry.kind, unresponsive_for, is_shared)
 }
 
-/// The same, by the type of a file system. Of others the kernel lets go of nobody who waits.
-fn is_time(kind: &str, silence: Duration, is_shared: bool) -> bool {
-    // Each mount of FUSE has a connection of its own.
-    kind.starts_with("fuse") || kind.starts_with("nfs") && silence >= NFS_PATIENCE && !is_shared
+/// Decides by file system type. For other types, an abort would not wake the waiting processes.
+fn may_abort(kind: &str, unresponsive_for: Duration, is_shared: bool) -> bool {
+    // Each FUSE mount has its own connection.
+    kind.starts_with("fuse")
+        || kind.starts_with("nfs") && unresponsive_for >= NFS_ABORT_DELAY && !is_shared
 }
 
-/// The volumes of an agent, and who has them. Nothing here touches a mount.
-fn read_all(base: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
-    let entries = |at: &Path| fs::read_dir(at).into_iter().flatten().flatten();
+/// Reads the agent's volumes and their users from disk, without accessing any mount.
+fn read_volumes(base: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
+    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let read = |directory: &Path| {
-        let spec = minicbor::decode(&fs::read(directory.join(WHAT)).ok()?).ok()?;
+        let spec = minicbor::decode(&fs::read(directory.join(SPEC_FILE)).ok()?).ok()?;
         Some((spec, uses_of(directory)))
     };
     let volumes = entries(base).filter_map(|entry| {
@@ -486,7 +529,7 @@ fn read_all(base: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
     volumes.collect()
 }
 
-/// Who has a volume now: whoever lets go of it is gone from here before its mount is.
+/// The current users of a volume. A user's record is removed before the volume is unmounted.
 fn uses_of(directory: &Path) -> Uses {
     let entries = fs::read_dir(directory.join("uses")).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {
@@ -496,31 +539,31 @@ fn uses_of(directory: &Path) -> Uses {
     uses.collect()
 }
 
-/// Asks the server of a volume, however long it takes.
+/// Probes a volume's server, and waits until the probe process exits.
 async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
-    let order = Order { directory: directory.into(), user: String::new(), task: Task::Look };
-    match touch_until(program, &order, HANG_MAX, true).await {
-        Some(Ok(Some(room))) => ProbeOutcome::Answer(room),
+    let order = Order { directory: directory.into(), user: String::new(), task: Task::Probe };
+    match run_helper_with(program, &order, PROBE_KILL_TIMEOUT, true).await {
+        Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
-        Some(Err(Failure { why, .. })) if why != SILENT => ProbeOutcome::Problem(why),
-        Some(Err(_)) | None => ProbeOutcome::Silence,
+        Some(Err(Failure { why, .. })) if why != UNRESPONSIVE => ProbeOutcome::Problem(why),
+        Some(Err(_)) | None => ProbeOutcome::NoResponse,
     }
 }
 
-/// Mounts a volume that nobody has, and lets go of it.
-async fn try_anew(program: &Path, order: Order) -> ProbeOutcome {
-    let order = Order { user: WATCHER.into(), ..order };
-    let found = match mount(program, &order).await {
+/// Probes an unused volume by mounting it, and then releases it.
+async fn probe_by_mounting(program: &Path, order: Order) -> ProbeOutcome {
+    let order = Order { user: WATCHER_USER.into(), ..order };
+    let outcome = match mount(program, &order).await {
         Some(Ok(())) => match probe(program, &order.directory).await {
-            ProbeOutcome::Problem(_) => ProbeOutcome::Answer(Capacity::default()),
-            found => found,
+            ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
+            outcome => outcome,
         },
-        // It answers, and the next job hears what: perhaps with another secret.
-        Some(Err(failure)) if failure.is_of_job => ProbeOutcome::Answer(Capacity::default()),
-        Some(Err(_)) | None => ProbeOutcome::Silence,
+        // The server responds. The next job gets the error, or succeeds with another secret.
+        Some(Err(failure)) if failure.is_of_job => ProbeOutcome::Responsive(Capacity::default()),
+        Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
-    let_go(program, &order.directory, WATCHER, found == ProbeOutcome::Silence).await;
-    found
+    let_go(program, &order.directory, WATCHER_USER, outcome == ProbeOutcome::NoResponse).await;
+    outcome
 }
 
 #[cfg(test)]
@@ -547,29 +590,34 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_mounted_yet_is_well() {
+    fn a_volume_is_healthy_during_its_first_mount() {
         let mut volume = volume();
-        volume.see(ProbeOutcome::NotMounted, true, PACE);
-        volume.late(true);
-        volume.see(ProbeOutcome::Problem("has lost its client".into()), true, PACE);
-        volume.see(ProbeOutcome::NotMounted, false, PACE);
+        volume.on_probe_result(ProbeOutcome::NotMounted, true, INTERVAL_PER_VOLUME);
+        volume.on_probe_timeout(true);
+        volume.on_probe_result(
+            ProbeOutcome::Problem("has lost its client".into()),
+            true,
+            INTERVAL_PER_VOLUME,
+        );
+        volume.on_probe_result(ProbeOutcome::NotMounted, false, INTERVAL_PER_VOLUME);
         assert_eq!(volume.server.problem(), None);
-        volume.late(false);
-        assert_eq!(volume.server.problem(), Some(SILENT));
+        volume.on_probe_timeout(false);
+        assert_eq!(volume.server.problem(), Some(UNRESPONSIVE));
     }
 
     #[test]
-    fn a_server_of_nfs_has_time_to_come_back() {
-        let (soon, late) = (Duration::from_secs(299), Duration::from_secs(300));
-        assert!(is_time("fuse.sshfs", Duration::ZERO, true));
-        assert!(is_time("nfs", late, false) && is_time("nfs4", late, false));
-        assert!(!is_time("nfs4", soon, false) && !is_time("nfs4", late, true));
-        assert!(!is_time("cifs", late, false));
+    fn an_nfs_mount_is_aborted_only_after_a_delay() {
+        let soon = Duration::from_secs(299);
+        let late = Duration::from_secs(300);
+        assert!(may_abort("fuse.sshfs", Duration::ZERO, true));
+        assert!(may_abort("nfs", late, false) && may_abort("nfs4", late, false));
+        assert!(!may_abort("nfs4", soon, false) && !may_abort("nfs4", late, true));
+        assert!(!may_abort("cifs", late, false));
     }
 
     #[test]
-    fn only_what_is_to_end_loses_its_volume() {
-        let share = |stops, stuck: Option<&str>| AssignmentStatus {
+    fn only_a_stopping_assignment_loses_its_volume() {
+        let assignment = |stops, stuck: Option<&str>| AssignmentStatus {
             id: ID,
             job: JobId(8),
             state: AssignmentState::Running,
@@ -581,8 +629,8 @@ mod tests {
             stuck: stuck.map(String::from),
             preparing: None,
         };
-        assert!(hangs_at_its_end(&share(true, Some("cat"))));
-        assert!(!hangs_at_its_end(&share(true, None)));
-        assert!(!hangs_at_its_end(&share(false, Some("left by the task before"))));
+        assert!(is_stuck_stopping(&assignment(true, Some("cat"))));
+        assert!(!is_stuck_stopping(&assignment(true, None)));
+        assert!(!is_stuck_stopping(&assignment(false, Some("left by the task before"))));
     }
 }

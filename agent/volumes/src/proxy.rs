@@ -53,10 +53,10 @@ impl Proxy {
 
     /// The variables of a client, in both spellings: libcurl ignores `HTTP_PROXY`.
     pub(crate) fn variables(&self) -> Vec<(String, String)> {
-        let all =
+        let settings =
             [("HTTPS_PROXY", &self.https), ("HTTP_PROXY", &self.http), ("NO_PROXY", &self.bypass)];
         let mut variables = Vec::new();
-        for (name, value) in all {
+        for (name, value) in settings {
             let Some(value) = value.as_ref().filter(|value| !value.is_empty()) else { continue };
             variables.push((name.to_string(), value.clone()));
             variables.push((name.to_lowercase(), value.clone()));

@@ -1,22 +1,22 @@
-//! Volumes for people who run nothing on this node: the same mounts as those of jobs.
+//! Temporary mounts for users who run no job on this node. They share the mounts of jobs.
 
 use crate::mounts::{GROUP, MountRequest, Order, Task, key, kind_of};
 use yard_agent_base::cgroup::{GroupLimits, Support};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
-/// Where they find one.
+/// How a user reaches a volume.
 pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
-    /// Where this order mounts it. It names no user yet.
+    /// A volume that this order mounts. The caller fills in the order's user.
     Mounted(Order),
 }
 
-/// Where a volume is, for an account with these ids.
+/// Resolves a volume for the user and group ids `owner`.
 ///
 /// # Errors
-/// For people: why this node has no such thing.
+/// Why this node cannot provide the volume.
 pub fn volume_for(
     paths: &Paths,
     cgroups: &Support,
@@ -36,9 +36,9 @@ pub fn volume_for(
             );
         }
     }
-    let owner_alone = kind.is_of_user.then_some(owner);
-    let visits_alone = kind.uploads_late(spec).then(|| "visits".into());
-    let key = key(spec, credentials.as_deref(), (owner_alone, visits_alone));
+    let exclusive_owner = kind.is_of_user.then_some(owner);
+    let exclusive_user = kind.uploads_late(spec).then(|| "visits".into());
+    let key = key(spec, credentials.as_deref(), (exclusive_owner, exclusive_user));
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = programs.iter();
@@ -47,9 +47,9 @@ pub fn volume_for(
     let groups = cgroups.group(GROUP, &GroupLimits::default());
     let groups = groups.map_err(|error| error.to_string())?;
     let groups = groups.v2().into_iter().chain(groups.v1());
-    let groups = groups.map(|at| at.to_string_lossy().into_owned()).collect();
+    let groups = groups.map(|group| group.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let wanted = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
-    let task = Task::Mount(Box::new(wanted));
+    let request = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
+    let task = Task::Mount(Box::new(request));
     Ok(VolumeSource::Mounted(Order { directory, user: String::new(), task }))
 }

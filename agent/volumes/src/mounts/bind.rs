@@ -1,9 +1,9 @@
 //! `yard bind-volumes`: bind-mounts volumes and directories of the node into the mount namespace of
 //! a job. It reads the list of mounts from standard input.
 //!
-//! **Invariants:** it is root's, and nothing of the job has run yet. What a job names is opened as
-//! its user, so that a directory in a private place stays private, and is bound as it was opened,
-//! never by its path. No link leads to the place where something appears.
+//! **Invariants:** this program runs as root, before any process of the job. Paths that the job
+//! names are opened as its user, so that private directories stay private, and are bound through
+//! the open descriptor, never by path. No symlink is followed to reach a mount point.
 
 use super::mount_point::MountPoint;
 use super::table;
@@ -20,11 +20,11 @@ use std::process::ExitCode;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys::{Disguise, JobMounts};
 
-/// Another directory, and never a link to one.
+/// The flags that open a directory, and never follow a symlink.
 pub(super) const DIRECTORY: OFlag =
     OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
-/// All that a job has mounted.
+/// All mounts of a job.
 #[derive(Debug, PartialEq, Encode, Decode)]
 pub struct Binds {
     /// User and group of the job.
@@ -33,15 +33,15 @@ pub struct Binds {
     /// All groups of the user.
     #[n(1)]
     pub groups: Vec<u32>,
-    /// The directory below which relative places are.
+    /// The base of relative targets.
     #[n(2)]
     pub scratch: String,
-    /// A directory before what lies below it.
+    /// The mounts, each parent before those nested in it.
     #[n(3)]
     pub all: Vec<Bind>,
 }
 
-/// One directory that a job finds at another place.
+/// One directory that is mounted into a job's namespace.
 #[derive(Debug, PartialEq, Encode, Decode)]
 pub struct Bind {
     /// What is mounted.
@@ -50,7 +50,7 @@ pub struct Bind {
     /// A directory below the source.
     #[n(1)]
     pub sub: Option<String>,
-    /// Where it appears; relative: below the scratch directory.
+    /// The mount point; a relative path is below the scratch directory.
     #[n(2)]
     pub target: String,
     /// Whether the job may only read it.
@@ -71,18 +71,18 @@ pub enum Source {
     /// A directory of this node.
     #[n(1)]
     Local(#[n(0)] String),
-    /// Memory, which the job has for itself: so many bytes of it.
+    /// A tmpfs that is private to the job, with an optional size limit.
     #[n(2)]
     Memory(#[n(0)] Option<String>),
 }
 
-/// Why something is not mounted, or not shown.
+/// Why a volume cannot be mounted, on the node or into a job.
 #[derive(Debug)]
 pub struct Failure {
     /// The message for the user.
     pub why: String,
-    /// Whether the job or its volume is to blame, and not the node or a server: no other node would
-    /// do.
+    /// Whether the job or its volume is to blame, rather than the node or a server. If so, no other
+    /// node would succeed.
     pub is_of_job: bool,
 }
 
@@ -93,19 +93,22 @@ impl From<String> for Failure {
 }
 
 impl Failure {
-    /// What the job names cannot be opened.
-    fn open(what: &str, errno: Errno) -> Failure {
-        let of_job = [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
-        Failure { why: format!("{what}: {}", errno.desc()), is_of_job: of_job.contains(&errno) }
+    /// The failure to open a path that the job names.
+    fn open(description: &str, errno: Errno) -> Failure {
+        let job_errors = [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
+        Failure {
+            why: format!("{description}: {}", errno.desc()),
+            is_of_job: job_errors.contains(&errno),
+        }
     }
 }
 
-/// Runs it.
+/// The entry point of `yard bind-volumes`.
 #[must_use]
 pub fn main() -> ExitCode {
-    // The job's own holds for what its ranks make, and not for the way to its volumes.
+    // The job's umask is for the files of its ranks, not for the paths to its mount points.
     umask(Mode::from_bits_truncate(0o022));
-    match read().map_err(Failure::from).and_then(|binds| binds.show_in_job()) {
+    match read_binds().map_err(Failure::from).and_then(|binds| binds.mount_in_job_namespace()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { why, is_of_job }) => {
             eprintln!("{why}");
@@ -114,36 +117,38 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn read() -> Result<Binds, String> {
-    // From its begin, also if it was started before, in vain.
+fn read_binds() -> Result<Binds, String> {
+    // Reopen stdin to read it from the start, even after an earlier failed run.
     let bytes = std::fs::read("/proc/self/fd/0").map_err(|error| error.to_string())?;
     minicbor::decode(&bytes).map_err(|error| error.to_string())
 }
 
 impl Binds {
-    fn show_in_job(&self) -> Result<(), Failure> {
+    fn mount_in_job_namespace(&self) -> Result<(), Failure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(|errno| format!("cannot set the user's groups: {errno}"))?;
-        let shown = JobMounts::take().and_then(|mounts| mounts.within(|| self.show()));
-        shown.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
+        let result = JobMounts::take().and_then(|mounts| mounts.within(|| self.mount_all()));
+        result.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
     }
 
-    fn show(&self) -> Result<(), Failure> {
-        // Before anything is mounted: the way there may be covered later, by what is a user's.
-        let scratch = open_place(&self.scratch)?;
+    fn mount_all(&self) -> Result<(), Failure> {
+        // Open this before any mount: one that the user controls may later cover its path.
+        let scratch = open_trusted_dir(&self.scratch)?;
         self.all.iter().enumerate().try_for_each(|(index, bind)| {
             let covers = |earlier: &Bind| Path::new(&bind.target).starts_with(&earlier.target);
             let is_nested = self.all[..index].iter().any(covers);
-            let told = |failure: Failure| {
+            let with_target = |failure: Failure| {
                 let why = format!("mounts: {}: {}", bind.target, failure.why);
                 Failure { why, ..failure }
             };
-            let place = MountPoint::find(&bind.target, &scratch, self.owner, is_nested);
-            place.and_then(|place| self.one(bind, &place)).map_err(told)
+            let mount_point = MountPoint::find(&bind.target, &scratch, self.owner, is_nested);
+            mount_point
+                .and_then(|mount_point| self.mount_one(bind, &mount_point))
+                .map_err(with_target)
         })
     }
 
-    fn one(&self, bind: &Bind, place: &MountPoint) -> Result<(), Failure> {
+    fn mount_one(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), Failure> {
         let failed = |errno: Errno| Failure::from(errno.desc().to_string());
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         if bind.read_only {
@@ -156,18 +161,20 @@ impl Binds {
                 let size = bytes.as_ref().map_or(String::new(), |bytes| format!(",size={bytes}"));
                 let options = format!("mode=0700,uid={uid},gid={gid}{size}");
                 let tmpfs = Some("tmpfs");
-                let at = place.open().map_err(failed)?;
-                return mount(tmpfs, &*path_of(&at), tmpfs, flags, Some(&*options)).map_err(failed);
+                let target = mount_point.open().map_err(failed)?;
+                return mount(tmpfs, &*path_of(&target), tmpfs, flags, Some(&*options))
+                    .map_err(failed);
             }
             Source::Volume(directory) => {
-                let at = Path::new(directory).join("at");
-                let opened = open(&at, DIRECTORY, Mode::empty()).map_err(failed)?;
-                // Between two mounts there is an empty directory of root's. What a job writes there
-                // is lost.
-                let told = |error: std::io::Error| error.to_string();
-                let (found, own) = (table::find(&at), table::mount_of(&opened));
-                match found.map_err(told)? {
-                    Some(found) if own.map_err(told)? == Some(found.id) => opened,
+                let volume_path = Path::new(directory).join("at");
+                let opened = open(&volume_path, DIRECTORY, Mode::empty()).map_err(failed)?;
+                // While a volume is being remounted, its mount point is an empty directory of
+                // root's. Anything that a job wrote there would be lost.
+                let to_message = |error: std::io::Error| error.to_string();
+                let current = table::find(&volume_path);
+                let opened_id = table::mount_id_of(&opened);
+                match current.map_err(to_message)? {
+                    Some(entry) if opened_id.map_err(to_message)? == Some(entry.id) => opened,
                     _ => {
                         return Err("the volume was unmounted while the job was starting"
                             .to_string()
@@ -183,29 +190,31 @@ impl Binds {
             }
         };
         let source = match &bind.sub {
-            Some(sub) => self.below(&source, sub)?,
+            Some(sub) => self.open_subdirectory(&source, sub)?,
             None => source,
         };
         self.check_access(bind, &source)?;
-        // A bind mount begins with the flags of what it shows, and must not lose them.
-        let kept = fstatvfs(&source).map_err(failed)?.flags();
-        for (flag, of_mount) in [
+        // A bind mount inherits the flags of its source, and the remount must not clear them.
+        let source_flags = fstatvfs(&source).map_err(failed)?.flags();
+        for (flag, mount_flag) in [
             (FsFlags::ST_RDONLY, MsFlags::MS_RDONLY),
             (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
             (FsFlags::ST_NOATIME, MsFlags::MS_NOATIME),
             (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
             (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
         ] {
-            if kept.contains(flag) {
-                flags |= of_mount;
+            if source_flags.contains(flag) {
+                flags |= mount_flag;
             }
         }
-        let (at, shown) = (place.open().map_err(failed)?, path_of(&source));
-        mount(Some(&*shown), &*path_of(&at), NONE, MsFlags::MS_BIND, NONE).map_err(failed)?;
-        // What is there now is the mount.
-        let at = place.open().map_err(failed)?;
+        let target = mount_point.open().map_err(failed)?;
+        let source_path = path_of(&source);
+        mount(Some(&*source_path), &*path_of(&target), NONE, MsFlags::MS_BIND, NONE)
+            .map_err(failed)?;
+        // Open the target again, to get the new mount instead of the directory under it.
+        let target = mount_point.open().map_err(failed)?;
         let flags = flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
-        mount(NONE, &*path_of(&at), NONE, flags, NONE).map_err(failed)
+        mount(NONE, &*path_of(&target), NONE, flags, NONE).map_err(failed)
     }
 
     /// Fails if the user cannot enter a volume that the job asks for. A directory that can be
@@ -216,7 +225,8 @@ impl Binds {
             let opened = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
             matches!(opened, Err(Errno::EACCES))
         };
-        let (uid, target) = (self.owner.0, &bind.target);
+        let uid = self.owner.0;
+        let target = &bind.target;
         if is_denied(OFlag::O_PATH) {
             let why = format!(
                 "the volume is not accessible to the job's user (uid {uid}): Permission denied; \
@@ -232,8 +242,8 @@ impl Binds {
         Ok(())
     }
 
-    /// A directory of a volume, as the user finds it.
-    fn below(&self, source: &OwnedFd, sub: &str) -> Result<OwnedFd, Failure> {
+    /// Opens a subdirectory of a volume as the job's user, without leaving the volume.
+    fn open_subdirectory(&self, source: &OwnedFd, sub: &str) -> Result<OwnedFd, Failure> {
         let _disguise = Disguise::of(self.owner);
         let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -242,13 +252,13 @@ impl Binds {
     }
 }
 
-/// A directory that only root can change the way to.
-pub(super) fn open_place(path: &str) -> Result<OwnedFd, Failure> {
+/// Opens a directory whose path only root can change.
+pub(super) fn open_trusted_dir(path: &str) -> Result<OwnedFd, Failure> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     open(path, flags, Mode::empty()).map_err(|errno| format!("{path}: {}", errno.desc()).into())
 }
 
-/// The only path that leads to an open directory, whatever somebody does to its name.
+/// A path that refers to an open directory, even if the directory is renamed or replaced.
 fn path_of(directory: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", directory.as_raw_fd())
 }
@@ -256,7 +266,7 @@ fn path_of(directory: &OwnedFd) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mounts::force::apart;
+    use crate::mounts::force::in_private_namespace;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
@@ -266,13 +276,13 @@ mod tests {
     /// Runs a test in a mount namespace with an empty `/mnt`.
     fn with_empty_mnt(test: fn()) {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-        let ran = apart(move || {
+        let result = in_private_namespace(move || {
             umask(Mode::from_bits_truncate(0o022));
             mount(Some("tmpfs"), "/mnt", Some("tmpfs"), MsFlags::empty(), Some("mode=0755"))?;
             test();
             Ok(())
         });
-        ran.unwrap();
+        result.unwrap();
     }
 
     fn directory(path: &str, owner: u32, mode: u32) {
@@ -282,7 +292,7 @@ mod tests {
     }
 
     /// Mounts directories of the node, by source and target.
-    fn show(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
+    fn mount_all(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
         let bind = |(source, target): &(&str, &str)| Bind {
             source: Source::Local(source.to_string()),
             sub: None,
@@ -290,9 +300,10 @@ mod tests {
             read_only: false,
             is_required,
         };
-        let (all, scratch) = (mounts.iter().map(bind).collect(), "/mnt".into());
-        let shown = Binds { owner: (USER, USER), groups: Vec::new(), scratch, all }.show();
-        shown.map_err(|failure| {
+        let all = mounts.iter().map(bind).collect();
+        let scratch = "/mnt".into();
+        let result = Binds { owner: (USER, USER), groups: Vec::new(), scratch, all }.mount_all();
+        result.map_err(|failure| {
             assert!(failure.is_of_job, "{}", failure.why);
             failure.why
         })
@@ -306,18 +317,18 @@ mod tests {
             directory("/mnt/private/there", OTHER, 0o755);
             directory("/mnt/open", OTHER, 0o755);
             directory("/mnt/shared", 0, 0o1777);
-            let at = |target: &str| show(&[("/mnt/source", target)], true);
+            let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], true);
             for hidden in ["/mnt/private/new", "/mnt/private/there"] {
-                assert!(at(hidden).unwrap_err().contains("not accessible to the job's user"));
+                assert!(mount_at(hidden).unwrap_err().contains("not accessible to the job's user"));
             }
-            assert!(at("/mnt/open/new").unwrap_err().contains("cannot create new"));
+            assert!(mount_at("/mnt/open/new").unwrap_err().contains("cannot create new"));
             let nested = [("/mnt/source", "/mnt/outer"), ("/mnt/source", "/mnt/outer/new")];
-            assert!(show(&nested, true).unwrap_err().contains("cannot create new"));
+            assert!(mount_all(&nested, true).unwrap_err().contains("cannot create new"));
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
             for (parent, owner) in [("/mnt/shared/new", USER), ("/mnt/sets/new", 0)] {
-                at(&format!("{parent}/deep")).unwrap();
+                mount_at(&format!("{parent}/deep")).unwrap();
                 assert_eq!(fs::metadata(parent).unwrap().uid(), owner, "{parent}");
             }
         });
@@ -328,10 +339,10 @@ mod tests {
         with_empty_mnt(|| {
             directory("/mnt/closed", OTHER, 0o700);
             directory("/mnt/homes", OTHER, 0o711);
-            let error = show(&[("/mnt/closed", "/mnt/a")], true).unwrap_err();
+            let error = mount_all(&[("/mnt/closed", "/mnt/a")], true).unwrap_err();
             assert!(error.contains("/mnt/a: the volume is not accessible"), "{error}");
-            show(&[("/mnt/closed", "/mnt/of-pool")], false).unwrap();
-            show(&[("/mnt/homes", "/mnt/b")], true).unwrap();
+            mount_all(&[("/mnt/closed", "/mnt/of-pool")], false).unwrap();
+            mount_all(&[("/mnt/homes", "/mnt/b")], true).unwrap();
         });
     }
 }

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 /// The name of the log in a volume's directory.
 pub(super) const LOG: &str = "said";
-/// How much of its end is kept.
+/// How much of the end of the log is kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;
-/// How much of it a message quotes.
+/// The length limit of a quote from the log.
 const QUOTE_CHARS_MAX: usize = 300;
 /// Part of rclone's line for the third failed upload of a file. It keeps retrying.
 const UPLOAD_FAILED: &str = "failed to upload try #3,";
@@ -79,7 +79,7 @@ pub(super) fn start_file(directory: &Path, user: &str) -> PathBuf {
 /// Frees the memory of all but the end of the log. The offsets of later lines do not change.
 pub(super) fn trim(directory: &Path) {
     let Ok(file) = OpenOptions::new().write(true).open(directory.join(LOG)) else { return };
-    let excess = file.metadata().map_or(0, |found| found.len().saturating_sub(LOG_BYTES_MAX));
+    let excess = file.metadata().map_or(0, |metadata| metadata.len().saturating_sub(LOG_BYTES_MAX));
     if let Ok(excess @ 1..) = i64::try_from(excess) {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         // The next probe retries.
@@ -96,15 +96,15 @@ pub(super) fn quote(output: &str) -> String {
     let lines: Vec<&str> = output.lines().map(message_of).filter(is_useful).collect();
     let last = without_queries(&lines[lines.len().saturating_sub(2)..].join("; "));
     let last = without_logins(&last);
-    let shown: String = last.chars().filter(|c| !c.is_control()).take(QUOTE_CHARS_MAX).collect();
-    if shown.is_empty() { "failed without any output".into() } else { shown }
+    let visible: String = last.chars().filter(|c| !c.is_control()).take(QUOTE_CHARS_MAX).collect();
+    if visible.is_empty() { "failed without any output".into() } else { visible }
 }
 
 fn find_errors(client: &str, text: &str) -> Vec<ClientError> {
     let mut errors: Vec<ClientError> = Vec::new();
     for &(_, pattern, cause) in ERRORS.iter().filter(|(program, ..)| *program == client) {
         if let Some(line) = text.lines().find(|line| line.contains(pattern))
-            && errors.iter().all(|known| known.cause != cause)
+            && errors.iter().all(|error| error.cause != cause)
         {
             errors.push(ClientError { cause, quote: format!("{client}: {}", quote(line)) });
         }
@@ -112,10 +112,10 @@ fn find_errors(client: &str, text: &str) -> Vec<ClientError> {
     errors
 }
 
-/// The log from an offset on, as far as it is kept.
+/// Reads the log from an offset, or from the oldest byte that is still kept.
 pub(super) fn read_from(directory: &Path, start: u64) -> String {
     let Ok(file) = File::open(directory.join(LOG)) else { return String::new() };
-    let end = file.metadata().map_or(0, |found| found.len());
+    let end = file.metadata().map_or(0, |metadata| metadata.len());
     let start = start.max(end.saturating_sub(LOG_BYTES_MAX));
     let mut bytes = vec![0; usize::try_from(end.saturating_sub(start)).unwrap_or(0)];
     let read = file.read_at(&mut bytes, start).unwrap_or(0);
@@ -126,7 +126,9 @@ pub(super) fn read_from(directory: &Path, start: u64) -> String {
 /// adds. The body of a rejected request repeats its signature.
 fn message_of(line: &str) -> &str {
     let line = line.split(" Body Text:").next().unwrap_or_default().trim();
-    if let Some((_, message)) = line.split_once("[ERR] ").and_then(|(_, s)| s.split_once("): ")) {
+    if let Some((_, message)) =
+        line.split_once("[ERR] ").and_then(|(_, rest)| rest.split_once("): "))
+    {
         return message;
     }
     let is_time = |c: char| c.is_ascii_digit() || "/:. ".contains(c);
@@ -136,13 +138,13 @@ fn message_of(line: &str) -> &str {
 /// Removes the queries of URLs, which may be tokens.
 fn without_queries(text: &str) -> String {
     let mut is_query = false;
-    let shown = text.chars().filter(|c| {
+    let visible = text.chars().filter(|c| {
         is_query &= !c.is_whitespace() && !"\"'".contains(*c);
         let is_shown = !is_query;
         is_query |= *c == '?';
         is_shown
     });
-    shown.collect()
+    visible.collect()
 }
 
 /// Masks the user name and password of URLs, such as that of a proxy.

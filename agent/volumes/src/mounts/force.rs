@@ -1,10 +1,12 @@
-//! Takes a mount away whose server does not answer, and lets go of those who wait for it.
+//! Force-unmounts a volume whose server does not respond, and unblocks the processes that wait for
+//! it.
 //!
-//! **Invariant:** force ends what all wait for who have the same file system, so it is used only if
-//! nobody else has it: neither a job that goes on, nor people of the node.
+//! **Invariant:** a forced unmount fails the pending I/O of all mounts of the same file system. So
+//! it is used only if the file system has no other user: no running job, and no other mount on the
+//! node.
 
 use super::kind;
-use super::table::{self, Mounted};
+use super::table::{self, MountEntry};
 use super::volume::io_message;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -14,83 +16,92 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Between two looks whether the kernel has detached a mount.
-const LOOK: Duration = Duration::from_millis(5);
-/// How long it may take for that.
-const DETACH_MAX: Duration = Duration::from_secs(10);
-/// How long killed processes are helped to end, and between two times.
-const HELP_MAX: Duration = Duration::from_secs(10);
-const HELP_EVERY: Duration = Duration::from_millis(200);
-/// Where FUSE tells of its connections.
-const CONNECTIONS: &str = "/sys/fs/fuse/connections";
+/// How often to check whether the kernel has detached a mount.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the kernel may take to detach a mount.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long, and how often, the pending I/O of killed processes is failed.
+const UNBLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const UNBLOCK_INTERVAL: Duration = Duration::from_millis(200);
+/// The control file system of FUSE connections.
+const FUSE_CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// Takes it away. What has not been written may be waited for after that, for ever: by a process of
-/// its own. `is_used`: by jobs that go on.
-pub(super) fn detach(at: &Path, found: &Mounted, is_used: bool) -> Result<(), String> {
-    if found.kind.starts_with("fuse") {
-        abort(found.minor);
+/// Detaches a mount. This runs `umount` as a separate process, since it may then wait forever for
+/// unwritten data. `is_used` says whether running jobs still use the mount.
+pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> Result<(), String> {
+    if entry.kind.starts_with("fuse") {
+        abort(entry.minor);
     }
     let mut command = Command::new("umount");
     command.args(["--no-canonicalize", "--lazy"]);
-    if !is_used && !table::is_shared(found, at).map_err(io_message("read", at))? {
-        if found.kind.starts_with("nfs") {
-            help_to_end(at, found);
+    if !is_used && !table::is_shared(entry, mount_point).map_err(io_message("read", mount_point))? {
+        if entry.kind.starts_with("nfs") {
+            unblock_killed_processes(mount_point, entry);
         }
         command.arg("--force");
     }
-    command.arg(at).env("PATH", kind::PROGRAMS);
+    command.arg(mount_point).env("PATH", kind::SEARCH_PATH);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = command.spawn().map_err(|error| format!("umount: {error}"))?;
-    let end = Instant::now() + DETACH_MAX;
-    while table::find(at).map_err(io_message("read", at))?.as_ref() == Some(found) {
-        if Instant::now() > end {
-            return Err(format!("timed out unmounting {}", at.display()));
+    let deadline = Instant::now() + DETACH_TIMEOUT;
+    while table::find(mount_point).map_err(io_message("read", mount_point))?.as_ref() == Some(entry)
+    {
+        if Instant::now() > deadline {
+            return Err(format!("timed out unmounting {}", mount_point.display()));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    // As a rule it has ended.
+    // Reap the process, which has usually exited by now.
     let _ = process.try_wait();
     Ok(())
 }
 
-/// Has all fail that processes of a job wait for, until they have ended: one that was killed goes
-/// on to the next file that it has written, and waits again. Once the mount is detached, nothing
-/// helps.
-fn help_to_end(at: &Path, found: &Mounted) {
-    let end = Instant::now() + HELP_MAX;
-    // If it cannot be done, the mount is detached in any case.
-    while table::is_in_job(found, at) && Instant::now() < end && fail_waits(at).is_ok() {
-        std::thread::sleep(HELP_EVERY);
+/// Repeatedly fails the pending I/O of a job's processes until they have exited: a killed process
+/// moves on to flush its next file, and blocks again. This is impossible once the mount is
+/// detached.
+fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
+    let deadline = Instant::now() + UNBLOCK_TIMEOUT;
+    // If this fails, the mount is detached anyway.
+    while table::is_mounted_in_job(entry, mount_point)
+        && Instant::now() < deadline
+        && fail_pending_io(mount_point).is_ok()
+    {
+        std::thread::sleep(UNBLOCK_INTERVAL);
     }
 }
 
-/// Has all fail that is waited for now. The mount stays: it is gone from a table of our own only.
-pub(super) fn fail_waits(at: &Path) -> io::Result<()> {
-    let at = at.to_path_buf();
-    apart(move || Ok(umount2(&at, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?))
+/// Fails all pending I/O on a mount. The mount stays, since it is unmounted only in a private
+/// namespace.
+pub(super) fn fail_pending_io(mount_point: &Path) -> io::Result<()> {
+    let mount_point = mount_point.to_path_buf();
+    in_private_namespace(move || {
+        Ok(umount2(&mount_point, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?)
+    })
 }
 
-/// Has all that waits for a connection of FUSE fail: a process that waits for a server that hangs
-/// hears no signal.
+/// Aborts a FUSE connection, which fails its pending requests. A process that waits for a hung FUSE
+/// server ignores signals.
 fn abort(connection: u32) {
-    let abort = move || fs::write(format!("{CONNECTIONS}/{connection}/abort"), "1");
+    let abort = move || fs::write(format!("{FUSE_CONNECTIONS}/{connection}/abort"), "1");
     if abort().is_ok() {
         return;
     }
-    // Without systemd nobody has mounted it. What hangs is detached in any case.
-    let _ = apart(move || {
-        mount(Some("fusectl"), CONNECTIONS, Some("fusectl"), MsFlags::empty(), None::<&str>)?;
+    // Without systemd, fusectl may not be mounted. If this fails too, the mount is detached anyway.
+    let _ = in_private_namespace(move || {
+        mount(Some("fusectl"), FUSE_CONNECTIONS, Some("fusectl"), MsFlags::empty(), None::<&str>)?;
         abort()
     });
 }
 
-/// Does something with a table of mounts of its own, which nobody else sees. A thread can have one.
-pub(super) fn apart(what: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-    let done = std::thread::spawn(move || {
+/// Runs `action` on a new thread, in a private mount namespace.
+pub(super) fn in_private_namespace(
+    action: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS)?;
         const NONE: Option<&str> = None;
         mount(NONE, "/", NONE, MsFlags::MS_PRIVATE | MsFlags::MS_REC, NONE)?;
-        what()
+        action()
     });
-    done.join().unwrap_or_else(|_| Err(io::Error::other("the mount namespace thread panicked")))
+    thread.join().unwrap_or_else(|_| Err(io::Error::other("the mount namespace thread panicked")))
 }

@@ -4,7 +4,7 @@
 //! a directory only in `/mnt` and `/data`, below them where only root could, and in the job's
 //! scratch directory. So a job can neither probe nor change the directories of other users.
 
-use super::bind::{DIRECTORY, Failure, open_place};
+use super::bind::{DIRECTORY, Failure, open_trusted_dir};
 use nix::errno::Errno;
 use nix::fcntl::openat;
 use nix::sys::stat::{Mode, fstat, mkdirat};
@@ -13,9 +13,10 @@ use std::path::{Component, Path};
 use yard_agent_sys::Disguise;
 
 /// The directories in which missing mount points are created.
-const PLACES: [&str; 2] = ["/mnt", "/data"];
+const MOUNT_ROOTS: [&str; 2] = ["/mnt", "/data"];
 
-/// A directory by its parent: a mount on it is visible only from there.
+/// A directory, held as parent and name: a mount on it is visible only to a new lookup in the
+/// parent.
 pub(super) struct MountPoint {
     parent: OwnedFd,
     name: String,
@@ -31,7 +32,8 @@ impl MountPoint {
         is_nested: bool,
     ) -> Result<MountPoint, Failure> {
         let is_relative = !target.starts_with('/');
-        let may_create = is_relative || PLACES.iter().any(|at| Path::new(target).starts_with(at));
+        let may_create =
+            is_relative || MOUNT_ROOTS.iter().any(|root| Path::new(target).starts_with(root));
         let mut parts = components(target)?;
         let name = parts.pop().ok_or_else(|| invalid("the mount path must name a directory"))?;
         let enter = |parent: &OwnedFd, part: &str, depth: usize| {
@@ -40,15 +42,16 @@ impl MountPoint {
                 openat(parent, part, DIRECTORY, Mode::empty())
             };
             if may_create && matches!(open(), Err(Errno::ENOENT)) {
-                // The parents at depths 0 and 1 are `/` and one of `PLACES`.
+                // The parents at depths 0 and 1 are `/` and one of `MOUNT_ROOTS`.
                 let as_root = !is_nested && (is_relative || depth <= 1 || only_root_writes(parent));
                 create(parent, part, (!as_root).then_some(owner))?;
             }
             open().map_err(|errno| explain(part, errno))
         };
-        let mut parent = match is_relative {
-            true => scratch.try_clone().map_err(|error| error.to_string())?,
-            false => open_place("/")?,
+        let mut parent = if is_relative {
+            scratch.try_clone().map_err(|error| error.to_string())?
+        } else {
+            open_trusted_dir("/")?
         };
         for (depth, part) in parts.iter().enumerate() {
             parent = enter(&parent, part, depth)?;
@@ -78,7 +81,7 @@ fn components(target: &str) -> Result<Vec<String>, Failure> {
 
 /// Whether no user can create entries in a directory. With an ACL, the group bits are its mask.
 fn only_root_writes(directory: &OwnedFd) -> bool {
-    fstat(directory).is_ok_and(|found| found.st_uid == 0 && found.st_mode & 0o022 == 0)
+    fstat(directory).is_ok_and(|stat| stat.st_uid == 0 && stat.st_mode & 0o022 == 0)
 }
 
 /// Creates a directory as `owner`, or as root.
@@ -101,7 +104,7 @@ fn explain(part: &str, errno: Errno) -> Failure {
     match errno {
         Errno::ENOENT => invalid(&format!(
             "this node has no such directory; ask an operator to create it, or mount under {}",
-            PLACES.join(" or ")
+            MOUNT_ROOTS.join(" or ")
         )),
         Errno::ENOTDIR | Errno::ELOOP => {
             invalid(&format!("{part} is a symlink or not a directory; use the real directory path"))

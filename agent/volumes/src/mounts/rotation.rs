@@ -2,13 +2,13 @@
 
 use super::kind::reload_of;
 use super::running::Running;
-use super::{Order, Task, touch};
+use super::{Order, Task, run_helper};
 use std::path::Path;
 use std::time::Duration;
 
 /// How long a client may take to verify a new key. An unmount waits for it, so this is shorter than
 /// the timeout of an unmount.
-const RELOAD_MAX: Duration = Duration::from_secs(25);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What a mount did with the current value of its secret.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub async fn rotate(program: &Path, directory: &str, secret: Option<&[u8]>) -> R
     };
     let task = Task::Reload(secret.into());
     let order = Order { directory: directory.into(), user: String::new(), task };
-    match touch(program, &order, RELOAD_MAX).await {
+    match run_helper(program, &order, RELOAD_TIMEOUT).await {
         Some(Ok(_)) => Rotation::Switched(reload.effect),
         Some(Err(failure)) => Rotation::Kept(format!("cannot use the new value: {}", failure.why)),
         None => Rotation::Kept("the server did not respond when the new value was tried".into()),

@@ -1,4 +1,4 @@
-//! Volumes of servers that the tests start. Only root mounts.
+//! Mounts volumes from servers that the tests start. These tests need root.
 
 use super::{MountRequest, Order, Task, force, table};
 use std::fs::{self, Permissions};
@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use tokio::net::TcpSocket;
 use yard_core::launch::MountSpec;
 
-/// A server of SSH for the account that runs the tests.
+/// An SSH server for the account that runs the tests.
 struct Sshd {
     directory: tempfile::TempDir,
     port: u16,
@@ -18,13 +18,14 @@ struct Sshd {
 impl Sshd {
     fn start() -> Sshd {
         let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| directory.path().join(name).display().to_string();
+        let path_of = |name: &str| directory.path().join(name).display().to_string();
         for key in ["host", "user"] {
             let mut keygen = Command::new("ssh-keygen");
-            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &at(key)]);
+            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key)]);
             assert!(keygen.status().unwrap().success());
         }
-        // The socket stays bound without listening, so the kernel gives the port to nobody else.
+        // The socket stays bound without listening, so the kernel assigns the port to no other
+        // test.
         let reserved = TcpSocket::new_v4().unwrap();
         reserved.set_reuseaddr(true).unwrap();
         reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -33,13 +34,13 @@ impl Sshd {
             "ListenAddress 127.0.0.1\nPort {port}\nHostKey {}\nAuthorizedKeysFile {}\n\
              StrictModes no\nPermitRootLogin yes\nUsePAM no\nPidFile none\n\
              Subsystem sftp internal-sftp\n",
-            at("host"),
-            at("user.pub"),
+            path_of("host"),
+            path_of("user.pub"),
         );
-        fs::write(at("config"), text).unwrap();
+        fs::write(path_of("config"), text).unwrap();
         fs::create_dir_all("/run/sshd").unwrap();
         let mut command = Command::new("/usr/sbin/sshd");
-        command.args(["-D", "-f", &at("config")]).stderr(Stdio::null());
+        command.args(["-D", "-f", &path_of("config")]).stderr(Stdio::null());
         let process = command.spawn().expect("install openssh-server");
         while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
             std::thread::sleep(std::time::Duration::from_millis(2));
@@ -51,10 +52,10 @@ impl Sshd {
         fs::read_to_string(self.directory.path().join(name)).unwrap()
     }
 
-    /// Neither it nor what serves a connection does anything from now on.
+    /// Stops the server's processes with SIGSTOP, so that its connections hang.
     fn freeze(&self) {
-        let own = i32::try_from(self.process.id()).unwrap();
-        for pid in yard_agent_base::process::descendants(own) {
+        let sshd_pid = i32::try_from(self.process.id()).unwrap();
+        for pid in yard_agent_base::process::descendants(sshd_pid) {
             yard_agent_base::process::send(pid, nix::libc::SIGSTOP);
         }
     }
@@ -66,8 +67,8 @@ impl Sshd {
 
 impl Drop for Sshd {
     fn drop(&mut self) {
-        let own = i32::try_from(self.process.id()).unwrap();
-        yard_agent_base::process::kill_all(&yard_agent_base::process::descendants(own));
+        let sshd_pid = i32::try_from(self.process.id()).unwrap();
+        yard_agent_base::process::kill_all(&yard_agent_base::process::descendants(sshd_pid));
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
@@ -83,18 +84,18 @@ impl Node {
         self.directory.path().join("volumes")
     }
 
-    fn touch(&self, volume: &str, user: &str, task: Task) -> Result<(), String> {
+    fn execute(&self, volume: &str, user: &str, task: Task) -> Result<(), String> {
         let directory = self.base().join(volume).to_string_lossy().into_owned();
-        let done = Order { directory, user: user.into(), task }.carry_out();
-        done.map(drop).map_err(|failure| failure.why)
+        let result = Order { directory, user: user.into(), task }.execute();
+        result.map(drop).map_err(|failure| failure.why)
     }
 
-    fn at(&self, volume: &str) -> PathBuf {
+    fn mount_point(&self, volume: &str) -> PathBuf {
         self.base().join(volume).join("at")
     }
 }
 
-fn wanted(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
+fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
     let options = [("host_key", host_key), ("port", &sshd.port.to_string())]
         .map(|(name, value)| (name.into(), value.into()))
         .into();
@@ -110,92 +111,111 @@ fn wanted(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
         public: false,
     };
     let credentials = Some(sshd.read("user"));
-    let (groups, cache) = (Vec::new(), String::new());
-    let owner = (65_534, 65_534);
-    let (program, proxy) = (None, None);
-    let wanted = MountRequest { spec, owner, credentials, groups, cache, program, proxy };
-    Task::Mount(Box::new(wanted))
+    let request = MountRequest {
+        spec,
+        owner: (65_534, 65_534),
+        credentials,
+        groups: Vec::new(),
+        cache: String::new(),
+        program: None,
+        proxy: None,
+    };
+    Task::Mount(Box::new(request))
 }
 
-const LET_GO: Task = Task::LetGo { is_forced: false };
+const RELEASE: Task = Task::LetGo { is_forced: false };
 
 #[test]
-fn a_share_is_mounted_once_and_gone_with_its_last_user_as_root() {
+fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let (sshd, share) = (Sshd::start(), tempfile::tempdir().unwrap());
+    let sshd = Sshd::start();
+    let share = tempfile::tempdir().unwrap();
     let node = Node { directory: tempfile::tempdir().unwrap() };
-    let mount =
-        |volume, user, path: &Path, key: &str| node.touch(volume, user, wanted(&sshd, path, key));
+    let mount = |volume, user, path: &Path, key: &str| {
+        node.execute(volume, user, mount_task(&sshd, path, key))
+    };
     let key = sshd.host_key();
     for user in ["57-0", "58-0"] {
         mount("a", user, share.path(), &key).unwrap();
     }
-    fs::write(node.at("a").join("made"), "x").unwrap();
-    node.touch("a", "", Task::Look).unwrap();
-    node.touch("a", "", Task::Flush).unwrap();
+    fs::write(node.mount_point("a").join("made"), "x").unwrap();
+    node.execute("a", "", Task::Probe).unwrap();
+    node.execute("a", "", Task::Flush).unwrap();
     assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
-    assert_eq!(node.at("a").join("made").metadata().unwrap().uid(), 65_534);
-    let found = table::find(&node.at("a")).unwrap().unwrap();
-    assert!(found.options.contains(&"nosuid".into()) && found.options.contains(&"nodev".into()));
-    let of_root = fs::metadata(node.base()).unwrap().permissions();
-    assert_eq!(of_root, Permissions::from_mode(0o40_700), "no other user comes to it");
-    node.touch("a", "57-0", LET_GO).unwrap();
-    assert!(node.at("a").join("made").exists(), "somebody else uses it");
-    // What fails says why, and leaves nothing.
-    let wrong = sshd.read("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
-    let error = mount("b", "59-0", share.path(), &wrong).unwrap_err();
+    assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), 65_534);
+    let entry = table::find(&node.mount_point("a")).unwrap().unwrap();
+    assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
+    let permissions = fs::metadata(node.base()).unwrap().permissions();
+    assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
+    node.execute("a", "57-0", RELEASE).unwrap();
+    assert!(node.mount_point("a").join("made").exists(), "it has another user");
+    // A failed mount reports its cause, and leaves no files.
+    let wrong_key = sshd.read("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
+    let error = mount("b", "59-0", share.path(), &wrong_key).unwrap_err();
     assert!(error.contains("host_key must be the server's key"), "{error}");
     let error = mount("c", "59-0", &share.path().join("none"), &key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
     assert!(!node.base().join("b").exists() && !node.base().join("c").exists());
-    node.touch("a", "58-0", LET_GO).unwrap();
+    node.execute("a", "58-0", RELEASE).unwrap();
     assert!(!node.base().exists());
-    node.touch("a", "58-0", LET_GO).unwrap();
+    node.execute("a", "58-0", RELEASE).unwrap();
 }
 
-/// What waits for a mount can be made to fail, again and again, while a job has it.
+/// Pending I/O can be failed repeatedly while a job has the mount.
 #[test]
-fn a_mount_stays_when_its_waits_are_ended_as_root() {
+fn failing_pending_io_keeps_the_mount_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let directory = tempfile::tempdir().unwrap();
-    let [at, place] = ["at", "place"].map(|name| directory.path().join(name));
-    for path in [&at, &place] {
+    let [mount_point, job_path] = ["at", "place"].map(|name| directory.path().join(name));
+    for path in [&mount_point, &job_path] {
         fs::create_dir(path).unwrap();
     }
-    let run = |program: &str| Command::new(program).arg(&at).status().unwrap().success();
-    let tmpfs = Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&at).status().unwrap();
+    let run = |program: &str| Command::new(program).arg(&mount_point).status().unwrap().success();
+    let tmpfs =
+        Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&mount_point).status().unwrap();
     assert!(tmpfs.success());
-    let found = table::find(&at).unwrap().unwrap();
-    assert!(!table::is_shared(&found, &at).unwrap() && !table::is_in_job(&found, &at));
+    let entry = table::find(&mount_point).unwrap().unwrap();
+    assert!(
+        !table::is_shared(&entry, &mount_point).unwrap()
+            && !table::is_mounted_in_job(&entry, &mount_point)
+    );
     let mut job = Command::new("unshare");
     job.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && echo && exec cat"]);
-    let mut job =
-        job.args([&at, &place]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut job = job
+        .args([&mount_point, &job_path])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     std::io::Read::read_exact(job.stdout.as_mut().unwrap(), &mut [0]).unwrap();
     for _ in 0..2 {
-        force::fail_waits(&at).unwrap();
-        assert_eq!(table::find(&at).unwrap().as_ref(), Some(&found));
-        assert!(!table::is_shared(&found, &at).unwrap() && table::is_in_job(&found, &at));
+        force::fail_pending_io(&mount_point).unwrap();
+        assert_eq!(table::find(&mount_point).unwrap().as_ref(), Some(&entry));
+        assert!(
+            !table::is_shared(&entry, &mount_point).unwrap()
+                && table::is_mounted_in_job(&entry, &mount_point)
+        );
     }
     drop(job.stdin.take());
     job.wait().unwrap();
-    assert!(!table::is_in_job(&found, &at));
+    assert!(!table::is_mounted_in_job(&entry, &mount_point));
     assert!(run("umount"));
 }
 
-/// A server that stands still holds up whoever looks, and nobody who lets go of it.
+/// A hung server blocks readers, but not a forced unmount.
 #[test]
-fn a_share_that_hangs_is_let_go_as_root() {
+fn a_hung_share_can_be_force_unmounted_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let (sshd, share) = (Sshd::start(), tempfile::tempdir().unwrap());
+    let sshd = Sshd::start();
+    let share = tempfile::tempdir().unwrap();
     let node = Node { directory: tempfile::tempdir().unwrap() };
-    node.touch("a", "57-0", wanted(&sshd, share.path(), &sshd.host_key())).unwrap();
+    node.execute("a", "57-0", mount_task(&sshd, share.path(), &sshd.host_key())).unwrap();
     std::fs::write(share.path().join("file"), "").unwrap();
     sshd.freeze();
-    // Not the directory: for a moment that is there, and empty, after the share has gone.
-    let file = node.at("a").join("file");
-    let mut looks = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
-    node.touch("a", "57-0", Task::LetGo { is_forced: true }).unwrap();
-    assert!(!looks.wait().unwrap().success());
+    // List a file, not the directory: the empty mount point briefly exists after the unmount.
+    let file = node.mount_point("a").join("file");
+    let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
+    node.execute("a", "57-0", Task::LetGo { is_forced: true }).unwrap();
+    assert!(!blocked_reader.wait().unwrap().success());
     assert!(!node.base().exists());
 }

@@ -19,16 +19,16 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    /// Finds the pending uploads of the assignment in `home`, whose processes `pids` lists.
+    /// Finds the pending uploads of the assignment in `shim_dir`, whose processes `pids` lists.
     ///
     /// A small reported file may refer to others, so files outside the checkpoint count too, unless
     /// the job keeps them open, as it does with logs.
     pub fn find(
-        home: &Path,
+        shim_dir: &Path,
         checkpoint: Option<&Path>,
         pids: impl FnOnce() -> Vec<i32>,
     ) -> Uploads {
-        let bytes = fs::read(home.join(BINDS)).unwrap_or_default();
+        let bytes = fs::read(shim_dir.join(BINDS)).unwrap_or_default();
         let Ok(binds) = minicbor::decode::<Binds>(&bytes) else { return Uploads::default() };
         let mut dirty = Vec::new();
         for bind in binds.all.iter().filter(|bind| !bind.read_only) {
@@ -54,11 +54,13 @@ impl Uploads {
             if state.file_name().is_some_and(|name| name.to_string_lossy().starts_with(".yard-")) {
                 continue;
             }
-            let is_it = |path: &&PathBuf| {
-                let below = path.strip_prefix(&target);
-                below.is_ok_and(|below| below.file_name().is_some() && state.ends_with(below))
+            let matches_state = |path: &&PathBuf| {
+                let relative = path.strip_prefix(&target);
+                relative.is_ok_and(|relative| {
+                    relative.file_name().is_some() && state.ends_with(relative)
+                })
             };
-            match open.iter().find(is_it) {
+            match open.iter().find(matches_state) {
                 Some(path) if checkpoint.is_some_and(|checkpoint| path.starts_with(checkpoint)) => {
                     uploads.still_open = Some(path.clone());
                     uploads.pending.push((state, Value::Null));
@@ -109,14 +111,14 @@ fn modified_if_dirty(state: &Path) -> Option<Value> {
 }
 
 fn dirty_files(states: &Path) -> Vec<(PathBuf, Value)> {
-    let (mut directories, mut dirty) = (vec![states.to_path_buf()], Vec::new());
+    let mut directories = vec![states.to_path_buf()];
+    let mut dirty = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            match entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                true => directories.push(entry.path()),
-                false => {
-                    dirty.extend(modified_if_dirty(&entry.path()).map(|at| (entry.path(), at)))
-                }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                directories.push(entry.path());
+            } else if let Some(modified) = modified_if_dirty(&entry.path()) {
+                dirty.push((entry.path(), modified));
             }
         }
     }
@@ -137,9 +139,10 @@ mod tests {
     fn closed_files_are_awaited_and_an_open_log_is_not() {
         let states = tempfile::tempdir().unwrap();
         fs::create_dir_all(states.path().join("volume/bucket/ck")).unwrap();
-        let at = |name: &str| states.path().join("volume/bucket").join(name);
+        let state_path = |name: &str| states.path().join("volume/bucket").join(name);
         let set = |name: &str, dirty: bool, time: u32| {
-            fs::write(at(name), format!(r#"{{"ModTime": "{time}", "Dirty": {dirty}}}"#)).unwrap();
+            fs::write(state_path(name), format!(r#"{{"ModTime": "{time}", "Dirty": {dirty}}}"#))
+                .unwrap();
         };
         let find = |open: &str| {
             let dirty = dirty_files(states.path()).into_iter().map(|file| ("/data".into(), file));
@@ -150,7 +153,7 @@ mod tests {
         let mut uploads = find("/data/log");
         assert!(uploads.still_open.is_none() && !uploads.are_done());
         set("metrics", true, 2);
-        fs::write(at("ck/weights"), "").unwrap();
+        fs::write(state_path("ck/weights"), "").unwrap();
         assert!(!uploads.are_done(), "a state that is being rewritten proves nothing");
         set("ck/weights", false, 1);
         assert!(uploads.are_done());

@@ -1,16 +1,16 @@
-//! The process that mounts a volume, or lets go of it: `yard mount-volume`, with its order on
-//! standard input. What is wrong it says on standard error.
+//! `yard mount-volume`, the helper process that mounts, probes, flushes or releases a volume. It
+//! reads its order from stdin, and writes errors to stderr.
 //!
-//! Whoever mounts or unmounts holds the lock of the volume, and lets it go with its life. A use is
-//! written down before, so that nobody takes the directory away meanwhile. Whoever asks the server
-//! holds none: it may hang.
+//! A helper that mounts or unmounts holds the volume's lock, which is released when it exits. It
+//! records its use before it takes the lock, so that no other helper removes the directory
+//! meanwhile. Probes and flushes hold no lock, since they may hang.
 
 use super::bind::Failure;
 use super::client_log::{self, LOG};
 use super::force;
-use super::kind::{self, Call};
+use super::kind::{self, PreparedClient};
 use super::running::{RUNNING, Running};
-use super::table::{self, Mounted};
+use super::table::{self, MountEntry};
 use crate::proxy::Proxy;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -25,20 +25,20 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::{cgroup, process};
 use yard_core::launch::MountSpec;
 
-/// Mounts that may lie above each other, after clients that died.
-const LAYERS_MAX: usize = 8;
-/// The file that says what a volume is.
-pub const WHAT: &str = "what";
+/// The limit on mounts stacked on one mount point, which dead clients may leave behind.
+const STACKED_MOUNTS_MAX: usize = 8;
+/// The file that holds a volume's spec.
+pub const SPEC_FILE: &str = "what";
 /// The problem of a volume whose server does not respond.
-pub const SILENT: &str = "does not answer";
+pub const UNRESPONSIVE: &str = "does not answer";
 /// The problem of a volume whose server rejects its key.
 pub(super) const REJECTED: &str = "refuses its credentials";
-/// Between two looks whether a client is done.
-const LOOK: Duration = Duration::from_millis(5);
-/// How long whoever takes a mount away by force waits for others. They may hang with it.
-const LOCK_MAX: Duration = Duration::from_secs(1);
+/// How often to check whether a client has mounted, or a lock is free.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a forced unmount waits for the volume's lock, whose holder may hang.
+const FORCED_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is to be done.
+/// A request to the helper.
 #[derive(Clone, Encode, Decode)]
 pub struct Order {
     /// The directory of the volume.
@@ -55,21 +55,20 @@ pub struct Order {
 /// An operation on a volume.
 #[derive(Clone, Encode, Decode)]
 pub enum Task {
-    /// It is used, and mounted if it is not yet.
+    /// Records a use, and mounts the volume if it is not mounted yet.
     #[n(0)]
     Mount(#[n(0)] Box<MountRequest>),
-    /// It is not used any more, and unmounted with the last use.
+    /// Removes a use, and unmounts the volume if that was the last.
     #[n(1)]
     LetGo {
-        /// Without its server, which does not answer.
+        /// Unmounts without contacting the server, which does not respond.
         #[n(0)]
         is_forced: bool,
     },
-    /// Whether its server answers, and which room it tells of: a [`Capacity`] on standard output,
-    /// if it is mounted.
+    /// Checks that the server responds. Prints a [`Capacity`] to stdout if the volume is mounted.
     #[n(2)]
-    Look,
-    /// All that was written is handed to its server.
+    Probe,
+    /// Flushes all writes to the server.
     #[n(3)]
     Flush,
     /// Passes a new value of its secret to its client.
@@ -77,7 +76,7 @@ pub enum Task {
     Reload(#[n(0)] String),
 }
 
-/// Bytes of a volume, and how many of them are free.
+/// The size of a volume and its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// The total size in bytes.
@@ -87,14 +86,14 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// What a look wrote.
+    /// Parses the output of a probe.
     pub fn read(text: &str) -> Option<Capacity> {
         let (bytes, free) = text.trim().split_once(' ')?;
         Some(Capacity { bytes: bytes.parse().ok()?, free: free.parse().ok()? })
     }
 }
 
-/// What is mounted, and for whom.
+/// The volume to mount, and the user to mount it for.
 #[derive(Clone, Encode, Decode)]
 pub struct MountRequest {
     /// The volume as the job specifies it.
@@ -103,13 +102,14 @@ pub struct MountRequest {
     /// User and group of the job.
     #[n(1)]
     pub owner: (u32, u32),
-    /// What its secret holds.
+    /// The value of the volume's secret.
     #[n(2)]
     pub credentials: Option<String>,
-    /// Control groups that clients live in: outside of the agent's unit, which they outlive.
+    /// The cgroups for the client. They are outside the agent's systemd unit, which clients
+    /// outlive.
     #[n(3)]
     pub groups: Vec<String>,
-    /// Where a client may keep what its server does not have yet: on the disk of the agent.
+    /// The path prefix of the client's write-back cache, on the agent's disk.
     #[n(4)]
     #[cbor(default)]
     pub cache: String,
@@ -121,16 +121,17 @@ pub struct MountRequest {
     pub proxy: Option<Proxy>,
 }
 
-/// Runs it. The argument is how many seconds it may take: whoever waits for it may be killed.
+/// The entry point of `yard mount-volume`. The argument is a time limit in seconds, which the
+/// helper enforces itself in case the agent dies.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     if let Some(seconds) = arguments.next().and_then(|text| text.parse().ok()) {
-        end_within(Duration::from_secs(seconds));
+        kill_self_after(Duration::from_secs(seconds));
     }
     let mut bytes = Vec::new();
     let read = io::stdin().read_to_end(&mut bytes).map_err(|error| error.to_string());
     let order = read.and_then(|_| minicbor::decode(&bytes).map_err(|error| error.to_string()));
-    match order.map_err(Failure::from).and_then(|order: Order| order.carry_out()) {
+    match order.map_err(Failure::from).and_then(|order: Order| order.execute()) {
         Ok(Some(Capacity { bytes, free })) => {
             println!("{bytes} {free}");
             ExitCode::SUCCESS
@@ -143,34 +144,34 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Ends this process by then, and a client that has not gone into the background.
-fn end_within(time: Duration) {
-    let end = move || {
-        std::thread::sleep(time);
-        // All of our process group.
+/// Kills this process after `delay`, along with a client that has not daemonized.
+fn kill_self_after(delay: Duration) {
+    let kill_group = move || {
+        std::thread::sleep(delay);
+        // Pid 0 is this process group.
         process::send(0, nix::libc::SIGKILL);
     };
-    // Without a thread it is ended by whoever waits for it.
-    let _ = std::thread::Builder::new().name("yard-end".into()).spawn(end);
+    // If the thread cannot be spawned, the agent's own timeout still applies.
+    let _ = std::thread::Builder::new().name("yard-end".into()).spawn(kill_group);
 }
 
 impl Order {
-    pub(super) fn carry_out(&self) -> Result<Option<Capacity>, Failure> {
+    pub(super) fn execute(&self) -> Result<Option<Capacity>, Failure> {
         let volume = Volume { directory: Path::new(&self.directory) };
         match &self.task {
-            Task::Mount(wanted) => {
-                let mounted = volume.mount(&self.user, wanted);
+            Task::Mount(request) => {
+                let mounted = volume.mount(&self.user, request);
                 if mounted.is_err() {
-                    // What is half done goes, unless others use it.
-                    let _ = volume.let_go(&self.user, false);
+                    // Clean up the partial mount, unless the volume has other users.
+                    let _ = volume.release(&self.user, false);
                 }
                 mounted.map(|()| None)
             }
             Task::LetGo { is_forced } => {
-                volume.let_go(&self.user, *is_forced)?;
+                volume.release(&self.user, *is_forced)?;
                 Ok(None)
             }
-            Task::Look => Ok(volume.ask()?),
+            Task::Probe => Ok(volume.probe()?),
             Task::Flush => {
                 volume.flush()?;
                 Ok(None)
@@ -192,17 +193,17 @@ impl<'a> Volume<'a> {
         Volume { directory }
     }
 
-    /// Where it is mounted.
-    pub(super) fn at(self) -> PathBuf {
+    /// The path at which the volume is mounted.
+    pub(super) fn mount_point(self) -> PathBuf {
         self.directory.join("at")
     }
 
-    /// A file beside it.
+    /// The path of a file in the volume's directory, next to the mount point.
     pub(super) fn file(self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// Writes a file that its client reads, for root alone. Returns its path.
+    /// Writes a file for the client that only root can read. Returns its path.
     pub(super) fn write(self, name: &str, text: &str) -> Result<String, String> {
         let path = self.directory.join(name);
         let mut options = OpenOptions::new();
@@ -214,23 +215,24 @@ impl<'a> Volume<'a> {
 
     /// Like [`Volume::write`], but atomically, for a file that another process may be reading.
     pub(super) fn replace(self, name: &str, bytes: impl AsRef<[u8]>) -> Result<String, String> {
-        let (path, part) = (self.file(name), self.file(&format!("{name}.part")));
+        let path = self.file(name);
+        let temp_path = self.file(&format!("{name}.part"));
         let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&part);
+        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path);
         let written = file.and_then(|mut file| file.write_all(bytes.as_ref()));
-        written.and_then(|()| fs::rename(part, &path)).map_err(io_message("write", &path))?;
+        written.and_then(|()| fs::rename(temp_path, &path)).map_err(io_message("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    fn mount(self, user: &str, wanted: &MountRequest) -> Result<(), Failure> {
-        wanted.groups.iter().for_each(|at| drop(cgroup::enter(Path::new(at))));
+    fn mount(self, user: &str, request: &MountRequest) -> Result<(), Failure> {
+        request.groups.iter().for_each(|group| drop(cgroup::enter(Path::new(group))));
         let is_new_user = !self.file(&format!("uses/{user}")).exists();
         {
-            let _all = self.lock_all()?;
+            let _base_lock = self.lock_base()?;
             make_base(self.base())?;
             make_dir(self.directory).map_err(io_message("make", self.directory))?;
-            for path in [self.at(), self.directory.join("uses")] {
-                // Nobody looks at one that is there: its server may not answer.
+            for path in [self.mount_point(), self.directory.join("uses")] {
+                // Do not stat an existing mount point: its server may hang.
                 match DirBuilder::new().mode(0o700).create(&path) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                         return Err(io_message("make", &path)(error).into());
@@ -238,14 +240,14 @@ impl<'a> Volume<'a> {
                     _ => {}
                 }
             }
-            self.write(&format!("uses/{user}"), &wanted.spec.target)?;
-            let spec = minicbor::to_vec(&wanted.spec).expect("writing to memory does not fail");
-            self.replace(WHAT, spec)?;
+            self.write(&format!("uses/{user}"), &request.spec.target)?;
+            let spec = minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
+            self.replace(SPEC_FILE, spec)?;
         }
-        let _own = self.lock()?;
+        let _volume_lock = self.lock()?;
         if self.is_mounted()? {
-            // One whose client died is a mount that answers with an error.
-            if self.probe().is_ok() {
+            // A mount whose client has died fails every call, and must be replaced.
+            if self.check_client().is_ok() {
                 if is_new_user {
                     self.mark_log_start(user)?;
                     kind::forget_directories(self);
@@ -254,19 +256,21 @@ impl<'a> Volume<'a> {
             }
             self.unmount(true)?;
         }
-        let call = kind::call(wanted, self)?;
-        let pid = self.run(&call)?;
-        self.replace(RUNNING, call.record(wanted, pid).to_bytes())?;
+        let client = kind::prepare_client(request, self)?;
+        let pid = self.start_client(&client)?;
+        self.replace(RUNNING, client.record(request, pid).to_bytes())?;
         self.mark_log_start(user)?;
-        let found = table::find(&self.at()).map_err(io_message("read", &self.at()))?;
-        let options = found
+        let entry =
+            table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))?;
+        let options = entry
             .ok_or_else(|| "the mount client reported success, but nothing is mounted".to_string())?
             .options;
-        match ["nosuid", "nodev"].iter().find(|name| !options.iter().any(|one| one == *name)) {
+        match ["nosuid", "nodev"].iter().find(|name| !options.iter().any(|option| option == *name))
+        {
             None => Ok(()),
             Some(name) => Err(format!(
                 "{} mounted the volume without the required option {name}",
-                call.program()
+                client.program()
             )
             .into()),
         }
@@ -274,7 +278,7 @@ impl<'a> Volume<'a> {
 
     /// Records that the errors which the client has logged so far do not concern `user`.
     fn mark_log_start(self, user: &str) -> Result<(), String> {
-        let length = fs::metadata(self.file(LOG)).map_or(0, |found| found.len());
+        let length = fs::metadata(self.file(LOG)).map_or(0, |metadata| metadata.len());
         let path = client_log::start_file(self.directory, user);
         fs::write(&path, length.to_string()).map_err(io_message("write", &path))
     }
@@ -287,7 +291,7 @@ impl<'a> Volume<'a> {
     /// Passes a new key to the client. The lock prevents writes to a directory that is being
     /// removed.
     fn reload(self, secret: &str) -> Result<(), Failure> {
-        let _own = self.lock()?;
+        let _volume_lock = self.lock()?;
         let unsupported = || "the client cannot reload it".to_string();
         let running = self.running().ok_or_else(unsupported)?;
         let reload = kind::reload_of(&running, secret).ok_or_else(unsupported)?;
@@ -298,44 +302,54 @@ impl<'a> Volume<'a> {
     }
 
     /// Starts the client, and waits until the volume is mounted. Returns the client's process id.
-    fn run(self, call: &Call) -> Result<u32, Failure> {
+    fn start_client(self, client: &PreparedClient) -> Result<u32, Failure> {
         let path = self.file(LOG);
         // Other users of a mount whose client died keep their offsets in the log.
-        let start = fs::metadata(&path).map_or(0, |found| found.len());
+        let start = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
         let log = log.map_err(io_message("open", &path))?;
         let errors = log.try_clone().map_err(io_message("open", &path))?;
-        let mut command = kind::command(call.program(), &call.start.words, &call.start.variables);
-        // A pipe would be open for as long as the daemon lives.
+        let mut command =
+            kind::command(client.program(), &client.invocation.args, &client.invocation.variables);
+        // Log to a file: a pipe would stay open for as long as the client's daemon runs.
         command.stdout(log).stderr(errors);
-        let failed = |error| format!("{}: {error}", call.program());
+        let failed = |error| format!("{}: {error}", client.program());
         let mut process = command.spawn().map_err(failed)?;
-        // One that stays in the foreground is done when the mount answers.
-        let is_done = loop {
+        // A foreground client is ready when its mount responds.
+        let is_ready = loop {
             match process.try_wait().map_err(failed)? {
-                // A custom one may do either.
-                Some(status) => break status.success() && (!call.stays() || self.is_mounted()?),
-                None if call.stays() && self.is_mounted()? && self.probe().is_ok() => break true,
-                None => std::thread::sleep(LOOK),
+                // A custom program may either stay in the foreground or daemonize.
+                Some(status) => {
+                    break status.success()
+                        && (!client.stays_in_foreground() || self.is_mounted()?);
+                }
+                None if client.stays_in_foreground()
+                    && self.is_mounted()?
+                    && self.check_client().is_ok() =>
+                {
+                    break true;
+                }
+                None => std::thread::sleep(POLL_INTERVAL),
             }
         };
-        if is_done {
+        if is_ready {
             return Ok(process.id());
         }
-        Err(call.failure(&client_log::read_from(self.directory, start)))
+        Err(client.failure(&client_log::read_from(self.directory, start)))
     }
 
-    fn let_go(self, user: &str, is_forced: bool) -> Result<(), String> {
+    fn release(self, user: &str, is_forced: bool) -> Result<(), String> {
         if !self.directory.exists() {
             return Ok(());
         }
-        let _own = match is_forced {
-            true => self.lock_soon(),
-            false => match self.lock() {
-                // Somebody else has removed all of it meanwhile.
+        let _volume_lock = if is_forced {
+            self.lock_with_timeout()
+        } else {
+            match self.lock() {
+                // Another helper has removed the volume meanwhile.
                 Err(_) if !self.directory.exists() => return Ok(()),
                 locked => Some(locked?),
-            },
+            }
         };
         let _ = fs::remove_file(self.directory.join("uses").join(user));
         let _ = fs::remove_file(client_log::start_file(self.directory, user));
@@ -344,56 +358,60 @@ impl<'a> Volume<'a> {
         }
         self.unmount(is_forced)?;
         if !is_forced {
-            // It may take a while, and nobody else mounts this one meanwhile.
+            // This may take long, so do it while only this volume is locked.
             kind::remove_cache(self).map_err(io_message("remove the cache of", self.directory))?;
         }
-        let _all = self.lock_all()?;
-        // Somebody may have come meanwhile, and waits for the lock.
+        let _base_lock = self.lock_base()?;
+        // Another helper may have recorded a use meanwhile, and be waiting for the lock.
         if !self.is_used() && !self.is_mounted()? {
             self.remove().map_err(io_message("remove", self.directory))?;
         }
         Ok(())
     }
 
-    /// Whether its client lives.
-    fn probe(self) -> Result<(), String> {
-        let found = nix::sys::statvfs::statvfs(&self.at());
-        found.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
+    /// Checks that the mount's client is alive.
+    fn check_client(self) -> Result<(), String> {
+        let stats = nix::sys::statvfs::statvfs(&self.mount_point());
+        stats.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
     }
 
-    /// Asks its server for something. None: it is not mounted.
-    fn ask(self) -> Result<Option<Capacity>, String> {
-        let Some(mounted) = table::find(&self.at()).map_err(io_message("read", &self.at()))? else {
+    /// Sends a request to the server. Returns `None` if the volume is not mounted.
+    fn probe(self) -> Result<Option<Capacity>, String> {
+        let Some(mounted) =
+            table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))?
+        else {
             return Ok(None);
         };
         client_log::trim(self.directory);
-        match self.answer(&mounted) {
-            // Somebody let go of it meanwhile.
+        match self.query_server(&mounted) {
+            // The volume was unmounted meanwhile.
             Err(_) if !self.is_mounted()? => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     }
 
-    fn answer(self, mounted: &Mounted) -> Result<Capacity, String> {
-        let found = nix::sys::statvfs::statvfs(&self.at());
-        let found = found.map_err(|errno| away(errno.into(), mounted))?;
+    fn query_server(self, mounted: &MountEntry) -> Result<Capacity, String> {
+        let stats = nix::sys::statvfs::statvfs(&self.mount_point());
+        let stats = stats.map_err(|errno| describe_problem(errno.into(), mounted))?;
         // Many clients answer `statvfs` without their server.
         match self.running().filter(|running| running.check.is_some()) {
             Some(running) => kind::probe_server(&running)?,
             None => self.look_up_new_name(mounted)?,
         }
-        let size = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-        Ok(Capacity { bytes: size(found.blocks()), free: size(found.blocks_available()) })
+        let size = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+        Ok(Capacity { bytes: size(stats.blocks()), free: size(stats.blocks_available()) })
     }
 
     /// Looks up a name that no client can have cached.
-    fn look_up_new_name(self, mounted: &Mounted) -> Result<(), String> {
+    fn look_up_new_name(self, mounted: &MountEntry) -> Result<(), String> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let name = format!(".yard-look-{}-{now}", std::process::id());
-        match fs::symlink_metadata(self.at().join(name)) {
+        match fs::symlink_metadata(self.mount_point().join(name)) {
             // s3fs shows each name for which it gets status 403 as an existing file.
             Ok(_) if mounted.kind == "fuse.s3fs" => Err(REJECTED.into()),
-            Err(error) if !is_answer(&error, mounted) => Err(away(error, mounted)),
+            Err(error) if !is_healthy_response(&error, mounted) => {
+                Err(describe_problem(error, mounted))
+            }
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -404,9 +422,10 @@ impl<'a> Volume<'a> {
                 "the volume was already unmounted because its server did not respond".into()
             );
         }
-        let opened = File::open(self.at()).map_err(io_message("open", &self.at()))?;
+        let opened =
+            File::open(self.mount_point()).map_err(io_message("open", &self.mount_point()))?;
         let synced = nix::unistd::syncfs(&opened);
-        synced.map_err(|errno| io_message("write to", &self.at())(errno.into()))?;
+        synced.map_err(|errno| io_message("write to", &self.mount_point())(errno.into()))?;
         kind::flush(self);
         Ok(())
     }
@@ -417,24 +436,26 @@ impl<'a> Volume<'a> {
     }
 
     fn is_mounted(self) -> Result<bool, String> {
-        Ok(table::find(&self.at()).map_err(io_message("read", &self.at()))?.is_some())
+        Ok(table::find(&self.mount_point())
+            .map_err(io_message("read", &self.mount_point()))?
+            .is_some())
     }
 
-    /// Takes away its files, each by its name: nothing is ever removed below a mount.
+    /// Deletes the volume's files one by one, so that nothing is ever deleted inside a mount.
     fn remove(self) -> io::Result<()> {
         kind::remove_cache(self)?;
-        fs::remove_dir(self.at())?;
+        fs::remove_dir(self.mount_point())?;
         fs::remove_dir(self.directory.join("uses"))?;
         for entry in fs::read_dir(self.directory)? {
             fs::remove_file(entry?.path())?;
         }
         fs::remove_dir(self.directory)?;
-        // With the last volume goes the place of all.
+        // After the last volume, remove the base directory too.
         if fs::read_dir(self.base())?.next().is_none() {
-            // Our own lock is a file of it.
+            // Detach lazily, since this process still has its lock file open there.
             umount2(self.base(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
             fs::remove_dir(self.base())?;
-            // Whoever waits for the lock finds that it is gone, and makes all of it anew.
+            // A helper that waits for this lock notices the removal, and creates everything again.
             fs::remove_file(self.base().with_extension("lock"))?;
             let _ = self.base().parent().map(fs::remove_dir);
         }
@@ -442,57 +463,61 @@ impl<'a> Volume<'a> {
     }
 
     fn unmount(self, is_forced: bool) -> Result<(), String> {
-        let at = self.at();
-        for _ in 0..LAYERS_MAX {
-            let Some(found) = table::find(&at).map_err(io_message("read", &at))? else {
+        let mount_point = self.mount_point();
+        for _ in 0..STACKED_MOUNTS_MAX {
+            let Some(entry) =
+                table::find(&mount_point).map_err(io_message("read", &mount_point))?
+            else {
                 return Ok(());
             };
             if is_forced {
-                force::detach(&at, &found, self.is_used())?;
+                force::detach(&mount_point, &entry, self.is_used())?;
                 continue;
             }
-            let done = match umount2(&at, MntFlags::UMOUNT_NOFOLLOW) {
-                // Somebody looks into it: it goes with them.
-                Err(Errno::EBUSY) => umount2(&at, MntFlags::MNT_DETACH),
-                done => done,
+            let result = match umount2(&mount_point, MntFlags::UMOUNT_NOFOLLOW) {
+                // A process is using the mount. The detached mount disappears once it is done.
+                Err(Errno::EBUSY) => umount2(&mount_point, MntFlags::MNT_DETACH),
+                result => result,
             };
-            done.map_err(|errno| io_message("unmount", &at)(errno.into()))?;
+            result.map_err(|errno| io_message("unmount", &mount_point)(errno.into()))?;
         }
-        Err(format!("cannot unmount {}: too many stacked mounts", at.display()))
+        Err(format!("cannot unmount {}: too many stacked mounts", mount_point.display()))
     }
 
-    /// The place of all volumes.
+    /// The parent directory of all volumes.
     fn base(self) -> &'a Path {
         self.directory.parent().unwrap_or(self.directory)
     }
 
-    /// Held by whoever mounts it, looks whether it is there, or unmounts it.
+    /// Takes the volume's lock, which guards mounting, unmounting and the check for an existing
+    /// mount.
     fn lock(self) -> Result<File, String> {
         let path = self.directory.join("lock");
         lock(&path).map_err(io_message("lock", &path))
     }
 
-    /// The same, unless somebody hangs with it. Otherwise what is taken away might be what another
-    /// one has just found there.
-    fn lock_soon(self) -> Option<File> {
-        let (path, end) = (self.directory.join("lock"), Instant::now() + LOCK_MAX);
+    /// Takes the volume's lock, unless its holder hangs. Without the lock, a forced unmount might
+    /// remove a mount that another helper has just decided to use.
+    fn lock_with_timeout(self) -> Option<File> {
+        let path = self.directory.join("lock");
+        let deadline = Instant::now() + FORCED_LOCK_TIMEOUT;
         loop {
             let file = open_lock(&path).ok()?;
             match file.try_lock() {
-                Ok(()) if is_there(&path, &file) => return Some(file),
-                _ if Instant::now() > end => return None,
-                _ => std::thread::sleep(LOOK),
+                Ok(()) if is_same_file(&path, &file) => return Some(file),
+                _ if Instant::now() > deadline => return None,
+                _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
-    /// Held for a moment, by whoever makes or removes directories.
-    fn lock_all(self) -> Result<File, String> {
+    /// Takes the lock of all volumes, which is held briefly to create or remove directories.
+    fn lock_base(self) -> Result<File, String> {
         let path = self.base().with_extension("lock");
         loop {
             path.parent().map_or(Ok(()), make_dir).map_err(io_message("make", &path))?;
             match lock(&path) {
-                // Whoever had the last volume has removed the directory meanwhile.
+                // The last volume's user has removed the directory meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 locked => return locked.map_err(io_message("lock", &path)),
             }
@@ -500,52 +525,52 @@ impl<'a> Volume<'a> {
     }
 }
 
-/// Whether this comes from a server that is well: root may be nobody there.
-fn is_answer(error: &io::Error, mounted: &Mounted) -> bool {
+/// Whether a lookup error comes from a healthy server. A denial may, since servers can squash root.
+fn is_healthy_response(error: &io::Error, mounted: &MountEntry) -> bool {
     match error.kind() {
         io::ErrorKind::NotFound => true,
-        io::ErrorKind::PermissionDenied => !mounted.is_of_user(),
+        io::ErrorKind::PermissionDenied => !mounted.is_single_user(),
         _ => false,
     }
 }
 
-/// What is wrong with a volume, as it is read behind its source.
-fn away(error: io::Error, mounted: &Mounted) -> String {
+/// Describes a volume's problem, as a phrase that follows the name of its source.
+fn describe_problem(error: io::Error, mounted: &MountEntry) -> String {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOTCONN | Errno::ECONNABORTED) => "has lost its client".into(),
         Some(Errno::ESTALE) => "has a stale file handle".into(),
-        Some(Errno::EACCES | Errno::EPERM) if mounted.is_of_user() => REJECTED.into(),
-        Some(Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::EHOSTUNREACH) => SILENT.into(),
+        Some(Errno::EACCES | Errno::EPERM) if mounted.is_single_user() => REJECTED.into(),
+        Some(Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::EHOSTUNREACH) => UNRESPONSIVE.into(),
         Some(errno) => format!("fails: {}", errno.desc()),
         None => format!("fails: {error}"),
     }
 }
 
-/// Makes the place of all volumes: a file system in memory. What is unmounted there is unmounted in
-/// the namespaces of all jobs, which would keep it otherwise.
-fn make_base(at: &Path) -> Result<(), String> {
-    make_dir(at).map_err(io_message("make", at))?;
-    if table::find(at).map_err(io_message("read", at))?.is_some() {
+/// Creates the base directory of all volumes: a tmpfs with shared propagation, so that an unmount
+/// there reaches the namespaces of all jobs, which would otherwise keep the mount.
+fn make_base(base: &Path) -> Result<(), String> {
+    make_dir(base).map_err(io_message("make", base))?;
+    if table::find(base).map_err(io_message("read", base))?.is_some() {
         return Ok(());
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     let options = Some("mode=0700,size=16m");
-    let made = mount(Some("tmpfs"), at, Some("tmpfs"), flags, options);
+    let result = mount(Some("tmpfs"), base, Some("tmpfs"), flags, options);
     const NONE: Option<&str> = None;
-    let made = made.and_then(|()| mount(NONE, at, NONE, MsFlags::MS_SHARED, NONE));
-    made.map_err(|errno| io_message("mount", at)(errno.into()))
+    let result = result.and_then(|()| mount(NONE, base, NONE, MsFlags::MS_SHARED, NONE));
+    result.map_err(|errno| io_message("mount", base)(errno.into()))
 }
 
 fn make_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Waits for the lock of a file that others may remove.
+/// Waits for the lock of a file that other helpers may remove.
 fn lock(path: &Path) -> io::Result<File> {
     loop {
         let file = open_lock(path)?;
         file.lock()?;
-        if is_there(path, &file) {
+        if is_same_file(path, &file) {
             return Ok(file);
         }
     }
@@ -555,13 +580,13 @@ fn open_lock(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-/// Whether a file is still the one of this name.
-fn is_there(path: &Path, file: &File) -> bool {
-    let inode = |found: io::Result<fs::Metadata>| found.map(|found| found.ino()).ok();
-    inode(file.metadata()).is_some_and(|own| inode(fs::metadata(path)) == Some(own))
+/// Whether `path` still refers to the open file.
+fn is_same_file(path: &Path, file: &File) -> bool {
+    let inode = |metadata: io::Result<fs::Metadata>| metadata.map(|metadata| metadata.ino()).ok();
+    inode(file.metadata()).is_some_and(|open_inode| inode(fs::metadata(path)) == Some(open_inode))
 }
 
-pub(super) fn io_message(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+pub(super) fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
-    move |error| format!("cannot {what} {}: {error}", path.display())
+    move |error| format!("cannot {action} {}: {error}", path.display())
 }

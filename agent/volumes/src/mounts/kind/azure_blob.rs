@@ -1,8 +1,9 @@
-//! Containers of Azure Blob Storage, by `blobfuse2`, or `rclone`.
+//! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
-use super::Whose::{Node, Volume as OfVolume};
+use super::Blame::{Node, Volume as OfVolume};
 use super::{
-    Client, Kind, Start, cache, cache_time_s, mistake, of_owner, one_line, option, rclone,
+    Client, Invocation, Kind, cache, cache_time_s, config_error, one_line, option, owner_options,
+    rclone,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
@@ -16,11 +17,11 @@ pub(super) static KIND: Kind = Kind {
         Client {
             program: BLOBFUSE,
             package: "blobfuse2",
-            beside: &[],
-            writes: true,
-            stays: true,
-            start: by_blobfuse,
-            fixes: &[
+            needs_one_of: &[],
+            supports_writes: true,
+            stays_in_foreground: true,
+            invocation: blobfuse_invocation,
+            known_errors: &[
                 ("AuthenticationFailed", OfVolume, "the key or token in the secret is wrong"),
                 (
                     "AuthorizationFailure",
@@ -32,38 +33,39 @@ pub(super) static KIND: Kind = Kind {
                 ("connection refused", Node, "no server is listening at that address"),
             ],
         },
-        rclone::client(by_rclone),
+        rclone::client(rclone_invocation),
     ],
 };
 
 pub(super) const BLOBFUSE: &str = "blobfuse2";
 
 /// The published account and key of Azure's storage emulators.
-const EMULATED: (&str, &str) = (
+const EMULATOR_CREDENTIALS: (&str, &str) = (
     "devstoreaccount1",
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==",
 );
 
-/// What lies where.
-struct Place<'a> {
+/// The address of a container, and its credentials.
+struct Location<'a> {
     account: &'a str,
     container: &'a str,
     endpoint: String,
-    /// The key of the account, or a token.
+    /// The account key or a SAS token.
     secret: &'a str,
     is_token: bool,
 }
 
-fn place(wanted: &MountRequest) -> Result<Place<'_>, Failure> {
-    let parts = wanted.spec.source.split_once('/');
-    let (account, container) = parts.ok_or_else(|| mistake("write ACCOUNT/CONTAINER"))?;
-    let given = option(wanted, "endpoint").map(str::to_string);
-    let secret = wanted.credentials.as_deref().unwrap_or_default();
+fn parse_location(request: &MountRequest) -> Result<Location<'_>, Failure> {
+    let parts = request.spec.source.split_once('/');
+    let (account, container) = parts.ok_or_else(|| config_error("write ACCOUNT/CONTAINER"))?;
+    let custom_endpoint = option(request, "endpoint").map(str::to_string);
+    let secret = request.credentials.as_deref().unwrap_or_default();
     let secret = one_line(secret)?.trim_start_matches('?');
-    Ok(Place {
+    Ok(Location {
         account,
         container,
-        endpoint: given.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net")),
+        endpoint: custom_endpoint
+            .unwrap_or_else(|| format!("https://{account}.blob.core.windows.net")),
         secret,
         is_token: is_token(secret),
     })
@@ -77,18 +79,22 @@ pub(super) fn is_token(secret: &str) -> bool {
 /// Passes a new token to blobfuse2.
 pub(super) fn reload_blobfuse(
     _: &Running,
-    wanted: &MountRequest,
+    request: &MountRequest,
     volume: Volume<'_>,
 ) -> Result<(), Failure> {
-    write_config(wanted, volume, &cache::path(volume)?).map(drop)
+    write_config(request, volume, &cache::path(volume)?).map(drop)
 }
 
 /// Writes the configuration of blobfuse2, and returns its path.
-fn write_config(wanted: &MountRequest, volume: Volume<'_>, cache: &str) -> Result<String, Failure> {
-    let Place { account, container, endpoint, secret, is_token } = place(wanted)?;
+fn write_config(
+    request: &MountRequest,
+    volume: Volume<'_>,
+    cache: &str,
+) -> Result<String, Failure> {
+    let Location { account, container, endpoint, secret, is_token } = parse_location(request)?;
     let (mode, name) = if is_token { ("sas", "sas") } else { ("key", "account-key") };
-    let cache_time_s = cache_time_s(wanted).unwrap_or(5);
-    // In YAML, one quote within others is written twice.
+    let cache_time_s = cache_time_s(request).unwrap_or(5);
+    // YAML escapes a single quote by doubling it.
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     let text = format!(
         "components: [libfuse, file_cache, attr_cache, azstorage]\n\
@@ -106,42 +112,44 @@ fn write_config(wanted: &MountRequest, volume: Volume<'_>, cache: &str) -> Resul
     Ok(volume.replace("credentials", text)?)
 }
 
-/// A file is uploaded when it is closed.
-fn by_blobfuse(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let cache = cache::make(wanted, volume)?;
-    let config = write_config(wanted, volume, &cache)?;
-    let mut words = vec![
+/// blobfuse2 uploads a file when it is closed.
+fn blobfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let cache = cache::create(request, volume)?;
+    let config = write_config(request, volume, &cache)?;
+    let mut args = vec![
         "mount".into(),
-        volume.at().to_string_lossy().into_owned(),
+        volume.mount_point().to_string_lossy().into_owned(),
         format!("--config-file={config}"),
         format!("--default-working-dir={cache}"),
     ];
-    let own = ["--foreground=true", "--disable-version-check=true", "--log-type=silent"];
-    words.extend(own.map(String::from));
-    // That a name is not there is remembered by nobody: others may wait for it.
-    let shown =
+    let fixed = ["--foreground=true", "--disable-version-check=true", "--log-type=silent"];
+    args.extend(fixed.map(String::from));
+    // Do not cache negative lookups: a job may be waiting for a file from another node.
+    let fuse_options =
         ["allow_other", "umask=0077", "attr_timeout=5", "entry_timeout=5", "negative_timeout=0"];
-    let options = shown.map(String::from).into_iter().chain(of_owner(wanted));
-    words.extend(options.flat_map(|option| ["-o".into(), option]));
-    if wanted.spec.read_only {
-        words.push("--read-only=true".into());
+    let options = fuse_options.map(String::from).into_iter().chain(owner_options(request));
+    args.extend(options.flat_map(|option| ["-o".into(), option]));
+    if request.spec.read_only {
+        args.push("--read-only=true".into());
     }
-    Ok(Start { words, variables: vec![("HOME".into(), cache)], ..Start::default() })
+    Ok(Invocation { args, variables: vec![("HOME".into(), cache)], ..Invocation::default() })
 }
 
-fn by_rclone(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let Place { account, container, endpoint, secret, is_token } = place(wanted)?;
+fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let Location { account, container, endpoint, secret, is_token } = parse_location(request)?;
     let url = format!("{endpoint}/{container}?{secret}");
-    let mut store = vec![("type", "azureblob"), ("no_check_container", "true")];
+    let mut remote_config = vec![("type", "azureblob"), ("no_check_container", "true")];
     // The emulator mode works with all versions, but ignores the key.
-    let is_emulated = (account, secret) == EMULATED;
-    match is_token {
-        true => store.push(("sas_url", &url)),
-        false if is_emulated => store.push(("use_emulator", "true")),
-        false => store.extend([("account", account), ("key", secret)]),
+    let is_emulated = (account, secret) == EMULATOR_CREDENTIALS;
+    if is_token {
+        remote_config.push(("sas_url", &url));
+    } else if is_emulated {
+        remote_config.push(("use_emulator", "true"));
+    } else {
+        remote_config.extend([("account", account), ("key", secret)]);
     }
-    let custom_endpoint = option(wanted, "endpoint").filter(|_| !is_token);
-    store.extend(custom_endpoint.map(|url| ("endpoint", url)));
-    let start = rclone::start(wanted, volume, &store, container)?;
-    Ok(Start { has_key_and_endpoint: custom_endpoint.is_some() && !is_emulated, ..start })
+    let custom_endpoint = option(request, "endpoint").filter(|_| !is_token);
+    remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
+    let invocation = rclone::invocation(request, volume, &remote_config, container)?;
+    Ok(Invocation { has_key_and_endpoint: custom_endpoint.is_some() && !is_emulated, ..invocation })
 }

@@ -1,6 +1,8 @@
-//! Shares of Azure Files: SMB, with the name of the account as user, and its key as password.
+//! Azure Files shares, mounted over SMB with the account name as user and its key as password.
 
-use super::{Client, Kind, Start, mistake, of_owner, one_line, option, smb, words};
+use super::{
+    Client, Invocation, Kind, config_error, mount_args, one_line, option, owner_options, smb,
+};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -11,26 +13,26 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.cifs",
         package: "cifs-utils",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: smb::FIXES,
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: smb::KNOWN_ERRORS,
     }],
 };
 
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let parts = wanted.spec.source.split_once('/');
-    let (account, share) = parts.ok_or_else(|| mistake("write ACCOUNT/SHARE"))?;
-    let key = one_line(wanted.credentials.as_deref().unwrap_or_default())?;
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let parts = request.spec.source.split_once('/');
+    let (account, share) = parts.ok_or_else(|| config_error("write ACCOUNT/SHARE"))?;
+    let key = one_line(request.credentials.as_deref().unwrap_or_default())?;
     let mut options = smb::options(volume, Some((account, key)))?;
-    options.extend(of_owner(wanted));
-    // Its shares take nothing else from outside of their region.
+    options.extend(owner_options(request));
+    // From outside the share's region, Azure accepts only encrypted SMB 3.
     options.push("vers=3.1.1".into());
-    options.extend(option(wanted, "port").map(|port| format!("port={port}")));
-    let usual = format!("{account}.file.core.windows.net");
-    let host = option(wanted, "host").unwrap_or(&usual);
-    let mut words = words(wanted, volume, options);
-    words[0] = format!("//{host}/{share}");
-    Ok(words.into())
+    options.extend(option(request, "port").map(|port| format!("port={port}")));
+    let default_host = format!("{account}.file.core.windows.net");
+    let host = option(request, "host").unwrap_or(&default_host);
+    let mut args = mount_args(request, volume, options);
+    args[0] = format!("//{host}/{share}");
+    Ok(args.into())
 }

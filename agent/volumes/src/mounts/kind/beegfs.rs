@@ -1,7 +1,7 @@
-//! BeeGFS, by the kernel.
+//! BeeGFS, mounted by the kernel.
 
-use super::Whose::Node;
-use super::{Client, Kind, Start, option, words};
+use super::Blame::Node;
+use super::{Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,11 +12,11 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount",
         package: "beegfs-client",
-        beside: &[CONFIG],
-        writes: true,
-        stays: false,
-        start,
-        fixes: &[
+        needs_one_of: &[CONFIG],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: &[
             ("unknown filesystem", Node, "this node's kernel has no BeeGFS module"),
             (
                 "Can not open config",
@@ -28,15 +28,16 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-/// Where the client's package has it: with it, the node tells its servers that it is one of theirs.
+/// The default client configuration, with which the node authenticates to the servers.
 const CONFIG: &str = "/etc/beegfs/beegfs-client.conf";
 
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let config = option(wanted, "config").unwrap_or(CONFIG);
-    let options = vec![format!("cfgFile={config}"), format!("sysMgmtdHost={}", wanted.spec.source)];
-    let mut words = words(wanted, volume, options);
-    words[0] = "beegfs_nodev".into();
-    // It takes the helper of the client where there is one.
-    words.splice(0..0, ["-t", "beegfs"].map(String::from));
-    Ok(words.into())
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let config = option(request, "config").unwrap_or(CONFIG);
+    let options =
+        vec![format!("cfgFile={config}"), format!("sysMgmtdHost={}", request.spec.source)];
+    let mut args = mount_args(request, volume, options);
+    args[0] = "beegfs_nodev".into();
+    // `mount` uses the client's mount helper if one is installed.
+    args.splice(0..0, ["-t", "beegfs"].map(String::from));
+    Ok(args.into())
 }

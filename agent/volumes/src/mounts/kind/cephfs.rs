@@ -1,7 +1,7 @@
-//! Ceph file systems, by the kernel.
+//! CephFS, mounted by the kernel.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Kind, Start, one_line, option, words};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{Client, Invocation, Kind, mount_args, one_line, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,11 +12,11 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.ceph",
         package: "ceph-common",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: &[
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: &[
             ("error 13", OfVolume, "the file system rejected the volume's user and key"),
             ("error 1 ", OfVolume, "the file system rejected the volume's user and key"),
             ("error 2 ", OfVolume, "the file system has no such directory"),
@@ -25,13 +25,13 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-/// Without a secret, the key is that of the node's own keyring.
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
+/// Without a secret, the key comes from the node's own keyring.
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options = Vec::new();
-    options.extend(option(wanted, "user").map(|user| format!("name={user}")));
-    options.extend(option(wanted, "fs").map(|name| format!("fs={name}")));
-    if let Some(key) = &wanted.credentials {
+    options.extend(option(request, "user").map(|user| format!("name={user}")));
+    options.extend(option(request, "fs").map(|name| format!("fs={name}")));
+    if let Some(key) = &request.credentials {
         options.push(format!("secretfile={}", volume.write("credentials", one_line(key)?)?));
     }
-    Ok(words(wanted, volume, options).into())
+    Ok(mount_args(request, volume, options).into())
 }

@@ -1,7 +1,9 @@
-//! Buckets of Google Cloud Storage, by `gcsfuse`, or `rclone`.
+//! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Kind, Start, cache, cache_time_s, mistake, of_owner, option, rclone};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{
+    Client, Invocation, Kind, cache, cache_time_s, config_error, option, owner_options, rclone,
+};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -14,11 +16,11 @@ pub(super) static KIND: Kind = Kind {
         Client {
             program: "gcsfuse",
             package: "gcsfuse",
-            beside: rclone::MOUNTERS,
-            writes: true,
-            stays: true,
-            start: by_gcsfuse,
-            fixes: &[
+            needs_one_of: rclone::FUSE_HELPERS,
+            supports_writes: true,
+            stays_in_foreground: true,
+            invocation: gcsfuse_invocation,
+            known_errors: &[
                 ("bucket doesn't exist", OfVolume, "there is no such bucket"),
                 ("invalid_grant", OfVolume, "the service account in the secret is not valid"),
                 (
@@ -31,38 +33,38 @@ pub(super) static KIND: Kind = Kind {
                 ("connection refused", Node, "no server is listening at that address"),
             ],
         },
-        rclone::client(by_rclone),
+        rclone::client(rclone_invocation),
     ],
 };
 
-/// Who gives tokens for accounts of Google.
-const TOKENS: &str = "https://oauth2.googleapis.com/token";
-/// What is taken over of the file of an account.
-const ACCOUNT: [&str; 6] =
+/// Google's OAuth token endpoint.
+const TOKEN_URI: &str = "https://oauth2.googleapis.com/token";
+/// The fields that are copied from a service account file.
+const ACCOUNT_FIELDS: [&str; 6] =
     ["type", "project_id", "private_key_id", "private_key", "client_email", "client_id"];
 
-/// The service account in a secret, written anew. Other credentials of Google name files and
-/// addresses, which the client would read as root and send to whom they say.
-fn account(secret: &str) -> Result<String, Failure> {
-    let whole: Value = serde_json::from_str(secret).unwrap_or_default();
-    if whole["type"] != "service_account" {
-        return Err(mistake("the volume's secret must be a service account JSON file"));
+/// Rebuilds the secret's service account from known fields. Other Google credentials can name files
+/// and URLs, which would make the client read any file as root and send it anywhere.
+fn sanitize_account(secret: &str) -> Result<String, Failure> {
+    let original: Value = serde_json::from_str(secret).unwrap_or_default();
+    if original["type"] != "service_account" {
+        return Err(config_error("the volume's secret must be a service account JSON file"));
     }
-    let known = ACCOUNT.iter().filter(|name| whole[**name].is_string());
-    let mut own: Map<String, Value> =
-        known.map(|name| (name.to_string(), whole[*name].clone())).collect();
-    own.insert("token_uri".into(), TOKENS.into());
-    Ok(Value::Object(own).to_string())
+    let present = ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
+    let mut sanitized: Map<String, Value> =
+        present.map(|name| (name.to_string(), original[*name].clone())).collect();
+    sanitized.insert("token_uri".into(), TOKEN_URI.into());
+    Ok(Value::Object(sanitized).to_string())
 }
 
-/// A file is uploaded when it is closed. Who it is and what the machine is like is told to it: it
-/// would ask the machine's cloud.
-fn by_gcsfuse(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let (bucket, directory) = match wanted.spec.source.split_once('/') {
+/// gcsfuse uploads a file when it is closed. The credentials and the machine type are passed
+/// explicitly, since it would otherwise query the node's metadata service.
+fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let (bucket, directory) = match request.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
-        None => (&*wanted.spec.source, None),
+        None => (&*request.spec.source, None),
     };
-    let own = [
+    let fixed = [
         "--foreground",
         "--machine-type=other",
         "--implicit-dirs",
@@ -74,39 +76,41 @@ fn by_gcsfuse(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failur
         "--log-format=text",
         "-o=allow_other",
     ];
-    let mut words: Vec<String> = own.map(String::from).into();
-    words.extend(of_owner(wanted).into_iter().map(|option| format!("--{option}")));
-    words.push(format!("--metadata-cache-ttl-secs={}", cache_time_s(wanted).unwrap_or(5)));
-    words.push(format!("--temp-dir={}", cache::make(wanted, volume)?));
-    words.push(match &wanted.credentials {
-        Some(secret) => format!("--key-file={}", volume.write("credentials", &account(secret)?)?),
+    let mut args: Vec<String> = fixed.map(String::from).into();
+    args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
+    args.push(format!("--metadata-cache-ttl-secs={}", cache_time_s(request).unwrap_or(5)));
+    args.push(format!("--temp-dir={}", cache::create(request, volume)?));
+    args.push(match &request.credentials {
+        Some(secret) => {
+            format!("--key-file={}", volume.write("credentials", &sanitize_account(secret)?)?)
+        }
         None => "--anonymous-access".into(),
     });
-    words.extend(option(wanted, "endpoint").map(|url| format!("--custom-endpoint={url}")));
-    words.extend(directory.map(|directory| format!("--only-dir={directory}")));
-    if wanted.spec.read_only {
-        words.push("-o=ro".into());
+    args.extend(option(request, "endpoint").map(|url| format!("--custom-endpoint={url}")));
+    args.extend(directory.map(|directory| format!("--only-dir={directory}")));
+    if request.spec.read_only {
+        args.push("-o=ro".into());
     }
-    words.extend([bucket.to_string(), volume.at().to_string_lossy().into_owned()]);
-    Ok(words.into())
+    args.extend([bucket.to_string(), volume.mount_point().to_string_lossy().into_owned()]);
+    Ok(args.into())
 }
 
-fn by_rclone(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let account = match &wanted.credentials {
-        Some(secret) => Some(volume.write("account", &account(secret)?)?),
+fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let account = match &request.credentials {
+        Some(secret) => Some(volume.write("account", &sanitize_account(secret)?)?),
         None => None,
     };
-    // Access is that of the bucket, as Google advises: files have no lists of their own.
-    let mut store = vec![
+    // Use uniform bucket-level access, as Google recommends: objects have no ACLs.
+    let mut remote_config = vec![
         ("type", "google cloud storage"),
         ("bucket_policy_only", "true"),
         ("no_check_bucket", "true"),
         ("env_auth", "false"),
     ];
-    store.push(match &account {
+    remote_config.push(match &account {
         Some(path) => ("service_account_file", path),
         None => ("anonymous", "true"),
     });
-    store.extend(option(wanted, "endpoint").map(|url| ("endpoint", url)));
-    rclone::start(wanted, volume, &store, &wanted.spec.source)
+    remote_config.extend(option(request, "endpoint").map(|url| ("endpoint", url)));
+    rclone::invocation(request, volume, &remote_config, &request.spec.source)
 }

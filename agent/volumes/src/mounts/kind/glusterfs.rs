@@ -1,7 +1,7 @@
-//! Volumes of Gluster servers, by their own client.
+//! GlusterFS volumes, mounted with the native client.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Kind, Start, option, words};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,22 +12,22 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.glusterfs",
         package: "glusterfs-client",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: &[
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: &[
             ("failed to get the 'volume file'", OfVolume, "the server has no such volume"),
             ("subdirectory for mount", OfVolume, "the volume has no such directory"),
-            // It says no more of a server that is down.
+            // The client prints nothing more specific for a server that is down.
             ("Mounting glusterfs on", Node, "no Gluster server responds at that address"),
         ],
     }],
 };
 
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options = vec!["log-level=WARNING".into(), "log-file=/dev/stderr".into()];
-    let backup = option(wanted, "backup");
+    let backup = option(request, "backup");
     options.extend(backup.map(|server| format!("backup-volfile-servers={server}")));
-    Ok(words(wanted, volume, options).into())
+    Ok(mount_args(request, volume, options).into())
 }

@@ -1,7 +1,7 @@
-//! Lustre, by the kernel.
+//! Lustre, mounted by the kernel.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Kind, Start, option, words};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,11 +12,11 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.lustre",
         package: "lustre-client",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: &[
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: &[
             ("No such file or directory", OfVolume, "the servers have no such file system"),
             ("Is the MGS specification correct", OfVolume, "the servers have no such file system"),
             (
@@ -30,8 +30,8 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-/// Locks hold on all nodes unless somebody wants them quick.
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let locks = if option(wanted, "flock") == Some("false") { "localflock" } else { "flock" };
-    Ok(words(wanted, volume, vec![locks.into()]).into())
+/// File locks are cluster-wide, unless `flock=false` selects the faster node-local ones.
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let locks = if option(request, "flock") == Some("false") { "localflock" } else { "flock" };
+    Ok(mount_args(request, volume, vec![locks.into()]).into())
 }

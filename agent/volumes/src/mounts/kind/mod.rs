@@ -1,12 +1,12 @@
-//! Kinds of volumes, with a file for each: the programs that mount it, how they are started, and
-//! what to do about what they say.
+//! The kinds of volumes, one per file: the client programs that mount each, their command lines,
+//! and the meaning of their errors.
 //!
-//! **A kind** is a file of this directory and its line in [`KINDS`]; what an operator may write
-//! about it stands in `yard_common::spec::volume`.
+//! To add a kind, add a file to this directory and an entry to [`KINDS`]. Its valid settings are
+//! defined in `yard_common::spec::volume`.
 //!
-//! No word here meets a shell, and options come from a closed list: a value cannot add another one,
-//! since it has no comma (`yard_common::spec`). Credentials are in files that only root reads,
-//! never in words or variables.
+//! No argument passes through a shell, and options come from a closed list. A value cannot inject
+//! another option, since it contains no comma (`yard_common::spec`). Credentials are passed in
+//! files that only root can read, never in arguments or environment variables.
 
 mod azure_blob;
 mod azure_files;
@@ -43,73 +43,75 @@ use yard_agent_base::search_path::paths;
 use yard_common::spec::volume::bucket;
 use yard_core::launch::MountSpec;
 
-/// Where clients are looked for, whatever the agent's own `PATH` is.
-pub(super) const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The search path for clients, regardless of the agent's own `PATH`.
+pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The pauses between the checks of a server that throttles requests, before a mount fails.
 const THROTTLE_PAUSES_S: [u64; 4] = [1, 2, 4, 8];
 
-/// A kind of volumes.
+/// A kind of volume.
 pub struct Kind {
     /// The name of the kind in job files.
     pub name: &'static str,
-    /// Whether all files look like those of one user: then each account has a mount of its own.
+    /// Whether the mount presents all files as owned by one user. If so, each account gets its own.
     pub is_of_user: bool,
-    /// Who mounts it, the best first; nobody: the kernel, for each job by itself.
+    /// The clients, in order of preference. Empty for kinds that are mounted separately for each
+    /// job.
     clients: &'static [Client],
 }
 
 /// A program that mounts volumes.
 struct Client {
-    /// Empty: each volume names its own.
+    /// The program's name; empty for custom volumes, which each name their own.
     program: &'static str,
-    /// What installs it.
+    /// The package that provides the program.
     package: &'static str,
-    /// What else it needs: one of these programs or files.
-    beside: &'static [&'static str],
-    /// Whether jobs can do on it all that its kind promises. If not, it serves those that only
-    /// read.
-    writes: bool,
+    /// Programs or files of which the client needs at least one, if any are listed.
+    needs_one_of: &'static [&'static str],
+    /// Whether the client supports all writes that its kind promises. If not, it is used only for
+    /// read-only mounts.
+    supports_writes: bool,
     /// Whether it stays in the foreground while its volume is mounted.
-    stays: bool,
-    start: fn(&MountRequest, Volume<'_>) -> Result<Start, Failure>,
-    fixes: &'static [Fix],
+    stays_in_foreground: bool,
+    /// Writes the client's files, and builds its command line.
+    invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
+    known_errors: &'static [KnownError],
 }
 
-/// A part of what a client says, whose matter it is, and what to do about it.
-type Fix = (&'static str, Whose, &'static str);
+/// A substring of a client's output, who is to blame, and the explanation for the user.
+type KnownError = (&'static str, Blame, &'static str);
 
-/// Who is to mend what a client complains of.
+/// Who must fix a client's error.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Whose {
-    /// Whoever described the volume, or set its secret: it is the same on every node.
+enum Blame {
+    /// The volume's definition or secret is wrong, so the mount fails on every node.
     Volume,
-    /// Whoever keeps this node, or the server: another node may do better.
+    /// The node or the server has a problem, so another node may succeed.
     Node,
 }
 
-/// How a client is started.
+/// The command line and environment of a client.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Start {
-    /// Another program than its client is called.
+pub(super) struct Invocation {
+    /// Overrides the client's program.
     program: Option<String>,
-    /// What it is asked first, and must answer well: some mount what is not there.
-    look: Option<Vec<String>>,
-    pub(super) words: Vec<String>,
-    /// Variables beside `PATH` and `LANG`.
+    /// The arguments of a check that must succeed first: some clients mount even a missing bucket.
+    check_args: Option<Vec<String>>,
+    pub(super) args: Vec<String>,
+    /// Environment variables in addition to `PATH` and `LANG`.
     pub(super) variables: Vec<(String, String)>,
     /// Whether it passes an Azure account key with a custom endpoint to rclone.
     has_key_and_endpoint: bool,
 }
 
 /// A client that is ready to be started.
-pub(super) struct Call {
+pub(super) struct PreparedClient {
     client: &'static Client,
-    pub(super) start: Start,
+    pub(super) invocation: Invocation,
     limitation: Option<String>,
 }
 
-/// Sorted by name.
+/// All kinds of volumes, sorted by name.
 pub static KINDS: &[&Kind] = &[
     &azure_blob::KIND,
     &azure_files::KIND,
@@ -128,19 +130,20 @@ pub static KINDS: &[&Kind] = &[
 ];
 
 impl Kind {
-    /// Whether it is mounted on the node, for all that use it.
+    /// Whether the volume is mounted on the node and shared by its users, rather than per job.
     pub fn is_of_node(&self) -> bool {
         !self.clients.is_empty()
     }
 
-    /// Where its client is, or what to install. Empty: it needs none.
+    /// Returns the path of a client, or the packages to install. The path is empty if none is
+    /// needed.
     pub fn find(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
-        let able = || self.clients.iter().filter(|client| client.writes);
-        able().find_map(Client::path).ok_or_else(|| {
-            let packages: Vec<&str> = able().map(|client| client.package).collect();
+        let candidates = || self.clients.iter().filter(|client| client.supports_writes);
+        candidates().find_map(Client::path).ok_or_else(|| {
+            let packages: Vec<&str> = candidates().map(|client| client.package).collect();
             format!(
                 "this node has no client for this volume type: install {}",
                 packages.join(" or ")
@@ -148,8 +151,8 @@ impl Kind {
         })
     }
 
-    /// Whether files reach the server only after they were closed. Then a job that writes has a
-    /// mount of its own: nobody can tell its files from those that others have open.
+    /// Whether files are uploaded some time after they are closed. If so, each writing job gets its
+    /// own mount, since its files could not be distinguished from those that other jobs have open.
     pub fn uploads_late(&self, spec: &MountSpec) -> bool {
         !spec.read_only && self.client(spec).is_some_and(|client| client.program == rclone::PROGRAM)
     }
@@ -157,60 +160,66 @@ impl Kind {
     /// The client that a volume selects, or else the best one, if it is installed.
     fn client(&self, spec: &MountSpec) -> Option<&'static Client> {
         let selected = selected_client(spec);
-        let able = self.clients.iter().filter(|client| client.writes || spec.read_only);
-        let mut able = able.filter(|client| selected.is_none_or(|name| name == client.program));
-        able.find(|client| client.path().is_some())
+        let candidates =
+            self.clients.iter().filter(|client| client.supports_writes || spec.read_only);
+        let mut candidates =
+            candidates.filter(|client| selected.is_none_or(|name| name == client.program));
+        candidates.find(|client| client.path().is_some())
     }
 }
 
 impl Client {
-    /// Where it is.
+    /// The program's path, if it and its dependencies are installed.
     fn path(&self) -> Option<String> {
         if self.program.is_empty() {
             return Some(String::new());
         }
         let find = |program: &str| {
-            paths(program, PROGRAMS).into_iter().find(|path| Path::new(path).is_file())
+            paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
-        let is_able = self.beside.is_empty() || self.beside.iter().any(|one| find(one).is_some());
-        find(self.program).filter(|_| is_able)
+        let has_dependencies = self.needs_one_of.is_empty()
+            || self.needs_one_of.iter().any(|candidate| find(candidate).is_some());
+        find(self.program).filter(|_| has_dependencies)
     }
 }
 
-/// The kind that is called so. Behind a point, a custom one names its program.
+/// Finds a kind by name. A custom kind is written `custom.PROGRAM`.
 pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
-    let plain = name.split_once('.').map_or(name, |(kind, _)| kind);
-    let kind = KINDS.iter().copied().find(|kind| kind.name == plain);
+    let kind_name = name.split_once('.').map_or(name, |(kind, _)| kind);
+    let kind = KINDS.iter().copied().find(|kind| kind.name == kind_name);
     kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))
 }
 
-/// Gets ready to mount a volume.
-pub(super) fn call(wanted: &MountRequest, volume: Volume<'_>) -> Result<Call, Failure> {
-    let kind = kind_of(&wanted.spec.kind)?;
-    let Some(client) = kind.client(&wanted.spec) else {
+/// Selects a client for the volume, writes its files, and checks the server.
+pub(super) fn prepare_client(
+    request: &MountRequest,
+    volume: Volume<'_>,
+) -> Result<PreparedClient, Failure> {
+    let kind = kind_of(&request.spec.kind)?;
+    let Some(client) = kind.client(&request.spec) else {
         let missing = |name| format!("the volume has client={name}: install {name} on this node");
-        let why = selected_client(&wanted.spec).map(missing).or_else(|| kind.find().err());
+        let why = selected_client(&request.spec).map(missing).or_else(|| kind.find().err());
         return Err(why
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
     };
-    let mut start = (client.start)(wanted, volume)?;
+    let mut invocation = (client.invocation)(request, volume)?;
     if bucket::is_bucket(kind.name) {
-        start.variables.extend(wanted.proxy.iter().flat_map(Proxy::variables));
+        invocation.variables.extend(request.proxy.iter().flat_map(Proxy::variables));
     }
     let limitation = match client.program {
-        rclone::PROGRAM => rclone::check_version(&rclone::version(), &start)?,
+        rclone::PROGRAM => rclone::check_version(&rclone::version(), &invocation)?,
         _ => None,
     };
-    let call = Call { client, start, limitation };
-    call.check_server()?;
-    Ok(call)
+    let prepared = PreparedClient { client, invocation, limitation };
+    prepared.check_server()?;
+    Ok(prepared)
 }
 
 /// A client's command, with nothing from the agent's environment.
 pub(super) fn command(program: &str, args: &[String], variables: &[(String, String)]) -> Command {
     let mut command = Command::new(program);
-    command.args(args).env_clear().env("PATH", PROGRAMS).env("LANG", "C.UTF-8");
+    command.args(args).env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8");
     // The AWS SDKs would query the instance metadata service for credentials and the region.
     command.env("AWS_EC2_METADATA_DISABLED", "true");
     command.envs(variables.iter().map(|(name, value)| (name, value)));
@@ -220,22 +229,23 @@ pub(super) fn command(program: &str, args: &[String], variables: &[(String, Stri
 
 /// Runs a client's check of its server. The error is the client's output.
 fn run_check(program: &str, args: &[String], variables: &[(String, String)]) -> Result<(), String> {
-    let ran = command(program, args, variables).stdout(Stdio::null()).output();
-    let ran = ran.map_err(|error| error.to_string())?;
-    match ran.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&ran.stderr).into_owned()),
+    let output = command(program, args, variables).stdout(Stdio::null()).output();
+    let output = output.map_err(|error| error.to_string())?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
 
-impl Call {
+impl PreparedClient {
     pub(super) fn program(&self) -> &str {
-        self.start.program.as_deref().unwrap_or(self.client.program)
+        self.invocation.program.as_deref().unwrap_or(self.client.program)
     }
 
     fn check_server(&self) -> Result<(), Failure> {
-        let Some(args) = &self.start.look else { return Ok(()) };
-        let check = || run_check(self.program(), args, &self.start.variables);
+        let Some(args) = &self.invocation.check_args else { return Ok(()) };
+        let check = || run_check(self.program(), args, &self.invocation.variables);
         let mut outcome = check();
         for pause_s in THROTTLE_PAUSES_S {
             if !outcome.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
@@ -253,95 +263,96 @@ impl Call {
             request: request.clone(),
             client: self.client.program.into(),
             pid,
-            check: self.start.look.clone(),
-            variables: self.start.variables.clone(),
+            check: self.invocation.check_args.clone(),
+            variables: self.invocation.variables.clone(),
             limitation: self.limitation.clone(),
         }
     }
 
     /// Whether the client stays in the foreground while its volume is mounted.
-    pub(super) fn stays(&self) -> bool {
-        self.client.stays
+    pub(super) fn stays_in_foreground(&self) -> bool {
+        self.client.stays_in_foreground
     }
 
-    /// Why it failed, and what to do, by what it said.
-    pub(super) fn failure(&self, said: &str) -> Failure {
-        explain(self.program(), self.client.fixes, said)
+    /// Explains the client's failure from its output.
+    pub(super) fn failure(&self, output: &str) -> Failure {
+        explain(self.program(), self.client.known_errors, output)
     }
 }
 
-/// The first thing that is known of all that a client said, and the words that told it.
-fn explain(program: &str, fixes: &[Fix], said: &str) -> Failure {
-    // Some say their name themselves.
-    let own =
+/// Explains the first known error in a client's output, and quotes the matching line.
+fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure {
+    // Some clients already prefix their lines with their name.
+    let with_program =
         |line: &str| format!("{program}: {}", line.trim_start_matches(&format!("{program}: ")));
-    let mut known = fixes.iter().filter_map(|fix| {
-        let line = said.lines().find(|line| line.contains(fix.0))?;
-        Some((line, fix))
+    let mut matches = known_errors.iter().filter_map(|known_error| {
+        let line = output.lines().find(|line| line.contains(known_error.0))?;
+        Some((line, known_error))
     });
-    match known.next() {
-        Some((line, (_, whose, told))) => {
-            let why = format!("{told} ({})", own(&quote(line)));
-            Failure { why, is_of_job: *whose == Whose::Volume }
+    match matches.next() {
+        Some((line, (_, blame, advice))) => {
+            let why = format!("{advice} ({})", with_program(&quote(line)));
+            Failure { why, is_of_job: *blame == Blame::Volume }
         }
-        None => own(&quote(said)).into(),
+        None => with_program(&quote(output)).into(),
     }
 }
 
-/// What the description of the volume, or its secret, has wrong.
-fn mistake(why: impl Into<String>) -> Failure {
+/// A failure caused by the volume's definition or secret.
+fn config_error(why: impl Into<String>) -> Failure {
     Failure { why: why.into(), is_of_job: true }
 }
 
-/// Credentials that stand in a line of a file: with more lines they would set other things there.
+/// Checks that credentials are a single line. Further lines could inject settings into a client's
+/// configuration file.
 fn one_line(credentials: &str) -> Result<&str, Failure> {
     let line = credentials.trim();
-    match line.is_empty() || line.contains(char::is_control) {
-        true => Err(mistake("the volume's secret must hold one line of text")),
-        false => Ok(line),
+    if line.is_empty() || line.contains(char::is_control) {
+        return Err(config_error("the volume's secret must hold one line of text"));
     }
+    Ok(line)
 }
 
-/// Two parts of credentials.
-fn pair<'a>(credentials: &'a str, form: &str) -> Result<(&'a str, &'a str), Failure> {
+/// Splits credentials at the first colon. `form` describes the expected format.
+fn split_credentials<'a>(credentials: &'a str, form: &str) -> Result<(&'a str, &'a str), Failure> {
     let parts = one_line(credentials)?.split_once(':');
-    parts.ok_or_else(|| mistake(format!("the volume's secret must be {form}")))
+    parts.ok_or_else(|| config_error(format!("the volume's secret must be {form}")))
 }
 
-fn option<'a>(wanted: &'a MountRequest, name: &str) -> Option<&'a str> {
-    let mut options = wanted.spec.options.iter();
-    options.find(|(one, _)| **one == *name).map(|(_, value)| &**value)
+fn option<'a>(request: &'a MountRequest, name: &str) -> Option<&'a str> {
+    let mut options = request.spec.options.iter();
+    options.find(|(key, _)| **key == *name).map(|(_, value)| &**value)
 }
 
 /// The value of the option `client`. On a custom volume, that name belongs to its program.
 fn selected_client(spec: &MountSpec) -> Option<&str> {
-    let found = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT);
-    found.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
+    let entry = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT);
+    entry.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
 }
 
 /// The value of the option `cache_time`.
-fn cache_time_s(wanted: &MountRequest) -> Option<u32> {
-    option(wanted, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
+fn cache_time_s(request: &MountRequest) -> Option<u32> {
+    option(request, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
 }
 
-/// The words of a program that takes source, place and options, as those of `mount` do.
-fn words(wanted: &MountRequest, volume: Volume<'_>, mut options: Vec<String>) -> Vec<String> {
+/// The arguments of a `mount`-style program: source, mount point, `-o` and the options.
+fn mount_args(request: &MountRequest, volume: Volume<'_>, mut options: Vec<String>) -> Vec<String> {
     options.extend(["nosuid", "nodev"].map(String::from));
-    if wanted.spec.read_only {
+    if request.spec.read_only {
         options.push("ro".into());
     }
-    let at = volume.at().to_string_lossy().into_owned();
-    vec![wanted.spec.source.to_string(), at, "-o".into(), options.join(",")]
+    let mount_point = volume.mount_point().to_string_lossy().into_owned();
+    vec![request.spec.source.to_string(), mount_point, "-o".into(), options.join(",")]
 }
 
-/// All files are shown as those of the job's user.
-fn of_owner(wanted: &MountRequest) -> Vec<String> {
-    let (uid, gid) = wanted.owner;
+/// The options that present all files as owned by the job's user.
+fn owner_options(request: &MountRequest) -> Vec<String> {
+    let (uid, gid) = request.owner;
     vec![format!("uid={uid}"), format!("gid={gid}")]
 }
 
-impl From<Vec<String>> for Start {
-    fn from(words: Vec<String>) -> Start {
-        Start { words, ..Start::default() }
+impl From<Vec<String>> for Invocation {
+    fn from(args: Vec<String>) -> Invocation {
+        Invocation { args, ..Invocation::default() }
     }
 }

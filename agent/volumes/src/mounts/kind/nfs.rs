@@ -1,7 +1,7 @@
-//! Shares of NFS servers, by the kernel.
+//! NFS shares, mounted by the kernel.
 
-use super::Whose::Node;
-use super::{Client, Kind, Start, option, words};
+use super::Blame::Node;
+use super::{Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,12 +12,12 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.nfs",
         package: "nfs-common",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        // A server that starts says some of it as well, until it serves all.
-        fixes: &[
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        // All blame the node, since a server that is still starting causes several of these too.
+        known_errors: &[
             ("access denied", Node, "access denied: export the path to this node on the server"),
             ("No such file", Node, "the server does not export that path to this node"),
             ("No such device", Node, "this node's kernel has no NFS support"),
@@ -34,12 +34,12 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-/// `hard`: what a server that is back for a while has not taken is no data that is lost. Tries are
-/// the cluster's, on other nodes too.
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
+/// With `hard`, writes survive a server outage. With `retry=0`, a failed mount is retried by the
+/// cluster instead, possibly on another node.
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options: Vec<String> = ["hard", "retry=0"].map(String::from).into();
-    options.extend(option(wanted, "version").map(|version| format!("vers={version}")));
-    options.extend(option(wanted, "port").map(|port| format!("port={port}")));
-    options.extend(option(wanted, "nconnect").map(|count| format!("nconnect={count}")));
-    Ok(words(wanted, volume, options).into())
+    options.extend(option(request, "version").map(|version| format!("vers={version}")));
+    options.extend(option(request, "port").map(|port| format!("port={port}")));
+    options.extend(option(request, "nconnect").map(|count| format!("nconnect={count}")));
+    Ok(mount_args(request, volume, options).into())
 }

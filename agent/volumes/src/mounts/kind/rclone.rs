@@ -1,144 +1,147 @@
-//! `rclone`, which speaks with most stores of objects. The other clients of a kind come first where
-//! they are: they are made for it alone.
+//! `rclone`, which supports most object stores. It is the fallback: a kind's dedicated clients are
+//! preferred if they are installed.
 
 use super::cache;
-use super::{Client, Fix, MountRequest, Start, Volume, Whose};
-use super::{cache_time_s, command, mistake, run_check};
+use super::{Blame, Client, Invocation, KnownError, MountRequest, Volume};
+use super::{cache_time_s, command, config_error, run_check};
 use crate::mounts::bind::Failure;
 use crate::mounts::running::{RUNNING, Running};
-use crate::mounts::volume::{REJECTED, SILENT};
+use crate::mounts::volume::{REJECTED, UNRESPONSIVE};
 use std::fs;
 use std::time::Duration;
 use yard_agent_base::process;
 use yard_common::spec::volume::bucket::READ_ONLY_CACHE_TIME_S;
 
 pub(super) const PROGRAM: &str = "rclone";
-/// With which it mounts, also as root.
-pub(super) const MOUNTERS: &[&str] = &["fusermount3", "fusermount"];
+/// rclone needs one of these programs to mount, even as root.
+pub(super) const FUSE_HELPERS: &[&str] = &["fusermount3", "fusermount"];
 
-/// What the store is called in the configuration.
+/// The name of the remote in rclone's configuration.
 const REMOTE: &str = "volume";
-/// A directory that nobody has. To list it tells whether the store is there and takes the key,
-/// however much is in it.
-const NOTHING: &str = ".yard-looks";
+/// A directory that does not exist. Listing it checks the bucket and the key, at a cost that does
+/// not depend on the bucket's size.
+const PROBE_DIRECTORY: &str = ".yard-looks";
 
-/// How long it caches the directories of a writable mount by default.
+/// How long rclone caches the directories of a writable mount by default.
 const CACHE_TIME_S: u32 = 8;
-/// How long it may take after mounting to install its handler of `SIGHUP`.
-const STARTUP: Duration = Duration::from_secs(2);
+/// How long rclone may take after mounting to install its `SIGHUP` handler.
+const STARTUP_PERIOD: Duration = Duration::from_secs(2);
 /// Parts of the responses with which S3, Azure and Google throttle requests.
 const THROTTLED: [&str; 4] = ["SlowDown", "ServerBusy", "Error 429", "Error 503"];
 
-/// What it says of a store.
-pub(super) const FIXES: &[Fix] = &[
-    ("proxyconnect", Whose::Node, "cannot reach the proxy: check volumes.proxy in agent.toml"),
-    ("Proxy Authentication Required", Whose::Node, "the proxy rejected this node's credentials"),
-    ("directory not found", Whose::Volume, "there is no such bucket or container"),
-    ("NoSuchBucket", Whose::Volume, "there is no such bucket"),
-    ("connection refused", Whose::Node, "no server is listening at that address"),
-    ("no such host", Whose::Node, "this node cannot resolve the server name"),
-    ("i/o timeout", Whose::Node, "the server is unreachable from this node"),
-    ("InvalidAccessKeyId", Whose::Volume, "the server does not recognize the key in the secret"),
-    ("SignatureDoesNotMatch", Whose::Volume, "the key in the secret is wrong"),
-    ("AccessDenied", Whose::Volume, "the key in the secret lacks permission to list the bucket"),
-    ("AuthenticationFailed", Whose::Volume, "the key or token in the secret is wrong"),
+/// The errors that rclone reports for object stores.
+pub(super) const KNOWN_ERRORS: &[KnownError] = &[
+    ("proxyconnect", Blame::Node, "cannot reach the proxy: check volumes.proxy in agent.toml"),
+    ("Proxy Authentication Required", Blame::Node, "the proxy rejected this node's credentials"),
+    ("directory not found", Blame::Volume, "there is no such bucket or container"),
+    ("NoSuchBucket", Blame::Volume, "there is no such bucket"),
+    ("connection refused", Blame::Node, "no server is listening at that address"),
+    ("no such host", Blame::Node, "this node cannot resolve the server name"),
+    ("i/o timeout", Blame::Node, "the server is unreachable from this node"),
+    ("InvalidAccessKeyId", Blame::Volume, "the server does not recognize the key in the secret"),
+    ("SignatureDoesNotMatch", Blame::Volume, "the key in the secret is wrong"),
+    ("AccessDenied", Blame::Volume, "the key in the secret lacks permission to list the bucket"),
+    ("AuthenticationFailed", Blame::Volume, "the key or token in the secret is wrong"),
     (
         "AuthorizationFailure",
-        Whose::Volume,
+        Blame::Volume,
         "the key or token in the secret lacks the required permissions",
     ),
-    ("invalid_grant", Whose::Volume, "the service account in the secret is not valid"),
-    ("403 Forbidden", Whose::Volume, "the credentials in the secret lack the required permissions"),
-    ("Error 403", Whose::Volume, "the credentials in the secret lack the required permissions"),
+    ("invalid_grant", Blame::Volume, "the service account in the secret is not valid"),
+    ("403 Forbidden", Blame::Volume, "the credentials in the secret lack the required permissions"),
+    ("Error 403", Blame::Volume, "the credentials in the secret lack the required permissions"),
     (
         "status code: 403",
-        Whose::Volume,
+        Blame::Volume,
         "the credentials in the secret lack the required permissions",
     ),
-    ("Error 401", Whose::Volume, "the server rejected the credentials in the secret"),
+    ("Error 401", Blame::Volume, "the server rejected the credentials in the secret"),
 ];
 
 pub(super) const fn client(
-    start: fn(&MountRequest, Volume<'_>) -> Result<Start, Failure>,
+    invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
 ) -> Client {
     Client {
         program: PROGRAM,
         package: "rclone and fuse3",
-        beside: MOUNTERS,
-        writes: true,
-        stays: true,
-        start,
-        fixes: FIXES,
+        needs_one_of: FUSE_HELPERS,
+        supports_writes: true,
+        stays_in_foreground: true,
+        invocation,
+        known_errors: KNOWN_ERRORS,
     }
 }
 
-/// Starts it for what lies at a path of a store, which is configured so.
-pub(super) fn start(
-    wanted: &MountRequest,
+/// Writes the configuration of the remote, and builds the command line that mounts its `path`.
+pub(super) fn invocation(
+    request: &MountRequest,
     volume: Volume<'_>,
-    store: &[(&str, &str)],
+    remote_config: &[(&str, &str)],
     path: &str,
-) -> Result<Start, Failure> {
+) -> Result<Invocation, Failure> {
     let mut text = format!("[{REMOTE}]\n");
-    for (name, value) in store {
-        // It would read quotes and references as such.
+    for (name, value) in remote_config {
+        // rclone would interpret quotes and `%(name)s` references.
         if value.starts_with(['"', '`']) || value.contains("%(") || value.contains(char::is_control)
         {
-            return Err(mistake(format!("the volume's secret is not a valid {name}")));
+            return Err(config_error(format!("the volume's secret is not a valid {name}")));
         }
         text.push_str(&format!("{name} = {value}\n"));
     }
     let config = volume.write("credentials", &text)?;
-    let (uid, gid) = wanted.owner;
+    let (uid, gid) = request.owner;
     let default_cache_time_s =
-        if wanted.spec.read_only { READ_ONLY_CACHE_TIME_S } else { CACHE_TIME_S };
-    let mut words: Vec<String> = vec![
+        if request.spec.read_only { READ_ONLY_CACHE_TIME_S } else { CACHE_TIME_S };
+    let mut args: Vec<String> = vec![
         "mount".into(),
         format!("{REMOTE}:{path}"),
-        volume.at().to_string_lossy().into_owned(),
+        volume.mount_point().to_string_lossy().into_owned(),
         format!("--config={config}"),
-        format!("--cache-dir={}", cache::make(wanted, volume)?),
+        format!("--cache-dir={}", cache::create(request, volume)?),
         format!("--uid={uid}"),
         format!("--gid={gid}"),
-        format!("--dir-cache-time={}s", cache_time_s(wanted).unwrap_or(default_cache_time_s)),
+        format!("--dir-cache-time={}s", cache_time_s(request).unwrap_or(default_cache_time_s)),
     ];
-    let own = [
+    let fixed = [
         "--allow-other",
         "--default-permissions",
         "--umask=077",
-        // Programs can be started from it.
+        // Files must be executable.
         "--file-perms=0700",
         // Files can be written as on a disk. They are uploaded a second after they are closed.
         "--vfs-cache-mode=writes",
         "--vfs-write-back=1s",
         "--vfs-cache-max-age=1m",
         "--poll-interval=0",
-        // It would ask for each file of a list.
+        // Otherwise a listing makes one request per file.
         "--use-server-modtime",
         "--contimeout=20s",
         "--timeout=30s",
         "--log-level=ERROR",
     ];
-    words.extend(own.map(String::from));
-    if wanted.spec.read_only {
-        words.push("--read-only".into());
+    args.extend(fixed.map(String::from));
+    if request.spec.read_only {
+        args.push("--read-only".into());
     }
-    Ok(Start { words, look: Some(look(&config, path)), ..Start::default() })
+    Ok(Invocation { args, check_args: Some(check_args(&config, path)), ..Invocation::default() })
 }
 
 /// The installed version, such as `v1.60.1-DEV`; empty if it is unknown.
 pub(super) fn version() -> String {
     let output = command(PROGRAM, &["version".into(), "--config=/dev/null".into()], &[]).output();
-    let text = output.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned());
+    let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     text.unwrap_or_default().split_whitespace().nth(1).unwrap_or_default().into()
 }
 
 /// Fails if this version cannot mount a volume. Otherwise returns its limitation, if it has one.
-pub(super) fn check_version(version: &str, start: &Start) -> Result<Option<String>, Failure> {
+pub(super) fn check_version(
+    version: &str,
+    invocation: &Invocation,
+) -> Result<Option<String>, Failure> {
     let minor = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
     let minor: Option<u32> = minor.and_then(|minor| minor.parse().ok());
     // These versions append the endpoint to the account name, as if it were a domain.
-    if start.has_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
+    if invocation.has_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
         return Err(format!(
             "rclone {version} needs a SAS token with a custom endpoint, but the volume's secret \
              holds an account key: store a SAS token in it, or upgrade rclone on this node"
@@ -155,9 +158,9 @@ pub(super) fn check_version(version: &str, start: &Start) -> Result<Option<Strin
     }))
 }
 
-/// Whether its output shows that the server is up, but throttles requests.
+/// Whether rclone's output shows that the server is up, but throttles requests.
 pub(super) fn is_throttled(output: &str) -> bool {
-    THROTTLED.iter().any(|part| output.contains(part))
+    THROTTLED.iter().any(|pattern| output.contains(pattern))
 }
 
 /// Probes the server of a running client with one request. A lookup in the mount would either list
@@ -177,10 +180,11 @@ pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
     if client != PROGRAM || !request.spec.read_only || cache_time_s(&request).is_some() {
         return;
     }
-    let since = fs::metadata(volume.file(RUNNING)).and_then(|found| found.modified());
-    let is_starting = since.is_ok_and(|since| since.elapsed().is_ok_and(|age| age < STARTUP));
+    let started_at = fs::metadata(volume.file(RUNNING)).and_then(|metadata| metadata.modified());
+    let is_starting = started_at
+        .is_ok_and(|started_at| started_at.elapsed().is_ok_and(|age| age < STARTUP_PERIOD));
     let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let is_client = arguments.contains(&*volume.at().to_string_lossy());
+    let is_client = arguments.contains(&*volume.mount_point().to_string_lossy());
     if is_client
         && !is_starting
         && let Ok(pid) = i32::try_from(pid)
@@ -191,18 +195,18 @@ pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
 
 /// The problem of a mounted volume whose check failed. All users see it, so it quotes nothing.
 pub(super) fn problem_of(output: &str) -> &'static str {
-    match FIXES.iter().find(|(part, ..)| output.contains(part)) {
+    match KNOWN_ERRORS.iter().find(|(pattern, ..)| output.contains(pattern)) {
         Some(("directory not found" | "NoSuchBucket", ..)) => "has lost its bucket",
-        Some((_, Whose::Volume, _)) => REJECTED,
-        Some((_, Whose::Node, _)) | None => SILENT,
+        Some((_, Blame::Volume, _)) => REJECTED,
+        Some((_, Blame::Node, _)) | None => UNRESPONSIVE,
     }
 }
 
-/// Tells whether the store is there: a mount would show an empty directory in its place.
-fn look(config: &str, path: &str) -> Vec<String> {
-    let own = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
-    let mut words = vec!["lsf".into(), format!("{REMOTE}:{path}/{NOTHING}")];
-    words.push(format!("--config={config}"));
-    words.extend(own.map(String::from));
-    words
+/// The arguments that check that the bucket exists. A mount would show a missing one as empty.
+fn check_args(config: &str, path: &str) -> Vec<String> {
+    let fixed = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
+    let mut args = vec!["lsf".into(), format!("{REMOTE}:{path}/{PROBE_DIRECTORY}")];
+    args.push(format!("--config={config}"));
+    args.extend(fixed.map(String::from));
+    args
 }

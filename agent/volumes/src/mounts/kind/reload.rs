@@ -25,10 +25,10 @@ pub(in crate::mounts) fn reload_of(running: &Running, new: &str) -> Option<Reloa
         },
         // The AWS Common Runtime reads the file again when its cached key is 15 minutes old.
         ("s3", s3::MOUNTPOINT) => Reload {
-            apply: |_, wanted, volume| s3::write_profile(wanted, volume).map(drop),
+            apply: |_, request, volume| s3::write_profile(request, volume).map(drop),
             effect: "mount-s3 switches to the new key within 15 minutes",
         },
-        // It watches its configuration file, and reloads a token but not an account key.
+        // blobfuse2 watches its configuration file, and reloads a token but not an account key.
         (_, azure_blob::BLOBFUSE) if azure_blob::is_token(old) && azure_blob::is_token(new) => {
             Reload {
                 apply: azure_blob::reload_blobfuse,
@@ -36,11 +36,11 @@ pub(in crate::mounts) fn reload_of(running: &Running, new: &str) -> Option<Reloa
             }
         }
         ("ssh", _) => Reload {
-            apply: |_, wanted, volume| ssh::write_identity(wanted, volume).map(drop),
+            apply: |_, request, volume| ssh::write_identity(request, volume).map(drop),
             effect: "the mount uses the new key when it reconnects",
         },
         (_, "") => Reload {
-            apply: |_, wanted, volume| custom::write_secret(wanted, volume).map(drop),
+            apply: |_, request, volume| custom::write_secret(request, volume).map(drop),
             effect: "the mount program's secret file has the new value; the mount uses it only if \
                      the program reads the file again",
         },

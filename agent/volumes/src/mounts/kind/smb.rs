@@ -1,7 +1,10 @@
-//! Shares of Windows and Samba servers, by the kernel.
+//! SMB shares of Windows and Samba servers, mounted by the kernel.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Fix, Kind, Start, mistake, of_owner, option, pair, words};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{
+    Client, Invocation, Kind, KnownError, config_error, mount_args, option, owner_options,
+    split_credentials,
+};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,16 +15,16 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "mount.cifs",
         package: "cifs-utils",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: FIXES,
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: KNOWN_ERRORS,
     }],
 };
 
-/// What the kernel's client says. It knows of no server by another name than its number.
-pub(super) const FIXES: &[Fix] = &[
+/// The errors of `mount.cifs`, most of which are identified only by their errno.
+pub(super) const KNOWN_ERRORS: &[KnownError] = &[
     ("error(13)", OfVolume, "the server rejected the user and password in the secret"),
     ("error(2)", OfVolume, "the server has no such share"),
     ("error(19)", Node, "this node's kernel has no SMB support"),
@@ -31,32 +34,34 @@ pub(super) const FIXES: &[Fix] = &[
     ("could not resolve", Node, "this node cannot resolve the server name"),
 ];
 
-/// The secret is `USER:PASSWORD`, which no command line shows.
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let secret = wanted.credentials.as_deref();
-    let login = secret.map(|secret| pair(secret, "USER:PASSWORD")).transpose()?;
+/// The secret is `USER:PASSWORD`. It is passed in a file, never on the command line.
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let secret = request.credentials.as_deref();
+    let login = secret.map(|secret| split_credentials(secret, "USER:PASSWORD")).transpose()?;
     let mut options = options(volume, login)?;
-    options.extend(of_owner(wanted));
-    options.extend(option(wanted, "version").map(|version| format!("vers={version}")));
-    options.extend(option(wanted, "port").map(|port| format!("port={port}")));
-    if option(wanted, "seal") == Some("true") {
+    options.extend(owner_options(request));
+    options.extend(option(request, "version").map(|version| format!("vers={version}")));
+    options.extend(option(request, "port").map(|port| format!("port={port}")));
+    if option(request, "seal") == Some("true") {
         options.push("seal".into());
     }
-    Ok(words(wanted, volume, options).into())
+    Ok(mount_args(request, volume, options).into())
 }
 
-/// Those of every share: as whom it is mounted, and that its files are those of the job's user, who
-/// can start programs from it and make links. `hard`: who uses it waits for a server that is away.
+/// The options of every SMB mount: the login, and that the job's user owns all files, can execute
+/// them and can create symlinks. With `hard`, I/O waits for an unreachable server.
 pub(super) fn options(
     volume: Volume<'_>,
     login: Option<(&str, &str)>,
 ) -> Result<Vec<String>, Failure> {
-    let own = ["hard", "forceuid", "forcegid", "file_mode=0700", "dir_mode=0700", "mfsymlinks"];
-    let mut options: Vec<String> = own.map(String::from).into();
+    let fixed = ["hard", "forceuid", "forcegid", "file_mode=0700", "dir_mode=0700", "mfsymlinks"];
+    let mut options: Vec<String> = fixed.map(String::from).into();
     options.push(match login {
-        // The kernel would read it as the end of an option.
+        // The kernel would treat the comma as the end of the option.
         Some((user, _)) if user.contains(',') => {
-            return Err(mistake("the user name in the volume's secret must not contain a comma"));
+            return Err(config_error(
+                "the user name in the volume's secret must not contain a comma",
+            ));
         }
         Some((user, password)) => {
             let text = format!("username={user}\npassword={password}\n");

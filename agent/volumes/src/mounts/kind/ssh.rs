@@ -1,7 +1,7 @@
-//! Directories of machines that take SSH, by `sshfs`.
+//! Directories on SSH servers, mounted with `sshfs`.
 
-use super::Whose::{Node, Volume as OfVolume};
-use super::{Client, Kind, Start, mistake, of_owner, option, words};
+use super::Blame::{Node, Volume as OfVolume};
+use super::{Client, Invocation, Kind, config_error, mount_args, option, owner_options};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -12,11 +12,11 @@ pub(super) static KIND: Kind = Kind {
     clients: &[Client {
         program: "sshfs",
         package: "sshfs",
-        beside: &[],
-        writes: true,
-        stays: false,
-        start,
-        fixes: &[
+        needs_one_of: &[],
+        supports_writes: true,
+        stays_in_foreground: false,
+        invocation,
+        known_errors: &[
             (
                 "Permission denied",
                 OfVolume,
@@ -33,40 +33,45 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
-    let host_key = option(wanted, "host_key")
-        .ok_or_else(|| mistake("the volume has no host_key; get it with ssh-keyscan"))?;
+fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+    let host_key = option(request, "host_key")
+        .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
     let hosts = volume.write("known_hosts", &format!("* {host_key}\n"))?;
-    let identity = write_identity(wanted, volume)?;
-    let mut options = of_owner(wanted);
-    let own = [
+    let identity = write_identity(request, volume)?;
+    let mut options = owner_options(request);
+    let fixed = [
         "allow_other",
         "default_permissions",
         "reconnect",
-        // What others have changed is seen after so long.
+        // Changes by other clients become visible after this many seconds.
         "dcache_timeout=5",
-        // A process that waits for an answer hears no signal: what is killed ends by this.
+        // A process that waits for the server ignores signals, so a killed one exits only when this
+        // keepalive drops the connection.
         "ServerAliveInterval=15",
         "ConnectTimeout=20",
         "BatchMode=yes",
         "IdentitiesOnly=yes",
         "StrictHostKeyChecking=yes",
-        // Without it nobody hears why `ssh` fails.
+        // Without this option, the errors of `ssh` are not shown.
         "sshfs_verbose",
     ];
-    options.extend(own.map(String::from));
+    options.extend(fixed.map(String::from));
     options.extend([format!("UserKnownHostsFile={hosts}"), format!("IdentityFile={identity}")]);
-    options.extend(option(wanted, "port").map(|port| format!("port={port}")));
-    let mut words = words(wanted, volume, options);
-    // Not what root has set for itself.
-    words.extend(["-F", "/dev/null"].map(String::from));
-    Ok(words.into())
+    options.extend(option(request, "port").map(|port| format!("port={port}")));
+    let mut args = mount_args(request, volume, options);
+    // Ignore root's own SSH configuration.
+    args.extend(["-F", "/dev/null"].map(String::from));
+    Ok(args.into())
 }
 
 /// Writes the private key, which `ssh` reads for each connection, and returns its path.
-pub(super) fn write_identity(wanted: &MountRequest, volume: Volume<'_>) -> Result<String, Failure> {
-    let key = wanted.credentials.as_deref();
-    let key =
-        key.ok_or_else(|| mistake("the volume has no secret; set one that holds a private key"))?;
+pub(super) fn write_identity(
+    request: &MountRequest,
+    volume: Volume<'_>,
+) -> Result<String, Failure> {
+    let key = request.credentials.as_deref();
+    let key = key.ok_or_else(|| {
+        config_error("the volume has no secret; set one that holds a private key")
+    })?;
     Ok(volume.replace("credentials", format!("{}\n", key.trim_end()))?)
 }
