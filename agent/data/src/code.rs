@@ -1,8 +1,8 @@
-//! The processes that make files of a stream, and a stream of files.
+//! The helper processes that unpack an archive stream into files, and pack files into one.
 //!
-//! - `yard unpack DIRECTORY`, as the job's user, with the stream as its standard input.
-//! - `yard pack LOGIN DIRECTORY` becomes that user first, and writes the stream. With a third
-//!   argument `evacuate`, the directory may have any size.
+//! - `yard unpack DIRECTORY` runs as the job's user, and reads the stream from standard input.
+//! - `yard pack LOGIN DIRECTORY` switches to that user, and writes the stream to standard output.
+//!   With a third argument `evacuate`, the directory may have any size.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -20,24 +20,24 @@ use yard_common::limits::{
 use yard_runtime::archive::{Entry, Kind, Manifest, ManifestError, hash_file, list, unpack, write};
 use yard_runtime::download::relative_to_link;
 
-/// Makes files, with the arguments after its name.
+/// Runs `yard unpack` with the arguments that follow the subcommand.
 #[must_use]
 pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(directory) = arguments.next() else {
         eprintln!("usage: unpack DIRECTORY");
         return ExitCode::from(64);
     };
-    ended("cannot unpack the job's code", unpack_to(Path::new(&directory)))
+    report_outcome("cannot unpack the job's code", unpack_to(Path::new(&directory)))
 }
 
 fn unpack_to(directory: &Path) -> Result<(), Box<dyn Error>> {
-    // Not through the buffer of standard input, which is small.
+    // Bypasses the small buffer of `Stdin`.
     let stream = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     unpack(stream, directory, CODE_LIST_BYTES_MAX)?;
     Ok(())
 }
 
-/// Writes a stream, with the arguments after its name.
+/// Runs `yard pack` with the arguments that follow the subcommand.
 #[must_use]
 pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(login), Some(directory)) = (arguments.next(), arguments.next()) else {
@@ -49,7 +49,7 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     } else {
         (CODE_FILES_MAX, CODE_BYTES_MAX)
     };
-    ended("the directory cannot be read", pack(&login, Path::new(&directory), limits))
+    report_outcome("the directory cannot be read", pack(&login, Path::new(&directory), limits))
 }
 
 fn pack(
@@ -65,9 +65,9 @@ fn pack(
     let manifest = list(directory, files_max, |path| {
         bytes = bytes.saturating_add(path.metadata()?.len());
         if bytes > bytes_max {
-            let most = bytes_max >> 20;
+            let limit_mib = bytes_max >> 20;
             return Err(io::Error::other(format!(
-                "the directory exceeds the copy limit of {most} MiB"
+                "the directory exceeds the copy limit of {limit_mib} MiB"
             )));
         }
         hash_file(path)
@@ -84,16 +84,18 @@ fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, Man
     for Entry { path, kind } in &mut entries {
         let Kind::Link(target) = kind else { continue };
         let directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
-        if let Some(new) = relative_to_link(root, directory, OsStr::from_bytes(target).as_ref()) {
-            *target = new.as_os_str().as_bytes().to_vec();
+        if let Some(relative) =
+            relative_to_link(root, directory, OsStr::from_bytes(target).as_ref())
+        {
+            *target = relative.as_os_str().as_bytes().to_vec();
         }
     }
     Manifest::new(entries)
 }
 
-fn ended(what: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {
+fn report_outcome(context: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     let cause = error.source().map_or(String::new(), |cause| format!(": {cause}"));
-    eprintln!("{what}: {error}{cause}");
+    eprintln!("{context}: {error}{cause}");
     ExitCode::FAILURE
 }

@@ -1,17 +1,17 @@
-//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+//! The limits that only this crate enforces. Also re-exports the shared limits of `yard-common`.
 
 pub(crate) use yard_common::limits::*;
 
-// --- What machines must have -----------------------------------------------------------------
+// --- Path checks -----------------------------------------------------------------------------
 
-/// How often it looks for what it has.
-pub(crate) const LOOK_THERE_MS: u64 = 10_000;
-/// How long a look may take, in milliseconds; a share that hangs is not there.
-pub(crate) const LOOK_HANGS_MS: u64 = 5_000;
+/// The interval between checks of a path that exists, in milliseconds.
+pub(crate) const PATH_PRESENT_INTERVAL_MS: u64 = 10_000;
+/// The timeout of a path check, in milliseconds. A share that hangs counts as missing.
+pub(crate) const PATH_CHECK_TIMEOUT_MS: u64 = 5_000;
 
 // --- Cache -----------------------------------------------------------------------------------
 
-/// Files that list packages, and include each other.
+/// The number of requirements files of a job, counting those that are included.
 pub(crate) const PACKAGE_FILES_MAX: usize = 64;
-/// Bytes of one of them.
+/// The size of one file that lists packages.
 pub(crate) const PACKAGE_FILE_BYTES_MAX: u64 = 8 << 20;

@@ -1,11 +1,12 @@
-//! The program that copies inputs to the disk of the node: `yard copy-inputs`, as the job's user.
+//! `yard copy-inputs`: copies inputs to the node's disk, as the job's user.
 //!
-//! The name of a copy counts size and time of each file of the source. So each use looks at all of
-//! them, and what has changed is another copy; the one before stays with whoever reads it. What
-//! cannot be copied, or not in time, is no failure: the job reads the source, and people are told.
+//! The cache key of a copy covers the size and modification time of every source file. So each use
+//! scans the whole source, and a changed source gets a new copy, while jobs that read the old copy
+//! keep it. If an input cannot be copied, or not in time, the job does not fail: it reads the
+//! source directly, and a warning is printed.
 
-use super::tree::{Visit, each};
-use super::{Input, Order, THERE, name_of};
+use super::tree::{Visit, walk_tree};
+use super::{Input, Order, PRESENT, name_of};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -20,25 +21,29 @@ use yard_agent_base::disk;
 use yard_common::limits::CACHE_SPARED_PERCENT;
 use yard_runtime::digest::Sha256;
 
-/// Between two words on how far it is.
-const TOLD: Duration = Duration::from_secs(10);
-/// Bytes of a file between two looks at the time.
-const PIECE_BYTES: u64 = 64 << 20;
-/// How long others have a copy that is there, until they have said that they use it.
-const BRIEF: Duration = Duration::from_secs(2);
-/// What is no bound.
-const LONG: Duration = Duration::from_secs(365 * 24 * 3_600);
-const LATE: &str =
+/// The time between two progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// How many bytes of a file are copied between two progress updates.
+const CHUNK_BYTES: u64 = 64 << 20;
+/// How long to wait for the lock of a public copy. Other jobs hold the lock of a complete copy only
+/// until they have recorded that they use it.
+const PUBLIC_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A timeout that is long enough to mean "none".
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
+const TIMEOUT_REASON: &str =
     "copying takes more than half of the job's prepare_timeout; raise prepare_timeout";
 
-/// Runs it.
+/// Runs `yard copy-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let done = take_order().and_then(|(order, mut answer): (Order, Answer)| {
-        let until = time_limit(&order);
-        order.inputs.iter().try_for_each(|input| one(&order, input, until, &mut answer))
+    let result = take_order().and_then(|(order, mut answer): (Order, Answer)| {
+        let deadline = copy_deadline(&order);
+        order
+            .inputs
+            .iter()
+            .try_for_each(|input| copy_and_answer(&order, input, deadline, &mut answer))
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("inputs: {error}");
@@ -47,80 +52,101 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// When all copies have to be there.
-pub(super) fn time_limit(order: &Order) -> Instant {
-    Instant::now() + order.copy_ms.map_or(LONG, Duration::from_millis).min(LONG)
+/// The deadline for copying all inputs of the order.
+pub(super) fn copy_deadline(order: &Order) -> Instant {
+    Instant::now() + order.copy_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
 }
 
-/// Says why an input is not copied. The job reads its source.
-pub(super) fn say_why(order: &Order, input: &Input, why: &str) {
-    let (id, path) = (&input.spec.id, &input.path);
+/// Prints why an input is not cached, and that the job reads its source instead.
+pub(super) fn report_not_cached(order: &Order, input: &Input, why: &str) {
+    let id = &input.spec.id;
+    let path = &input.path;
     eprintln!(
         "inputs.{id}: not cached on node {}, reading directly from {path}: {why}",
         order.node
     );
 }
 
-/// Why there is no copy.
+/// Why an input could not be copied.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(super) struct CopyError {
     pub(super) why: String,
-    /// Whether something of it is not there for whoever copies, or may not be read.
-    pub(super) is_closed: bool,
+    /// Whether part of the input is missing or unreadable for the copying user.
+    pub(super) is_inaccessible: bool,
 }
 
-impl From<io::Error> for Problem {
-    fn from(error: io::Error) -> Problem {
-        let closed = [io::ErrorKind::PermissionDenied, io::ErrorKind::NotFound];
-        Problem { why: error.to_string(), is_closed: closed.contains(&error.kind()) }
+impl From<io::Error> for CopyError {
+    fn from(error: io::Error) -> CopyError {
+        let kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::NotFound];
+        CopyError { why: error.to_string(), is_inaccessible: kinds.contains(&error.kind()) }
     }
 }
 
-impl From<&str> for Problem {
-    fn from(why: &str) -> Problem {
-        Problem { why: why.into(), is_closed: false }
+impl From<&str> for CopyError {
+    fn from(why: &str) -> CopyError {
+        CopyError { why: why.into(), is_inaccessible: false }
     }
 }
 
-fn one(order: &Order, input: &Input, until: Instant, answer: &mut Answer) -> io::Result<()> {
+fn copy_and_answer(
+    order: &Order,
+    input: &Input,
+    deadline: Instant,
+    answer: &mut Answer,
+) -> io::Result<()> {
     if !input.spec.cached {
-        return answer.add(THERE);
+        return answer.add(PRESENT);
     }
-    // Held until it is written down that it is used.
+    // The entry stays locked until the answer has recorded its use.
     let mut held = None;
-    match copy(order, input, until, &mut held) {
+    match copy(order, input, deadline, &mut held) {
         Ok(key) => answer.add(&key),
-        Err(Problem { why, .. }) => {
-            say_why(order, input, &why);
-            answer.add(THERE)
+        Err(CopyError { why, .. }) => {
+            report_not_cached(order, input, &why);
+            answer.add(PRESENT)
         }
     }
 }
 
-/// Finds or makes the copy of an input. Returns its key.
+/// Finds or creates the cached copy of an input. Returns its key, and leaves its locked cache entry
+/// in `held`.
 pub(super) fn copy(
     order: &Order,
     input: &Input,
-    until: Instant,
+    deadline: Instant,
     held: &mut Option<Entry>,
-) -> Result<String, Problem> {
-    let (source, cache) = (Path::new(&input.path), Path::new(&order.cache));
-    let (before, is_public) = (Sum::default(), input.public.is_some());
-    each(source, &|path, found| match is_public && !is_open(found) {
-        true => Err(io::ErrorKind::PermissionDenied.into()),
-        false => before.add(path, found),
+) -> Result<String, CopyError> {
+    let source = Path::new(&input.path);
+    let cache = Path::new(&order.cache);
+    let before = Fingerprint::default();
+    let is_public = input.public.is_some();
+    walk_tree(source, &|path, metadata| {
+        if is_public && !is_world_readable(metadata) {
+            Err(io::ErrorKind::PermissionDenied.into())
+        } else {
+            before.add(path, metadata)
+        }
     })?;
     let (bytes, hash) = before.finish();
     let key = key([input.origin.as_bytes(), &hash]);
     let id = &input.spec.id;
-    // A job of somebody else may take its time, or be stopped.
-    let (until_free, late) = match is_public {
-        true => (until.min(Instant::now() + BRIEF), "another user's job is copying the input"),
-        false => (until, LATE),
+    // Another user's job may be slow or suspended, so do not wait long for it.
+    let (lock_deadline, timeout_reason) = if is_public {
+        (
+            deadline.min(Instant::now() + PUBLIC_LOCK_TIMEOUT),
+            "another user's job is copying the input",
+        )
+    } else {
+        (deadline, TIMEOUT_REASON)
     };
-    let waits = || println!("inputs.{id}: waiting for another job that is copying the same input");
-    let entry = Entry::take_until(cache, &key, until_free, waits).map_err(|error| {
-        if error.kind() == io::ErrorKind::TimedOut { late.into() } else { Problem::from(error) }
+    let on_wait =
+        || println!("inputs.{id}: waiting for another job that is copying the same input");
+    let entry = Entry::take_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
+        if error.kind() == io::ErrorKind::TimedOut {
+            timeout_reason.into()
+        } else {
+            CopyError::from(error)
+        }
     })?;
     if entry.is_whole() {
         entry.touch()?;
@@ -128,21 +154,21 @@ pub(super) fn copy(
         *held = Some(entry);
         return Ok(key);
     }
-    let free = disk::free_beyond(cache, CACHE_SPARED_PERCENT);
-    let room = order.bytes_max.min(free);
-    if bytes > room {
+    let free_bytes = disk::free_beyond(cache, CACHE_SPARED_PERCENT);
+    let available_bytes = order.bytes_max.min(free_bytes);
+    if bytes > available_bytes {
         let why = format!(
             "the input needs {} MiB, but only {} MiB of cache space is available",
             bytes >> 20,
-            room >> 20
+            available_bytes >> 20
         );
         return Err(why.as_str().into());
     }
     entry.clear()?;
     let target = entry.path().join(name_of(source));
-    let progress = Progress::new(id, &target, bytes, until);
-    let copied = fill(source, &target, &progress).and_then(|after| {
-        // Whoever changes it meanwhile makes another one.
+    let progress = Progress::new(id, &target, bytes, deadline);
+    let copied = copy_tree(source, &target, &progress).and_then(|after| {
+        // A source that changed during the copy no longer matches the key.
         if after != hash {
             Err(io::Error::other("the input changed while it was being copied"))
         } else {
@@ -151,83 +177,89 @@ pub(super) fn copy(
     });
     if let Err(error) = copied.and_then(|()| entry.finish()) {
         let _ = entry.clear();
-        let gave_up = progress.gave_up.load(Ordering::Relaxed);
-        return Err(if gave_up { LATE.into() } else { error.into() });
+        let timed_out = progress.timed_out.load(Ordering::Relaxed);
+        return Err(if timed_out { TIMEOUT_REASON.into() } else { error.into() });
     }
     *held = Some(entry);
     Ok(key)
 }
 
-/// Whether everybody may read it.
-fn is_open(found: &Metadata) -> bool {
-    let wanted = if found.is_dir() { 0o005 } else { 0o004 };
-    found.mode() & wanted == wanted
+/// Whether the mode bits let all users read the file or directory.
+fn is_world_readable(metadata: &Metadata) -> bool {
+    let required_bits = if metadata.is_dir() { 0o005 } else { 0o004 };
+    metadata.mode() & required_bits == required_bits
 }
 
-/// Copies a tree. Returns what its files came to as they were copied.
-fn fill(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Result<[u8; 16]> {
-    let sum = Sum::default();
-    let visit: &Visit<'_> = &|path, found| {
-        // Joined with nothing, a file would be a directory.
+/// Copies a tree. Returns the fingerprint of the source files, each taken after it was copied.
+fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Result<[u8; 16]> {
+    let fingerprint = Fingerprint::default();
+    let visit: &Visit<'_> = &|path, metadata| {
+        // Joining an empty path would append a slash, which names a directory.
         let target = if path.as_os_str().is_empty() { target.into() } else { target.join(path) };
-        if found.is_dir() {
+        if metadata.is_dir() {
             DirBuilder::new().mode(0o700).create(&target)?;
-            return sum.add(path, found);
+            return fingerprint.add(path, metadata);
         }
         let from = if path.as_os_str().is_empty() { source.into() } else { source.join(path) };
-        sum.add(path, &copy_file(&from, &target, found, progress)?)
+        fingerprint.add(path, &copy_file(&from, &target, metadata, progress)?)
     };
-    each(source, visit)?;
-    // Nobody changes it by mistake: it is that of other jobs too.
-    let close = |path: &Path, found: &Metadata| match found.is_dir() {
-        true => fs::set_permissions(target.join(path), Permissions::from_mode(0o555)),
-        false => Ok(()),
+    walk_tree(source, visit)?;
+    // Other jobs share the copy, so protect it from accidental changes.
+    let make_read_only = |path: &Path, metadata: &Metadata| {
+        if metadata.is_dir() {
+            fs::set_permissions(target.join(path), Permissions::from_mode(0o555))
+        } else {
+            Ok(())
+        }
     };
-    each(target, &close)?;
-    Ok(sum.finish().1)
+    walk_tree(target, &make_read_only)?;
+    Ok(fingerprint.finish().1)
 }
 
-/// Copies one file. Returns what it was like after that.
+/// Copies one file. Returns the metadata of the source after the copy.
 fn copy_file(
     from: &Path,
     to: &Path,
-    found: &Metadata,
+    metadata: &Metadata,
     progress: &Progress<'_>,
 ) -> io::Result<Metadata> {
     let mut source = File::open(from)?;
-    let mode = found.mode() & 0o555 | 0o400;
+    let mode = metadata.mode() & 0o555 | 0o400;
     let mut target = OpenOptions::new().write(true).create_new(true).mode(mode).open(to)?;
-    while let bytes @ 1.. = io::copy(&mut source.by_ref().take(PIECE_BYTES), &mut target)? {
+    while let bytes @ 1.. = io::copy(&mut source.by_ref().take(CHUNK_BYTES), &mut target)? {
         progress.add(bytes)?;
     }
-    target.set_modified(found.modified()?)?;
+    target.set_modified(metadata.modified()?)?;
     source.metadata()
 }
 
-/// How far a copy is.
+/// The progress of a copy.
 struct Progress<'a> {
     id: &'a str,
     target: &'a Path,
     bytes: u64,
-    since: Instant,
-    until: Instant,
+    started_at: Instant,
+    deadline: Instant,
     copied: AtomicU64,
-    told: Mutex<Instant>,
-    gave_up: AtomicBool,
+    last_report_at: Mutex<Instant>,
+    timed_out: AtomicBool,
 }
 
 impl<'a> Progress<'a> {
-    fn new(id: &'a str, target: &'a Path, bytes: u64, until: Instant) -> Progress<'a> {
-        let (since, copied) = (Instant::now(), AtomicU64::new(0));
-        let (told, gave_up) = (Mutex::new(since), AtomicBool::new(false));
-        Progress { id, target, bytes, since, until, copied, told, gave_up }
+    fn new(id: &'a str, target: &'a Path, bytes: u64, deadline: Instant) -> Progress<'a> {
+        let started_at = Instant::now();
+        let copied = AtomicU64::new(0);
+        let last_report_at = Mutex::new(started_at);
+        let timed_out = AtomicBool::new(false);
+        Progress { id, target, bytes, started_at, deadline, copied, last_report_at, timed_out }
     }
 
-    /// So much more is there. Looks now and then if it makes sense to go on.
+    /// Counts copied bytes. Periodically reports the progress, and fails if the disk is nearly full
+    /// or the copy would miss its deadline.
     fn add(&self, bytes: u64) -> io::Result<()> {
         let copied = self.copied.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let mut last = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.elapsed() < TOLD {
+        let mut last = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
         *last = Instant::now();
@@ -235,47 +267,50 @@ impl<'a> Progress<'a> {
         if disk::shortage(self.target).is_some() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let left = self.until.saturating_duration_since(Instant::now());
-        if is_too_slow([copied, self.bytes], self.since.elapsed(), left) {
-            self.gave_up.store(true, Ordering::Relaxed);
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
+        if is_too_slow([copied, self.bytes], self.started_at.elapsed(), time_left) {
+            self.timed_out.store(true, Ordering::Relaxed);
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
     }
 }
 
-/// Whether a copy will not be there in time: it would hold up each job that wants it, for nothing.
-/// The first files may be slow ones, so it has twice the time while there is some.
-fn is_too_slow([copied, bytes]: [u64; 2], took: Duration, left: Duration) -> bool {
-    let rest = u128::from(bytes.saturating_sub(copied));
-    rest * took.as_millis() > u128::from(copied) * left.as_millis() * 2
+/// Whether a copy will miss its deadline, and so only delay the jobs that wait for it. The first
+/// files may be unusually slow, so the estimate may be up to twice the remaining time.
+fn is_too_slow([copied, bytes]: [u64; 2], elapsed: Duration, time_left: Duration) -> bool {
+    let remaining_bytes = u128::from(bytes.saturating_sub(copied));
+    remaining_bytes * elapsed.as_millis() > u128::from(copied) * time_left.as_millis() * 2
 }
 
-/// What size and time of all files come to, in whichever order they are seen.
+/// The total size of a tree, and a hash of its paths, sizes and modification times. Neither depends
+/// on the order in which files are added.
 #[derive(Default)]
-struct Sum(Mutex<(u64, u128)>);
+struct Fingerprint(Mutex<(u64, u128)>);
 
-impl Sum {
-    fn add(&self, path: &Path, found: &Metadata) -> io::Result<()> {
-        let is_file = found.is_file();
-        if !is_file && !found.is_dir() {
+impl Fingerprint {
+    fn add(&self, path: &Path, metadata: &Metadata) -> io::Result<()> {
+        let is_file = metadata.is_file();
+        if !is_file && !metadata.is_dir() {
             return Err(io::Error::other("not a regular file or directory"));
         }
         let mut hash = Sha256::default();
-        // Of a directory only its name counts: what is in it is seen by itself.
-        let marks =
-            if is_file { [found.len() as i64, found.mtime(), found.mtime_nsec()] } else { [-1; 3] };
-        marks.iter().for_each(|mark| hash.update(&mark.to_le_bytes()));
+        // Only the path of a directory is hashed: its entries are added separately.
+        let fields = if is_file {
+            [metadata.len() as i64, metadata.mtime(), metadata.mtime_nsec()]
+        } else {
+            [-1; 3]
+        };
+        fields.iter().for_each(|field| hash.update(&field.to_le_bytes()));
         hash.update(path.as_os_str().as_bytes());
-        let (half, _) =
-            hash.finish().split_first_chunk::<16>().map_or(([0; 16], ()), |(a, _)| (*a, ()));
+        let half = hash.finish().first_chunk::<16>().copied().unwrap_or([0; 16]);
         let mut sum = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sum.0 = sum.0.saturating_add(if is_file { found.len() } else { 0 });
+        sum.0 = sum.0.saturating_add(if is_file { metadata.len() } else { 0 });
         sum.1 = sum.1.wrapping_add(u128::from_le_bytes(half));
         Ok(())
     }
 
-    /// Bytes of all files, and what tells them from others.
+    /// Returns the total size in bytes, and the hash.
     fn finish(self) -> (u64, [u8; 16]) {
         let (bytes, sum) = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
         (bytes, sum.to_le_bytes())
@@ -289,9 +324,9 @@ mod tests {
     use yard_core::launch::InputSpec;
 
     #[test]
-    fn a_copy_that_takes_too_long_is_given_up_early() {
-        let s = Duration::from_secs;
-        for (copied, took, left, is_late) in [
+    fn a_copy_that_would_miss_its_deadline_is_aborted_early() {
+        let seconds = Duration::from_secs;
+        for (copied, elapsed, time_left, is_late) in [
             (10, 10, 90, false),
             (10, 10, 50, false),
             (10, 10, 40, true),
@@ -299,14 +334,19 @@ mod tests {
             (100, 10, 0, false),
             (0, 10, 90, true),
         ] {
-            assert_eq!(is_too_slow([copied, 100], s(took), s(left)), is_late, "{copied} {left}");
+            assert_eq!(
+                is_too_slow([copied, 100], seconds(elapsed), seconds(time_left)),
+                is_late,
+                "{copied} {time_left}"
+            );
         }
     }
 
     #[test]
-    fn who_waits_for_the_copy_of_another_reads_the_source_in_the_end() {
-        let (place, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let source = place.path().join("sets");
+    fn waiting_for_another_jobs_copy_times_out() {
+        let directory = tempfile::tempdir().unwrap();
+        let cache = tempfile::tempdir().unwrap();
+        let source = directory.path().join("sets");
         fs::create_dir(&source).unwrap();
         fs::write(source.join("one"), "").unwrap();
         let path = source.display().to_string();
@@ -326,12 +366,20 @@ mod tests {
             bytes_max: u64::MAX,
             copy_ms: None,
         };
-        let (mut first, mut second) = (None, None);
-        let key = copy(&order, &input, Instant::now() + LONG, &mut first).unwrap();
+        let mut first = None;
+        let mut second = None;
+        let key = copy(&order, &input, Instant::now() + NO_TIMEOUT, &mut first).unwrap();
         let copied = cache.path().join(&key).join("sets/one");
         assert!(copied.is_file());
-        assert_eq!(copy(&order, &input, Instant::now(), &mut second).unwrap_err().why, LATE);
+        assert_eq!(
+            copy(&order, &input, Instant::now(), &mut second).unwrap_err().why,
+            TIMEOUT_REASON
+        );
         drop(first);
-        assert_eq!(copy(&order, &input, Instant::now(), &mut second), Ok(key), "it is there");
+        assert_eq!(
+            copy(&order, &input, Instant::now(), &mut second),
+            Ok(key),
+            "the copy is reused"
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! What jobs read: looked for before any rank starts, as the job's user and where the job sees it,
-//! and copied to the disk of the node where the job asks for that.
+//! A job's inputs. Before any rank starts, they are checked as the job's user and in the job's view
+//! of the file system, and copied to the node's disk if the job asks for caching.
 //!
 //! - `find` is the program `yard find-inputs`.
-//! - `copy` is the program `yard copy-inputs`, and `tree` walks over what it copies.
-//! - `public` is the program `yard copy-public-inputs`, whose copies are for all accounts.
+//! - `copy` is the program `yard copy-inputs`, and `tree` is its parallel directory walk.
+//! - `public` is the program `yard copy-public-inputs`, whose copies all accounts share.
 
 mod copy;
 mod find;
@@ -20,90 +20,91 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::JOB_INPUTS;
 use yard_core::launch::InputSpec;
 
-/// An input, as the program that looks for it is told of it.
+/// An input, as it is passed to the helper programs.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Input {
     /// The input as the job specifies it.
     #[n(0)]
     pub spec: InputSpec,
-    /// Where the job finds it.
+    /// The path of the input, as the job sees it.
     #[n(1)]
     pub path: String,
     /// Where the input is stored.
     #[n(2)]
     pub lies: Location,
-    /// Another place that the same words may mean; none: they are clear.
+    /// A second path that the job's spec could mean. If both exist, the spec is ambiguous.
     #[n(3)]
     pub other: Option<String>,
-    /// What tells it from others that a job finds at the same path.
+    /// Identifies the source in the cache key, since different sources may appear at the same path.
     #[n(4)]
     pub origin: String,
-    /// Where it is on a volume that is public; none: a copy is for the account alone.
+    /// The location on a public volume. If `None`, a copy is private to the account.
     #[n(5)]
     pub public: Option<PublicPlace>,
 }
 
-/// A place on a public volume.
+/// A path on a public volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PublicPlace {
     /// The directory of the volume on this node.
     #[n(0)]
     pub volume: String,
-    /// The path on it, which begins with a stroke.
+    /// The path within the volume, with a leading slash.
     #[n(1)]
     pub path: String,
 }
 
-/// What the copy of a path is called within its entry.
+/// The file name of the copy of `path` within its cache entry.
 pub fn name_of(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("all"))
 }
 
-/// Where an input lies, and so who is to blame if it is not there.
+/// Where an input is stored, which determines whose fault it is if the input is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Location {
-    /// On the node: others may have it.
+    /// On the node's own file system. Other nodes may have it.
     #[n(0)]
     OnNode,
-    /// On a volume, which is the same everywhere.
+    /// On a volume, which is the same on all nodes.
     #[n(1)]
     OnVolume,
     /// Among the files that the node fetched for the job: its code, or another job's output.
     #[n(2)]
     InCode,
-    /// In a place that the job has for itself, such as `/tmp`: nothing is there yet.
+    /// In one of the job's private directories, such as `/tmp`, which start empty.
     #[n(3)]
     InTemp,
 }
 
-/// What is to be looked for, or copied.
+/// A request to a helper program: the inputs to check or copy.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct Order {
-    /// The name of the node, for people.
+    /// The name of the node, for messages.
     #[n(0)]
     pub node: String,
     /// The inputs of the job.
     #[n(1)]
     pub inputs: Vec<Input>,
-    /// The cache of the account, for copies.
+    /// The cache directory that holds the copies.
     #[n(2)]
     pub cache: String,
-    /// What one copy may take.
+    /// The size limit of one copy.
     #[n(3)]
     pub bytes_max: u64,
-    /// How long all copies may take, in milliseconds; none: as long as it likes.
+    /// The timeout for all copies together, in milliseconds, if there is one.
     #[n(4)]
     pub copy_ms: Option<u64>,
 }
 
-/// The answer for an input that exists.
-pub(crate) const THERE: &str = "-";
+/// The answer for an input that exists, and that the job reads at its source.
+pub(crate) const PRESENT: &str = "-";
 /// The answer for an optional input that does not exist.
 pub const ABSENT: &str = "!";
-/// What is answered for one that is to be copied for the account alone.
+/// The answer for an input that cannot be shared, and may be copied only for the job's account.
 pub const PRIVATE: &str = "private";
-/// What is answered for one that others may have, before its position and why.
+/// The answer for an input that this node lacks but others may have. The input's position and the
+/// reason follow it.
 pub const LACKS: &str = "lacks";
 
 /// Where the job finds an input. It ends with the last component of the path that the job names,

@@ -1,12 +1,13 @@
-//! The program that copies inputs from public volumes, for all accounts of the node:
-//! `yard copy-public-inputs`, as root.
+//! `yard copy-public-inputs`: copies inputs from public volumes for all accounts of the node. It
+//! runs as root.
 //!
-//! **Invariant:** a copy is the same whoever asks for it. It is made with the rights that everybody
-//! has, and meanwhile the volume is all that there is: no link leads elsewhere, and nothing that a
-//! job has mounted is seen. What not everybody may read is copied for its account alone.
+//! **Invariant:** a copy does not depend on the job that requested it. The copying thread has only
+//! the permissions that all users have, and is chrooted into the volume: no symlink leads outside,
+//! and no mount of a job is visible. An input that is not world-readable is copied only for the
+//! job's account.
 
-use super::copy::{Problem, copy, say_why, time_limit};
-use super::{Input, Order, PRIVATE, PublicPlace, THERE};
+use super::copy::{CopyError, copy, copy_deadline, report_not_cached};
+use super::{Input, Order, PRESENT, PRIVATE, PublicPlace};
 use nix::fcntl::{OFlag, open};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -22,16 +23,19 @@ use yard_agent_base::account::EVERYBODY;
 use yard_agent_base::cache::{Answer, Entry, take_order};
 use yard_agent_sys::Disguise;
 
-/// Runs it.
+/// Runs `yard copy-public-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(0o022));
-    let done = setgroups(&[]).map_err(io::Error::from).and_then(|()| {
+    let result = setgroups(&[]).map_err(io::Error::from).and_then(|()| {
         let (order, mut answer): (Order, Answer) = take_order()?;
-        let until = time_limit(&order);
-        order.inputs.iter().try_for_each(|input| one(&order, input, until, &mut answer))
+        let deadline = copy_deadline(&order);
+        order
+            .inputs
+            .iter()
+            .try_for_each(|input| copy_and_answer(&order, input, deadline, &mut answer))
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("inputs: {error}");
@@ -40,20 +44,25 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn one(order: &Order, input: &Input, until: Instant, answer: &mut Answer) -> io::Result<()> {
+fn copy_and_answer(
+    order: &Order,
+    input: &Input,
+    deadline: Instant,
+    answer: &mut Answer,
+) -> io::Result<()> {
     let Some(place) = input.public.as_ref().filter(|_| input.spec.cached) else {
         return answer.add(PRIVATE);
     };
-    // A thread can have a root and rights of its own, and they go with it.
-    let work = || copy_from(place, order, input, until);
+    // Use a separate thread, whose root directory and file system ids disappear when it exits.
+    let work = || copy_from(place, order, input, deadline);
     let copied = std::thread::scope(|scope| scope.spawn(work).join());
     match copied.unwrap_or_else(|_| Err("the copy thread panicked".into())) {
-        // Held until it is written down that it is used.
+        // The entry stays locked until the answer has recorded its use.
         Ok((key, _held)) => answer.add(&key),
-        Err(Problem { is_closed: true, .. }) => answer.add(PRIVATE),
-        Err(Problem { why, .. }) => {
-            say_why(order, input, &why);
-            answer.add(THERE)
+        Err(CopyError { is_inaccessible: true, .. }) => answer.add(PRIVATE),
+        Err(CopyError { why, .. }) => {
+            report_not_cached(order, input, &why);
+            answer.add(PRESENT)
         }
     }
 }
@@ -62,35 +71,39 @@ fn copy_from(
     place: &PublicPlace,
     order: &Order,
     input: &Input,
-    until: Instant,
-) -> Result<(String, Option<Entry>), Problem> {
-    let entered = enter(Path::new(&place.volume), Path::new(&order.cache));
-    let _everybody = entered.map_err(|error| Problem { is_closed: true, ..error.into() })?;
+    deadline: Instant,
+) -> Result<(String, Option<Entry>), CopyError> {
+    let entered = enter_volume(Path::new(&place.volume), Path::new(&order.cache));
+    let _everybody =
+        entered.map_err(|error| CopyError { is_inaccessible: true, ..error.into() })?;
     let input = Input { path: place.path.clone(), ..input.clone() };
     let mut held = None;
-    let key = copy(&Order { cache: ".".into(), ..order.clone() }, &input, until, &mut held)?;
-    // Before it was whole, nobody had to get in.
+    let key = copy(&Order { cache: ".".into(), ..order.clone() }, &input, deadline, &mut held)?;
+    // Other users need access only once the copy is complete.
     fs::set_permissions(&key, Permissions::from_mode(0o711))?;
     Ok((key, held))
 }
 
-/// From now on this thread has the rights that everybody has, and its root is the volume. It works
-/// in the cache, which lies outside.
-fn enter(volume: &Path, cache: &Path) -> io::Result<Option<Disguise>> {
+/// Chroots this thread into the volume and switches it to the unprivileged user. Its working
+/// directory becomes the cache, which is outside the new root.
+fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<Disguise>> {
     let open = |path: &Path| -> nix::Result<OwnedFd> {
         open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
     };
-    let (volume, cache) = (open(&volume.join("at"))?, open(cache)?);
+    let volume = open(&volume.join("at"))?;
+    let cache = open(cache)?;
     unshare(CloneFlags::CLONE_FS)?;
     fchdir(&volume)?;
     chroot(".")?;
     fchdir(&cache)?;
     let everybody = Disguise::of((EVERYBODY, EVERYBODY));
-    // Neither call says whether it has done anything; with no user, they say who it is.
-    let (uid, gid) = (setfsuid(Uid::from_raw(u32::MAX)), setfsgid(Gid::from_raw(u32::MAX)));
-    match (uid.as_raw(), gid.as_raw()) == (EVERYBODY, EVERYBODY) {
-        true => Ok(everybody),
-        false => Err(io::ErrorKind::PermissionDenied.into()),
+    // Neither call reports failure, but with an invalid id each returns the current one.
+    let uid = setfsuid(Uid::from_raw(u32::MAX));
+    let gid = setfsgid(Gid::from_raw(u32::MAX));
+    if (uid.as_raw(), gid.as_raw()) == (EVERYBODY, EVERYBODY) {
+        Ok(everybody)
+    } else {
+        Err(io::ErrorKind::PermissionDenied.into())
     }
 }
 
@@ -103,7 +116,7 @@ mod tests {
     use std::time::Duration;
     use yard_core::launch::InputSpec;
 
-    /// A directory in the place of a volume, and the cache.
+    /// A temporary directory with a fake volume and a cache.
     struct Node(tempfile::TempDir);
 
     impl Node {
@@ -111,20 +124,20 @@ mod tests {
             assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
             let node = Node(tempfile::tempdir().unwrap());
             for path in ["volume/at/sets/deep", "cache", "home"] {
-                fs::create_dir_all(node.at(path)).unwrap();
+                fs::create_dir_all(node.path(path)).unwrap();
             }
             fs::set_permissions(node.0.path(), Permissions::from_mode(0o755)).unwrap();
-            fs::write(node.at("volume/at/sets/deep/one"), "1").unwrap();
-            chown(node.at("cache"), Some(EVERYBODY), Some(EVERYBODY)).unwrap();
+            fs::write(node.path("volume/at/sets/deep/one"), "1").unwrap();
+            chown(node.path("cache"), Some(EVERYBODY), Some(EVERYBODY)).unwrap();
             node
         }
 
-        fn at(&self, path: &str) -> PathBuf {
+        fn path(&self, path: &str) -> PathBuf {
             self.0.path().join(path)
         }
 
-        fn copy(&self, path: &str) -> Result<String, Problem> {
-            let text = |path: &str| self.at(path).display().to_string();
+        fn copy(&self, path: &str) -> Result<String, CopyError> {
+            let text = |path: &str| self.path(path).display().to_string();
             let place = PublicPlace { volume: text("volume"), path: path.into() };
             let input = Input {
                 spec: InputSpec {
@@ -147,46 +160,47 @@ mod tests {
                 bytes_max: u64::MAX,
                 copy_ms: None,
             };
-            let until = Instant::now() + Duration::from_secs(60);
-            let work = || copy_from(&place, &order, &input, until).map(|(key, _)| key);
+            let deadline = Instant::now() + Duration::from_secs(60);
+            let work = || copy_from(&place, &order, &input, deadline).map(|(key, _)| key);
             std::thread::scope(|scope| scope.spawn(work).join().unwrap())
         }
     }
 
     #[test]
-    fn a_copy_is_nobodys_and_everybody_reads_it_as_root() {
+    fn a_public_copy_is_world_readable_and_owned_by_the_unprivileged_user_as_root() {
         let node = Node::new();
         let key = node.copy("/sets").unwrap();
-        let copied = node.at("cache").join(&key).join("sets/deep/one");
+        let copied = node.path("cache").join(&key).join("sets/deep/one");
         assert_eq!(fs::read_to_string(&copied).unwrap(), "1");
-        let found = copied.metadata().unwrap();
-        assert_eq!((found.uid(), found.mode() & 0o777), (EVERYBODY, 0o444));
-        let entry = node.at("cache").join(&key).metadata().unwrap();
+        let metadata = copied.metadata().unwrap();
+        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (EVERYBODY, 0o444));
+        let entry = node.path("cache").join(&key).metadata().unwrap();
         assert_eq!(entry.mode() & 0o777, 0o711);
-        assert_eq!(node.copy("/sets"), Ok(key), "it is there");
-        let whole = node.copy("/").unwrap();
-        assert!(node.at("cache").join(whole).join("all/sets/deep/one").exists());
+        assert_eq!(node.copy("/sets"), Ok(key), "the copy is reused");
+        let volume_key = node.copy("/").unwrap();
+        assert!(node.path("cache").join(volume_key).join("all/sets/deep/one").exists());
         assert_eq!(nix::unistd::getcwd().unwrap(), std::env::current_dir().unwrap());
     }
 
     #[test]
-    fn nothing_is_copied_that_not_everybody_may_read_or_that_lies_elsewhere_as_root() {
+    fn private_files_and_links_out_of_the_volume_are_not_copied_as_root() {
         let node = Node::new();
-        let closed = |node: &Node| node.copy("/sets").unwrap_err().is_closed;
-        let secret = node.at("home/secret");
+        let is_refused = |node: &Node| node.copy("/sets").unwrap_err().is_inaccessible;
+        let secret = node.path("home/secret");
         fs::write(&secret, "mine").unwrap();
-        let link = node.at("volume/at/sets/link");
+        let link = node.path("volume/at/sets/link");
         for target in [&*secret, Path::new("../../../home/secret")] {
             symlink(target, &link).unwrap();
-            assert!(closed(&node), "{target:?}");
+            assert!(is_refused(&node), "{target:?}");
             fs::remove_file(&link).unwrap();
         }
-        let one = node.at("volume/at/sets/deep/one");
-        fs::set_permissions(&one, Permissions::from_mode(0o640)).unwrap();
-        assert!(closed(&node));
-        fs::set_permissions(&one, Permissions::from_mode(0o644)).unwrap();
-        fs::set_permissions(node.at("volume/at/sets/deep"), Permissions::from_mode(0o750)).unwrap();
-        assert!(closed(&node));
-        assert_eq!(fs::read_dir(node.at("cache")).unwrap().count(), 0);
+        let file = node.path("volume/at/sets/deep/one");
+        fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
+        assert!(is_refused(&node));
+        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        fs::set_permissions(node.path("volume/at/sets/deep"), Permissions::from_mode(0o750))
+            .unwrap();
+        assert!(is_refused(&node));
+        assert_eq!(fs::read_dir(node.path("cache")).unwrap().count(), 0);
     }
 }

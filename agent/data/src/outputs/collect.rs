@@ -1,4 +1,4 @@
-//! `yard collect-outputs SHIM_DIRECTORY`: carries out a plan as the job's user.
+//! `yard collect-outputs SHIM_DIRECTORY`: collects the outputs in a [`Plan`] as the job's user.
 //!
 //! It opens the node's directories first and then drops its privileges. It prints [`Notes`] as
 //! JSON. The destination directories exist already and belong to the user.
@@ -20,29 +20,29 @@ use yard_agent_base::output_size::is_empty;
 use yard_agent_base::tree::Root;
 use yard_agent_sys::{Identity, become_user};
 
-/// What the user should know about each output, by name.
+/// Warnings for the user, by output name.
 pub type Notes = BTreeMap<String, String>;
 
-/// Whether the process has anything to do. Most jobs leave no files, and then none is started.
-pub fn has_work(plan: &Plan, home: &Path) -> bool {
+/// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
+pub fn has_work(plan: &Plan, shim_dir: &Path) -> bool {
     let has_new_files = |place: &Place| -> io::Result<bool> {
-        let directory = place.enter(plan.open(home, place.base)?)?;
+        let directory = place.enter(plan.open(shim_dir, place.base)?)?;
         let stop = &mut |_: &Path| ControlFlow::Break(());
-        let baseline = Baseline::open(home)?;
+        let baseline = Baseline::open(shim_dir)?;
         Ok(baseline.search(directory, Path::new(""), skipped_in(place), stop).is_break())
     };
     !plan.outputs.is_empty()
         || plan.searched.as_ref().is_some_and(|place| has_new_files(place).unwrap_or(false))
 }
 
-/// Runs the process, with the arguments after its name.
+/// Runs `yard collect-outputs` with the arguments that follow the subcommand.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(home) = arguments.next() else {
+    let Some(shim_dir) = arguments.next() else {
         eprintln!("usage: collect-outputs SHIM_DIRECTORY");
         return ExitCode::from(64);
     };
-    let printed = Collector::open(Path::new(&home))
+    let printed = Collector::open(Path::new(&shim_dir))
         .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
     match printed {
         Ok(()) => ExitCode::SUCCESS,
@@ -68,11 +68,12 @@ struct ResolvedPath<'a> {
 }
 
 impl Collector {
-    fn open(home: &Path) -> io::Result<Collector> {
-        let plan = Plan::read(home)
+    fn open(shim_dir: &Path) -> io::Result<Collector> {
+        let plan = Plan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
-        let (scratch, image) = (plan.open(home, Base::Scratch), plan.open(home, Base::Image));
-        let baseline = Baseline::open(home)?;
+        let scratch = plan.open(shim_dir, Base::Scratch);
+        let image = plan.open(shim_dir, Base::Image);
+        let baseline = Baseline::open(shim_dir)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
             become_user(&Identity { uid, gid, groups })?;
         }
@@ -80,26 +81,28 @@ impl Collector {
     }
 
     fn collect(&self) -> Notes {
-        let (mut notes, mut found) = (Notes::new(), Vec::new());
+        let mut notes = Notes::new();
+        let mut resolved_paths = Vec::new();
         for output in &self.plan.outputs {
             match self.find(output) {
-                Ok(one) => found.extend(one),
+                Ok(resolved) => resolved_paths.extend(resolved),
                 Err(note) => drop(notes.insert(output.name.clone(), note)),
             }
         }
         // An output within another one is copied before the outer one is moved.
-        found.sort_by_key(|one| Reverse(one.path.components().count()));
-        for (position, one) in found.iter().enumerate() {
+        resolved_paths.sort_by_key(|resolved| Reverse(resolved.path.components().count()));
+        for (position, resolved) in resolved_paths.iter().enumerate() {
             let contains = |outer: &ResolvedPath<'_>| {
-                outer.base == one.base && one.path.starts_with(&outer.path)
+                outer.base == resolved.base && resolved.path.starts_with(&outer.path)
             };
-            let is_moved = one.base.is_some() && !found[position + 1..].iter().any(contains);
-            let how = if is_moved { Transfer::Move } else { Transfer::Copy };
-            if let Err(note) = self.collect_output(one, how) {
-                notes.insert(one.output.name.clone(), note);
+            let is_moved =
+                resolved.base.is_some() && !resolved_paths[position + 1..].iter().any(contains);
+            let mode = if is_moved { Transfer::Move } else { Transfer::Copy };
+            if let Err(note) = self.collect_output(resolved, mode) {
+                notes.insert(resolved.output.name.clone(), note);
             }
         }
-        self.plan.outputs.iter().for_each(|output| self.remove_link(output, &found));
+        self.plan.outputs.iter().for_each(|output| self.remove_link(output, &resolved_paths));
         if let Some(place) = &self.plan.searched
             && let Err(cause) = self.collect_undeclared(place)
         {
@@ -120,10 +123,10 @@ impl Collector {
         Ok(directory)
     }
 
-    /// Resolves an output's path; none: the job did not create it.
+    /// Resolves an output's path. Returns `None` if the job did not create it.
     fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let path = &output.path;
-        let found = match &output.source {
+        let resolved = match &output.source {
             Source::Volume => return Err(format!("{path} is on a volume, so it is not collected")),
             Source::Permanent => fs::canonicalize(&output.job_path).map(|real| Ok((None, real))),
             Source::Temporary(place) => self.enter(place.base).and_then(|base| {
@@ -135,7 +138,7 @@ impl Collector {
                 })
             }),
         };
-        match found {
+        match resolved {
             Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
             Ok(Err(real)) => {
                 let real = real.display();
@@ -146,28 +149,28 @@ impl Collector {
         }
     }
 
-    /// The contents of a directory, or a single file, become the output.
-    fn collect_output(&self, found: &ResolvedPath<'_>, how: Transfer) -> Result<(), String> {
-        let PathOutput { name, path, job_path, .. } = found.output;
+    /// Transfers one output: the contents of a directory, or a single file.
+    fn collect_output(&self, resolved: &ResolvedPath<'_>, mode: Transfer) -> Result<(), String> {
+        let PathOutput { name, path, job_path, .. } = resolved.output;
         let failed =
             |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
-        found.base.map(|base| self.enter(base)).transpose().map_err(|error| failed(&error))?;
+        resolved.base.map(|base| self.enter(base)).transpose().map_err(|error| failed(&error))?;
         let destination = Path::new(&self.plan.destination).join(name);
-        if fs::canonicalize(&destination).is_ok_and(|real| real.starts_with(&found.path)) {
+        if fs::canonicalize(&destination).is_ok_and(|real| real.starts_with(&resolved.path)) {
             return Err(failed(&"the path contains the agent's data directory"));
         }
-        let is_unchanged = !self.has_new_files(found).unwrap_or(true);
+        let is_unchanged = !self.has_new_files(resolved).unwrap_or(true);
         let to = match Path::new(path).file_name() {
-            Some(file) if !found.path.is_dir() => destination.join(file),
+            Some(file) if !resolved.path.is_dir() => destination.join(file),
             Some(_) | None => destination.clone(),
         };
-        let transferred = transfer(&found.path, &to, how);
+        let transferred = transfer(&resolved.path, &to, mode);
         let outside = retarget_links(&destination, Path::new(job_path));
         transferred.map_err(|cause| failed(&cause))?;
         if let [first, others @ ..] = &outside[..] {
-            let more =
+            let others_suffix =
                 if others.is_empty() { "".into() } else { format!(" and {} more", others.len()) };
-            let links = format!("{}{more}", first.display());
+            let links = format!("{}{others_suffix}", first.display());
             return Err(format!("the targets of symlinks that leave {path} are not kept: {links}"));
         }
         if is_unchanged && !is_empty(&destination) {
@@ -177,9 +180,9 @@ impl Collector {
     }
 
     /// Removes the link that led to a collected output, so that it is not reported as undeclared.
-    fn remove_link(&self, output: &PathOutput, found: &[ResolvedPath<'_>]) {
+    fn remove_link(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
         if let Source::Temporary(Place { base, path }) = &output.source
-            && found.iter().any(|one| one.output.name == output.name)
+            && resolved_paths.iter().any(|resolved| resolved.output.name == output.name)
             && self.enter(*base).is_ok()
             && Path::new(path).is_symlink()
         {
@@ -187,11 +190,12 @@ impl Collector {
         }
     }
 
-    fn has_new_files(&self, found: &ResolvedPath<'_>) -> io::Result<bool> {
+    fn has_new_files(&self, resolved: &ResolvedPath<'_>) -> io::Result<bool> {
         let searched = self.plan.searched.as_ref().map(|place| Path::new(".").join(&place.path));
-        let prefix = searched.and_then(|root| found.path.strip_prefix(root).ok());
-        let (prefix, root) = (prefix.unwrap_or(&found.path), Root::of(&found.path)?);
-        if !found.path.is_dir() {
+        let prefix = searched.and_then(|root| resolved.path.strip_prefix(root).ok());
+        let prefix = prefix.unwrap_or(&resolved.path);
+        let root = Root::of(&resolved.path)?;
+        if !resolved.path.is_dir() {
             return Ok(self.baseline.is_new(root.entry(), prefix));
         }
         let stop = &mut |_: &Path| ControlFlow::Break(());

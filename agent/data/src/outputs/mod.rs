@@ -2,8 +2,8 @@
 //!
 //! Before the ranks start, the shim writes a `plan`: where the working directory is, and which of
 //! its paths are outputs. After the last process has exited, `collect` moves these paths next to
-//! the attempt's logs, together with all other `new_files`. The `output_record` of the base
-//! crate says until when they are kept and which coordinators have copies.
+//! the attempt's logs, together with all other `new_files`. The `output_record` of the base crate
+//! records when they expire and which coordinators have copies.
 //!
 //! **Invariant:** root only reads the names, sizes and hashes in a working directory, and follows
 //! no link there. Files are moved and copied by a process of the job's user.
@@ -23,7 +23,6 @@ pub fn collects(launch: &LaunchSpec) -> bool {
     launch.code.is_some() || launch.image.is_some() || kept(launch).next().is_some()
 }
 
-/// The outputs that the cluster keeps.
 /// The outputs of a job that the cluster keeps.
 pub fn kept(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
     launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)

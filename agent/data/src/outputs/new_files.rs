@@ -21,8 +21,8 @@ use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
 use yard_runtime::archive::{Content, Kind, StreamReader};
 use yard_runtime::digest::Sha256;
 
-/// Directories that tools fill by themselves and can rebuild.
-const CACHES: [&str; 9] = [
+/// Directories that tools generate and can rebuild.
+const CACHE_DIRECTORIES: [&str; 9] = [
     "__pycache__",
     ".cache",
     ".hypothesis",
@@ -34,55 +34,59 @@ const CACHES: [&str; 9] = [
     "node_modules",
 ];
 /// Directories of the operating system, skipped when the working directory is an image's root.
-const SYSTEM: [&str; 10] =
+const SYSTEM_DIRECTORIES: [&str; 10] =
     ["bin", "etc", "home", "lib", "lib64", "opt", "root", "run", "usr", "var"];
 
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
-    /// When that was, by the file system's clock: seconds and nanoseconds.
+    /// When the plan was written, by the file system's clock: seconds and nanoseconds.
     started: (i64, i64),
-    /// The archive of the uploaded files; none: the job has none.
+    /// The archive of the uploaded files, if the job has any.
     archive: Option<File>,
-    /// Its entries, read when the first file needs a comparison.
+    /// The archive's entries, read when the first file needs a comparison.
     uploaded: OnceCell<HashMap<Vec<u8>, Kind>>,
 }
 
 impl Baseline {
     /// The baseline of the assignment with this shim directory.
-    pub(super) fn open(home: &Path) -> io::Result<Baseline> {
-        let plan = home.join(PLAN).metadata()?;
-        let (started, archive) = ((plan.ctime(), plan.ctime_nsec()), File::open(home.join(STREAM)));
+    pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
+        let plan = shim_dir.join(PLAN).metadata()?;
+        let started = (plan.ctime(), plan.ctime_nsec());
+        let archive = File::open(shim_dir.join(STREAM));
         Ok(Baseline { started, archive: archive.ok(), uploaded: OnceCell::new() })
     }
 
-    /// Calls `found` with each new file or link below an open directory, until it breaks.
+    /// Calls `on_new_file` with each new file or link below an open directory, until it breaks.
     /// Paths start with `prefix`, the directory's own path among the uploaded files.
     pub(super) fn search(
         &self,
         directory: OwnedFd,
         prefix: &Path,
         skipped: &[&str],
-        found: &mut dyn FnMut(&Path) -> ControlFlow<()>,
+        on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         // Each directory on the way down, and whether its contents are ignored.
-        let mut open: Vec<(PathBuf, bool)> = Vec::new();
+        let mut ancestors: Vec<(PathBuf, bool)> = Vec::new();
         walk(directory, FILES_DEPTH_MAX, &mut |entry, event| {
             let name = OsStr::from_bytes(entry.name.to_bytes());
-            let (above, is_ignored) =
-                open.last().map_or((prefix, false), |(at, is)| (at.as_path(), *is));
+            let (parent, is_ignored) = ancestors
+                .last()
+                .map_or((prefix, false), |(path, ignored)| (path.as_path(), *ignored));
             match event {
                 WalkEvent::Directory => {
-                    let is_skipped = open.is_empty() && skipped.iter().any(|one| name == *one);
-                    open.push((above.join(name), is_ignored || is_skipped || is_cache(entry)));
+                    let is_skipped = ancestors.is_empty()
+                        && skipped.iter().any(|skipped_name| name == *skipped_name);
+                    ancestors
+                        .push((parent.join(name), is_ignored || is_skipped || is_cache(entry)));
                 }
                 // The directory could not be read to its end, and `Left` follows.
                 WalkEvent::Closed(_) if name == "." => {}
-                WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => drop(open.pop()),
+                WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => drop(ancestors.pop()),
                 WalkEvent::Other if is_ignored => {}
                 WalkEvent::Other => {
-                    let path = above.join(name);
+                    let path = parent.join(name);
                     if self.is_new(entry, &path) {
-                        found(&path)?;
+                        on_new_file(&path)?;
                     }
                 }
             }
@@ -92,19 +96,19 @@ impl Baseline {
 
     /// Whether an entry is a file or link that the job wrote.
     pub(super) fn is_new(&self, entry: Entry<'_>, path: &Path) -> bool {
-        let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::CTIME;
-        let Ok(found) = stat_at(entry.above, entry.name, wanted) else { return false };
-        let kind = FileType::from_raw_mode(found.stx_mode.into());
-        let changed = (found.stx_ctime.tv_sec, i64::from(found.stx_ctime.tv_nsec));
-        if changed < self.started || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
+        let fields = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::CTIME;
+        let Ok(stat) = stat_at(entry.above, entry.name, fields) else { return false };
+        let kind = FileType::from_raw_mode(stat.stx_mode.into());
+        let ctime = (stat.stx_ctime.tv_sec, i64::from(stat.stx_ctime.tv_nsec));
+        if ctime < self.started || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
             return false;
         }
         match self.uploaded().get(path.as_os_str().as_bytes()) {
             Some(Kind::File { content, .. }) => {
-                found.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
+                stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
             }
             Some(Kind::Link(target)) => !readlinkat(entry.above, entry.name, Vec::new())
-                .is_ok_and(|to| to.as_bytes() == target),
+                .is_ok_and(|actual| actual.as_bytes() == target),
             Some(Kind::Directory) | None => true,
         }
     }
@@ -121,14 +125,15 @@ impl Baseline {
 
 /// The top-level directories of a place that hold no results.
 pub(super) fn skipped_in(place: &Place) -> &'static [&'static str] {
-    if place.base == Base::Image && place.path.is_empty() { &SYSTEM } else { &[] }
+    if place.base == Base::Image && place.path.is_empty() { &SYSTEM_DIRECTORIES } else { &[] }
 }
 
 /// Whether a directory is a cache, package metadata, or a Python virtual environment.
 fn is_cache(entry: Entry<'_>) -> bool {
     let name = entry.name.to_bytes();
-    let is_venv = |open: OwnedFd| stat_at(open.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
-    CACHES.iter().any(|cache| name == cache.as_bytes())
+    let is_venv =
+        |directory: OwnedFd| stat_at(directory.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
+    CACHE_DIRECTORIES.iter().any(|cache| name == cache.as_bytes())
         || name.ends_with(b".egg-info")
         || entry.enter().is_ok_and(is_venv)
 }
@@ -138,7 +143,8 @@ fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =
         File::from(openat(entry.above, entry.name, flags, Mode::empty())?).take(content.len);
-    let (mut hash, mut buffer) = (Sha256::default(), vec![0; 64 * 1024]);
+    let mut hash = Sha256::default();
+    let mut buffer = vec![0; 64 * 1024];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hash.finish() == content.sha256),
@@ -161,28 +167,34 @@ mod tests {
         }
     }
 
-    fn new_files(home: &Path, code: &Path, skipped: &[&str]) -> Vec<String> {
+    fn new_files(shim_dir: &Path, code: &Path, skipped: &[&str]) -> Vec<String> {
         let directory = Root::of(code).unwrap().entry().enter().unwrap();
         let mut paths = Vec::new();
-        let _ =
-            Baseline::open(home).unwrap().search(directory, Path::new(""), skipped, &mut |at| {
-                paths.push(at.display().to_string());
+        let _ = Baseline::open(shim_dir).unwrap().search(
+            directory,
+            Path::new(""),
+            skipped,
+            &mut |path| {
+                paths.push(path.display().to_string());
                 ControlFlow::Continue(())
-            });
+            },
+        );
         paths.sort();
         paths
     }
 
     #[test]
     fn new_and_changed_files_are_found_and_caches_are_not() {
-        let (home, code) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (home, code) = (home.path(), code.path());
+        let shim_dir = tempfile::tempdir().unwrap();
+        let code = tempfile::tempdir().unwrap();
+        let shim_dir = shim_dir.path();
+        let code = code.path();
         write(code, &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")]);
         std::os::unix::fs::symlink("train.py", code.join("main.py")).unwrap();
         let manifest = list(code, 100, hash_file).unwrap();
-        fs::write(home.join(STREAM), Manifest::head_of(&manifest.to_bytes())).unwrap();
-        fs::write(home.join(PLAN), "").unwrap();
-        assert_eq!(new_files(home, code, &[]), [""; 0]);
+        fs::write(shim_dir.join(STREAM), Manifest::head_of(&manifest.to_bytes())).unwrap();
+        fs::write(shim_dir.join(PLAN), "").unwrap();
+        assert_eq!(new_files(shim_dir, code, &[]), [""; 0]);
 
         write(code, &[("src/same.py", "b"), ("src/edited.py", "d"), ("out/a/model.bin", "w")]);
         write(code, &[("src/__pycache__/same.pyc", "x"), ("pkg.egg-info/PKG-INFO", "x")]);
@@ -190,6 +202,9 @@ mod tests {
         fs::create_dir(code.join("empty")).unwrap();
         nix::unistd::mkfifo(&code.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::os::unix::fs::symlink("/etc", code.join("link")).unwrap();
-        assert_eq!(new_files(home, code, &SYSTEM), ["link", "out/a/model.bin", "src/edited.py"]);
+        assert_eq!(
+            new_files(shim_dir, code, &SYSTEM_DIRECTORIES),
+            ["link", "out/a/model.bin", "src/edited.py"]
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! What is to be collected from the working directory of an assignment. The plan is a file in the
-//! shim's directory, which the job cannot change. It is removed when the files are collected.
+//! The collection plan: which files to collect from the working directory of an assignment. The
+//! plan is a file in the shim's directory, which the job cannot change. It is removed after
+//! collection.
 
 use minicbor::{Decode, Encode};
 use std::ffi::CString;
@@ -12,16 +13,16 @@ use yard_agent_base::tree::{Entry, Root};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_runtime::files;
 
-/// The name of the plan's file. Files that changed after it was written are the job's work.
+/// The name of the plan's file. Files that changed after it was written count as the job's.
 pub const PLAN: &str = "collect";
-/// Where the scratch directory waits, in the shim's directory, if the assignment was released
-/// before its files were collected, for example after a reboot.
+/// The scratch directory is moved to this name in the shim's directory if the assignment is
+/// released before its files are collected, for example after a reboot.
 pub const PARKED_SCRATCH: &str = "scratch";
 
 /// What to collect, and as which user.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct Plan {
-    /// User, primary group and all groups; none: those of the agent.
+    /// The uid, primary gid and all groups to collect as. If `None`, those of the agent.
     #[n(0)]
     pub identity: Option<(u32, u32, Vec<u32>)>,
     /// The assignment's scratch directory.
@@ -33,7 +34,8 @@ pub struct Plan {
     /// The outputs that are declared as paths.
     #[n(3)]
     pub outputs: Vec<PathOutput>,
-    /// The directory that is searched for undeclared files; none: it outlives the job.
+    /// The directory to search for undeclared files; `None` if the working directory outlives the
+    /// job.
     #[n(4)]
     pub searched: Option<Place>,
     /// The name under which undeclared files are kept.
@@ -47,7 +49,7 @@ pub struct PathOutput {
     /// The name of the output.
     #[n(0)]
     pub name: String,
-    /// The path as the job file has it, for messages.
+    /// The path as written in the job file, for messages.
     #[n(1)]
     pub path: String,
     /// The absolute path as the job's processes see it.
@@ -95,23 +97,23 @@ pub enum Base {
 }
 
 impl Plan {
-    /// Reads the plan from a shim's directory; none: there is nothing left to collect.
-    pub fn read(home: &Path) -> Option<Plan> {
-        minicbor::decode(&files::read(&home.join(PLAN), 2 * DETAIL_BYTES_MAX).ok()?).ok()
+    /// Reads the plan from a shim's directory. Returns `None` if there is nothing left to collect.
+    pub fn read(shim_dir: &Path) -> Option<Plan> {
+        minicbor::decode(&files::read(&shim_dir.join(PLAN), 2 * DETAIL_BYTES_MAX).ok()?).ok()
     }
 
     /// Writes the plan into the directory of a shim.
-    pub fn write(&self, home: &Path) -> io::Result<()> {
-        std::fs::write(home.join(PLAN), minicbor::to_vec(self).map_err(io::Error::other)?)
+    pub fn write(&self, shim_dir: &Path) -> io::Result<()> {
+        std::fs::write(shim_dir.join(PLAN), minicbor::to_vec(self).map_err(io::Error::other)?)
     }
 
     /// Opens a base directory.
-    pub(super) fn open(&self, home: &Path, base: Base) -> io::Result<OwnedFd> {
-        let parked = home.join(PARKED_SCRATCH);
+    pub(super) fn open(&self, shim_dir: &Path, base: Base) -> io::Result<OwnedFd> {
+        let parked = shim_dir.join(PARKED_SCRATCH);
         let path = match base {
             Base::Scratch if parked.symlink_metadata().is_ok() => parked,
             Base::Scratch => PathBuf::from(&self.scratch),
-            Base::Image => home.join(TOP).join("upper"),
+            Base::Image => shim_dir.join(TOP).join("upper"),
         };
         Ok(Root::of(&path)?.entry().enter()?)
     }
@@ -131,7 +133,7 @@ impl Source {
 }
 
 impl Place {
-    /// Opens the directory below its open base, through no link and no mount.
+    /// Opens this directory below the open `base`, without following a symlink or crossing a mount.
     pub(super) fn enter(&self, base: OwnedFd) -> io::Result<OwnedFd> {
         Path::new(&self.path).iter().try_fold(base, |above, name| {
             let name = CString::new(name.as_bytes())?;

@@ -5,24 +5,24 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-/// What happens to the original.
+/// Whether a transfer keeps the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
-    /// It is renamed where possible, and otherwise copied and removed.
+    /// The original is renamed where possible, and otherwise copied and removed.
     Move,
     Copy,
 }
 
-/// Transfers a file, link or directory. Directories that exist are merged, so that a second run
-/// completes one that was interrupted.
+/// Transfers a file, link or directory. Existing directories are merged, so that a second run
+/// completes an interrupted transfer.
 ///
 /// # Errors
 /// The first path that failed, with the cause. All other paths were transferred.
-pub(super) fn transfer(from: &Path, to: &Path, how: Transfer) -> Result<(), String> {
-    let mut waiting = vec![(from.to_path_buf(), to.to_path_buf())];
+pub(super) fn transfer(from: &Path, to: &Path, mode: Transfer) -> Result<(), String> {
+    let mut pending = vec![(from.to_path_buf(), to.to_path_buf())];
     let mut outcome = Ok(());
-    while let Some((from, to)) = waiting.pop() {
-        if let Err(error) = transfer_entry(&from, &to, how, &mut waiting) {
+    while let Some((from, to)) = pending.pop() {
+        if let Err(error) = transfer_entry(&from, &to, mode, &mut pending) {
             outcome = outcome.and(Err(format!("{}: {error}", from.display())));
         }
     }
@@ -32,12 +32,12 @@ pub(super) fn transfer(from: &Path, to: &Path, how: Transfer) -> Result<(), Stri
 fn transfer_entry(
     from: &Path,
     to: &Path,
-    how: Transfer,
-    waiting: &mut Vec<(PathBuf, PathBuf)>,
+    mode: Transfer,
+    pending: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
     let kind = from.symlink_metadata()?.file_type();
-    let merges = kind.is_dir() && to.symlink_metadata().is_ok_and(|found| found.is_dir());
-    if how == Transfer::Move && !merges && fs::rename(from, to).is_ok() {
+    let merges = kind.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+    if mode == Transfer::Move && !merges && fs::rename(from, to).is_ok() {
         return Ok(());
     }
     if kind.is_dir() {
@@ -46,7 +46,7 @@ fn transfer_entry(
         }
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
-            waiting.push((from.join(&name), to.join(&name)));
+            pending.push((from.join(&name), to.join(&name)));
         }
         return Ok(());
     }
@@ -60,7 +60,7 @@ fn transfer_entry(
         let _ = fs::remove_file(to);
         return Err(error);
     }
-    if how == Transfer::Move {
+    if mode == Transfer::Move {
         let _ = fs::remove_file(from);
     }
     Ok(())
@@ -68,24 +68,28 @@ fn transfer_entry(
 
 /// Makes absolute links below `root` relative if they point into `old_root`, where the tree was.
 ///
-/// Returns the links that point outside the tree, relative to it.
+/// Returns the links that point outside the tree, as paths relative to `root`.
 pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
     let mut outside = Vec::new();
-    let mut waiting = vec![(root.to_path_buf(), PathBuf::new())];
-    while let Some((directory, up)) = waiting.pop() {
+    let mut pending = vec![(root.to_path_buf(), PathBuf::new())];
+    while let Some((directory, to_root)) = pending.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let (Ok(kind), path) = (entry.file_type(), entry.path()) else { continue };
             if kind.is_dir() {
-                waiting.push((path, up.join("..")));
+                pending.push((path, to_root.join("..")));
             } else if kind.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
             {
-                let ups = target.components().take_while(|part| *part == Component::ParentDir);
+                let parent_steps =
+                    target.components().take_while(|part| *part == Component::ParentDir);
                 if let Ok(below) = target.strip_prefix(old_root)
                     && !below.as_os_str().is_empty()
                 {
-                    let _ = fs::remove_file(&path).and_then(|()| symlink(up.join(below), &path));
-                } else if target.is_absolute() || ups.count() > up.components().count() {
+                    let _ =
+                        fs::remove_file(&path).and_then(|()| symlink(to_root.join(below), &path));
+                } else if target.is_absolute()
+                    || parent_steps.count() > to_root.components().count()
+                {
                     outside.extend(path.strip_prefix(root).map(PathBuf::from));
                 }
             }
@@ -101,8 +105,9 @@ mod tests {
 
     #[test]
     fn a_moved_tree_is_merged_and_its_absolute_links_still_work() {
-        let place = tempfile::tempdir().unwrap();
-        let (from, to) = (place.path().join("out"), place.path().join("model"));
+        let directory = tempfile::tempdir().unwrap();
+        let from = directory.path().join("out");
+        let to = directory.path().join("model");
         fs::create_dir_all(from.join("a")).unwrap();
         fs::create_dir_all(to.join("a")).unwrap();
         fs::write(to.join("a/earlier"), "1").unwrap();
@@ -120,8 +125,9 @@ mod tests {
 
     #[test]
     fn one_failure_is_reported_and_does_not_stop_the_copy() {
-        let place = tempfile::tempdir().unwrap();
-        let (from, to) = (place.path().join("out"), place.path().join("model"));
+        let directory = tempfile::tempdir().unwrap();
+        let from = directory.path().join("out");
+        let to = directory.path().join("model");
         fs::create_dir(&from).unwrap();
         fs::create_dir_all(to.join("b")).unwrap();
         ["a", "b", "c"].iter().for_each(|name| fs::write(from.join(name), name).unwrap());

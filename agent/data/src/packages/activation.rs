@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-/// What the processes of a job need to use the environment that was prepared for it. The job's user
-/// wrote it, so it is trusted no more than the job's `env`.
+/// The settings that activate a job's prepared Python environment. They come from a process of the
+/// job's user, so they are trusted no more than the job's `env`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Activation {
     /// The directory of the environment.
@@ -14,20 +14,20 @@ pub struct Activation {
     pub paths: Vec<String>,
     /// Variables to set, as names and values.
     pub variables: Vec<(String, String)>,
-    /// How the environment differs from what the job asked for.
+    /// Warnings about how the environment differs from the job's request.
     pub warnings: Vec<String>,
     /// The installed distributions, as `name-version`.
     pub packages: Vec<String>,
 }
 
 impl Activation {
-    /// The line in which the installing program reports it.
+    /// Serializes the activation as the line that `yard python-packages` reports to the shim.
     pub(crate) fn line(&self) -> String {
         serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings, self.packages])
             .to_string()
     }
 
-    /// Reads the report for the environment in a directory.
+    /// Parses the reported line for the environment in `directory`.
     pub fn read(directory: PathBuf, line: &str) -> Option<Activation> {
         let (is_conda, paths, variables, warnings, packages) = serde_json::from_str(line).ok()?;
         Some(Activation { directory, is_conda, paths, variables, warnings, packages })

@@ -14,9 +14,9 @@ const ACTIVATE: &str = r#"for script in "$CONDA_PREFIX"/etc/conda/activate.d/*.s
 done
 exec env -0"#;
 /// Variables that the shell sets for itself.
-const OF_SHELL: [&str; 4] = ["_", "SHLVL", "PWD", "OLDPWD"];
+const SHELL_VARIABLES: [&str; 4] = ["_", "SHLVL", "PWD", "OLDPWD"];
 
-/// What an environment file says. Its `name` and `prefix` do not apply to a job.
+/// A parsed conda environment file. Its `name` and `prefix` do not apply to a job.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CondaFile {
     channels: Vec<String>,
@@ -27,40 +27,41 @@ pub(super) struct CondaFile {
 }
 
 impl CondaFile {
-    /// `needs_pip`: whether pip will run even if the file has no `pip:` list.
+    /// Parses `text`, the contents of `file`. `needs_pip` is whether pip will run even if the file
+    /// has no `pip:` list.
     pub(super) fn parse(file: &str, text: &str, needs_pip: bool) -> Result<CondaFile, Failure> {
         let root =
-            parse_conda_file(text).map_err(|why| Failure::of_job(format!("{file} {why}")))?;
-        let wrong = |node: &Node, why: &str| {
-            Failure::of_job(format!("{file} line {}: {why}", node.at.line))
+            parse_conda_file(text).map_err(|why| Failure::job_error(format!("{file} {why}")))?;
+        let invalid = |node: &Node, why: &str| {
+            Failure::job_error(format!("{file} line {}: {why}", node.at.line))
         };
         let text = |node: &Node| match &node.value {
             Value::Scalar(text, _) => Ok(text.clone()),
-            _ => Err(wrong(node, "expected a single value")),
+            _ => Err(invalid(node, "expected a single value")),
         };
         let texts = |node: &Node| match &node.value {
             Value::List(items) => items.iter().map(text).collect::<Result<Vec<_>, _>>(),
             _ if node.is_null() => Ok(Vec::new()),
-            _ => Err(wrong(node, "expected a list; start each item with a dash")),
+            _ => Err(invalid(node, "expected a list; start each item with a dash")),
         };
         let Some(Value::List(items)) = root.get("dependencies").map(|node| &node.value) else {
             let why = format!("{file} is not a conda environment file: it lists no dependencies");
-            return Err(Failure::of_job(why));
+            return Err(Failure::job_error(why));
         };
         let channels = root.get("channels").map_or(Ok(Vec::new()), texts)?;
-        let mut found = CondaFile { channels, ..CondaFile::default() };
+        let mut parsed = CondaFile { channels, ..CondaFile::default() };
         for item in items {
             let Value::Map(entries) = &item.value else {
-                found.packages.push(text(item)?);
+                parsed.packages.push(text(item)?);
                 continue;
             };
             for (key, node) in entries {
                 match &*key.text {
-                    "pip" => found.pip.extend(texts(node)?),
-                    "sel(linux)" | "sel(unix)" => found.packages.push(text(node)?),
+                    "pip" => parsed.pip.extend(texts(node)?),
+                    "sel(linux)" | "sel(unix)" => parsed.packages.push(text(node)?),
                     "sel(osx)" | "sel(win)" => {}
                     other => {
-                        return Err(wrong(
+                        return Err(invalid(
                             item,
                             &format!("unknown key {other}; did you mean pip?"),
                         ));
@@ -70,51 +71,56 @@ impl CondaFile {
         }
         if let Some(Value::Map(entries)) = root.get("variables").map(|node| &node.value) {
             for (key, node) in entries {
-                found.variables.push((key.text.clone(), text(node)?));
+                parsed.variables.push((key.text.clone(), text(node)?));
             }
         }
-        if needs_pip || !found.pip.is_empty() {
+        if needs_pip || !parsed.pip.is_empty() {
             let name = |spec: &str| spec.rsplit("::").next().map(super::pyproject::name_of);
-            if !found.packages.iter().any(|spec| name(spec).is_some_and(|name| name == "pip")) {
-                found.packages.push("pip".into());
+            if !parsed.packages.iter().any(|spec| name(spec).is_some_and(|name| name == "pip")) {
+                parsed.packages.push("pip".into());
             }
         }
-        Ok(found)
+        Ok(parsed)
     }
 
-    /// The environment file that conda gets.
+    /// The environment file to pass to conda, without the `pip:` list.
     pub(super) fn conda_part(&self) -> String {
         let list = |items: &[String]| serde_json::Value::from(items);
-        let channels = match self.channels.is_empty() {
-            true => String::new(),
-            false => format!("channels: {}\n", list(&self.channels)),
+        let channels = if self.channels.is_empty() {
+            String::new()
+        } else {
+            format!("channels: {}\n", list(&self.channels))
         };
         format!("{channels}dependencies: {}\n", list(&self.packages))
     }
 
-    /// What `conda activate` would change in the variables of the job.
+    /// Computes the changes that `conda activate` would make to the job's variables.
     pub(super) fn activate(&self, prefix: &Path, job: &Variables) -> Result<Activation, Failure> {
         let mut before = job.clone();
-        let path = format!("{}/bin:{}", prefix.display(), job.get("PATH").map_or("", |it| it));
+        let path =
+            format!("{}/bin:{}", prefix.display(), job.get("PATH").map_or("", |value| value));
         before.insert("PATH".into(), path.clone());
         before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
         let mut shell = Command::new("bash");
         shell.args(["-c", ACTIVATE]).env_clear().envs(self.variables.clone()).envs(&before);
-        // Unlike a virtual environment, it would import the packages in ~/.local first.
-        shell.env("PYTHONNOUSERSITE", job.get("PYTHONNOUSERSITE").map_or("1", |it| it));
+        // Unlike a virtual environment, a conda environment would prefer the packages in ~/.local.
+        shell.env("PYTHONNOUSERSITE", job.get("PYTHONNOUSERSITE").map_or("1", |value| value));
         let output = shell.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-        let output = output.map_err(|error| Failure::of_node(format!("bash: {error}")))?;
+        let output = output.map_err(|error| Failure::node_error(format!("bash: {error}")))?;
         if !output.status.success() {
             let why = format!("an activation script of a conda package failed: {}", output.status);
-            return Err(Failure::of_job(why));
+            return Err(Failure::job_error(why));
         }
         let mut activation = Activation { is_conda: true, ..Activation::default() };
         let after = String::from_utf8_lossy(&output.stdout);
         for (name, value) in after.split('\0').filter_map(|pair| pair.split_once('=')) {
             if name == "PATH" {
-                let new = value.split(':').filter(|one| path.split(':').all(|old| old != *one));
-                activation.paths.extend(new.map(String::from));
-            } else if !OF_SHELL.contains(&name) && before.get(name).is_none_or(|old| old != value) {
+                let added =
+                    value.split(':').filter(|entry| path.split(':').all(|old| old != *entry));
+                activation.paths.extend(added.map(String::from));
+            } else if !SHELL_VARIABLES.contains(&name)
+                && before.get(name).is_none_or(|old| old != value)
+            {
                 activation.variables.push((name.into(), value.into()));
             }
         }
@@ -145,7 +151,7 @@ mod tests {
             ("dependencies:\n\t- a", "e.yml line 2: "),
         ] {
             let failure = CondaFile::parse("e.yml", text, false).unwrap_err();
-            assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+            assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
         }
     }
 
@@ -155,12 +161,13 @@ mod tests {
         let scripts = prefix.path().join("etc/conda/activate.d");
         std::fs::create_dir_all(&scripts).unwrap();
         std::fs::write(scripts.join("a.sh"), "export CC=cc$A PATH=/nvvm:$PATH").unwrap();
-        let job = [("PATH", "/usr/bin:/bin"), ("B", "job")].map(|(a, b)| (a.into(), b.into()));
+        let job = [("PATH", "/usr/bin:/bin"), ("B", "job")]
+            .map(|(name, value)| (name.into(), value.into()));
         let file = CondaFile::parse("e.yml", FILE, false).unwrap();
-        let mut found = file.activate(prefix.path(), &job.into()).unwrap();
-        found.variables.sort();
-        let set = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];
-        assert_eq!(found.variables, set.map(|(a, b)| (a.into(), b.into())));
-        assert_eq!(found.paths, ["/nvvm"]);
+        let mut activation = file.activate(prefix.path(), &job.into()).unwrap();
+        activation.variables.sort();
+        let expected = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];
+        assert_eq!(activation.variables, expected.map(|(name, value)| (name.into(), value.into())));
+        assert_eq!(activation.paths, ["/nvvm"]);
     }
 }

@@ -7,41 +7,47 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_runtime::digest::{Sha256, hex};
 
-/// How the names of packages end that are files.
-const ARCHIVES: [&str; 5] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".tgz"];
-/// What a library that is installed in place is described by; its code is read where it lies.
-const PROJECT: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
+/// The file extensions of package archives.
+const ARCHIVE_EXTENSIONS: [&str; 5] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".tgz"];
+/// The metadata files of an editable install. Its code is imported in place, so it does not affect
+/// the environment.
+const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
 
-/// The files that count of a library that is installed in place.
-pub(super) fn of_editable(path: &Path) -> Vec<PathBuf> {
-    PROJECT.iter().map(|name| path.join(name)).collect()
+/// The files of an editable install that affect the environment.
+pub(super) fn editable_metadata_files(path: &Path) -> Vec<PathBuf> {
+    METADATA_FILES.iter().map(|name| path.join(name)).collect()
 }
 
-/// What a file, or all files of a directory, are like. What is not there says nothing.
-pub(super) fn state(root: &Path) -> String {
-    let (mut all, mut left) = (Vec::new(), vec![root.to_path_buf()]);
-    while let Some(path) = left.pop() {
-        // Within a directory links are not followed: they may lead up.
-        let found = if path == root { path.metadata() } else { path.symlink_metadata() };
-        let Ok(found) = found else { continue };
-        if found.is_dir() {
+/// A fingerprint of a file or directory tree: paths, sizes and modification times. It is empty if
+/// the path does not exist.
+pub(super) fn fingerprint(root: &Path) -> String {
+    let mut lines = Vec::new();
+    let mut pending = vec![root.to_path_buf()];
+    while let Some(path) = pending.pop() {
+        // Symlinks below the root are not followed, since they may form a loop.
+        let metadata = if path == root { path.metadata() } else { path.symlink_metadata() };
+        let Ok(metadata) = metadata else { continue };
+        if metadata.is_dir() {
             let entries = fs::read_dir(&path).into_iter().flatten().flatten();
-            let counted = entries.filter(|entry| counts(&entry.file_name().to_string_lossy()));
-            left.extend(counted.map(|entry| entry.path()));
+            let sources = entries.filter(|entry| is_source(&entry.file_name().to_string_lossy()));
+            pending.extend(sources.map(|entry| entry.path()));
         } else {
-            let (len, s, ns) = (found.len(), found.mtime(), found.mtime_nsec());
-            all.push(format!("{} {len} {s}.{ns:09}", path.display()));
+            let len = metadata.len();
+            let seconds = metadata.mtime();
+            let nanoseconds = metadata.mtime_nsec();
+            lines.push(format!("{} {len} {seconds}.{nanoseconds:09}", path.display()));
         }
     }
-    all.sort_unstable();
-    all.join("\n")
+    lines.sort_unstable();
+    lines.join("\n")
 }
 
 pub(super) fn is_archive(name: &str) -> bool {
-    ARCHIVES.iter().any(|end| name.ends_with(end))
+    ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
 }
 
-/// The hash of a file of the job. Its time differs in each job, and says nothing.
+/// The content hash of an uploaded file. Its modification time is useless, since it differs in each
+/// job.
 pub(super) fn hash(path: &Path) -> String {
     let Ok(mut file) = fs::File::open(path).map(BufReader::new) else { return String::new() };
     let mut hash = Sha256::default();
@@ -54,15 +60,16 @@ pub(super) fn hash(path: &Path) -> String {
 }
 
 /// The names and hashes of the packages that `--find-links` offers: a directory, or a page in one.
-pub(super) fn of_links(path: &Path) -> String {
+pub(super) fn find_links_fingerprint(path: &Path) -> String {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files =
         entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
     let offered = files.filter(|(name, file)| is_archive(name) || file == path);
-    let mut all: Vec<String> = offered.map(|(name, it)| format!("{name} {}", hash(&it))).collect();
-    all.sort_unstable();
-    all.join("\n")
+    let mut lines: Vec<String> =
+        offered.map(|(name, file)| format!("{name} {}", hash(&file))).collect();
+    lines.sort_unstable();
+    lines.join("\n")
 }
 
 /// The `file:` URL of an absolute path.
@@ -88,10 +95,10 @@ pub(super) fn decoded(path: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Whether a name is of the source, and not of what a build or a tool has left there.
-fn counts(name: &str) -> bool {
-    let is_left = name.starts_with('.') || name.ends_with(".egg-info");
-    !is_left && !matches!(name, "build" | "__pycache__")
+/// Whether a directory entry is a source, rather than generated by a build or a tool.
+fn is_source(name: &str) -> bool {
+    let is_generated = name.starts_with('.') || name.ends_with(".egg-info");
+    !is_generated && !matches!(name, "build" | "__pycache__")
 }
 
 #[cfg(test)]
@@ -99,20 +106,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_in_a_library_counts_and_what_builds_leave_does_not() {
-        let place = tempfile::tempdir().unwrap();
-        let at = |path: &str| place.path().join(path);
-        fs::create_dir_all(at("mylib")).unwrap();
-        fs::write(at("mylib/a.py"), "1").unwrap();
-        std::os::unix::fs::symlink("..", at("mylib/up")).unwrap();
-        let before = state(place.path());
-        for left in ["build", "mylib.egg-info", "mylib/__pycache__", ".git"] {
-            fs::create_dir(at(left)).unwrap();
-            fs::write(at(left).join("x"), "").unwrap();
+    fn the_fingerprint_covers_sources_but_not_build_artifacts() {
+        let directory = tempfile::tempdir().unwrap();
+        let path_of = |path: &str| directory.path().join(path);
+        fs::create_dir_all(path_of("mylib")).unwrap();
+        fs::write(path_of("mylib/a.py"), "1").unwrap();
+        std::os::unix::fs::symlink("..", path_of("mylib/up")).unwrap();
+        let before = fingerprint(directory.path());
+        for artifact in ["build", "mylib.egg-info", "mylib/__pycache__", ".git"] {
+            fs::create_dir(path_of(artifact)).unwrap();
+            fs::write(path_of(artifact).join("x"), "").unwrap();
         }
-        assert_eq!(state(place.path()), before);
-        fs::write(at("mylib/a.py"), "22").unwrap();
-        assert_ne!(state(place.path()), before);
-        assert_eq!(state(Path::new("/nowhere/mylib")), "");
+        assert_eq!(fingerprint(directory.path()), before);
+        fs::write(path_of("mylib/a.py"), "22").unwrap();
+        assert_ne!(fingerprint(directory.path()), before);
+        assert_eq!(fingerprint(Path::new("/nowhere/mylib")), "");
     }
 }

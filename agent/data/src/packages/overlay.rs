@@ -11,19 +11,20 @@ use std::{fs, io};
 use yard_common::spec::python::PythonOptions;
 
 /// The variable by which the cached environment finds the overlay.
-const VARIABLE: &str = "YARD_PYTHON_OVERLAY";
+const OVERLAY_VARIABLE: &str = "YARD_PYTHON_OVERLAY";
 /// Makes `uv run` use the prepared environment.
 const UV_WRAPPER: &str = include_str!("uv_wrapper.sh");
-/// The fields of a distribution's metadata that say what it needs.
-const REQUIRES: [&str; 3] = ["Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
+/// The metadata fields that declare a distribution's requirements.
+const REQUIREMENT_FIELDS: [&str; 3] = ["Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
 
 /// A project that is installed from a directory of the job's code.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Project {
-    /// Its directory, relative to the code directory.
+    /// The project's directory, relative to the code directory.
     #[n(0)]
     pub(super) path: String,
-    /// The line of a requirements file that names it; none: the installer found it.
+    /// The requirements line that names the project; `None` if it comes from a project file or was
+    /// discovered by the installer.
     #[n(1)]
     pub(super) line: Option<String>,
     #[n(2)]
@@ -40,8 +41,8 @@ impl Project {
     /// The line of a requirements file that installs it.
     pub(super) fn requirement(&self, code: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
-        let found = || format!("{flag}{}", local::file_url(&code.join(&self.path)));
-        self.line.clone().unwrap_or_else(found)
+        let from_path = || format!("{flag}{}", local::file_url(&code.join(&self.path)));
+        self.line.clone().unwrap_or_else(from_path)
     }
 }
 
@@ -67,7 +68,7 @@ impl Overlay {
     /// Makes the projects importable that pip installed with `setup.py develop`. With `--prefix`,
     /// setuptools writes their links but no `.pth` file.
     pub(super) fn link_eggs(&self) -> io::Result<()> {
-        for link in entries(&self.prefix, "egg-link") {
+        for link in site_entries(&self.prefix, "egg-link") {
             fs::write(link.with_extension("yard.pth"), first_line(&link) + "\n")?;
         }
         Ok(())
@@ -83,21 +84,24 @@ impl Overlay {
 
     /// Everything about the installed projects that decides which dependencies they get.
     pub(super) fn requirements(&self, projects: &[Project]) -> String {
-        let mut all = self.names();
-        for (text, of_egg) in self.metadata() {
+        let mut lines = self.names();
+        for (text, egg_requirements) in self.metadata() {
             let headers = text.lines().take_while(|line| !line.is_empty());
-            let needs = headers.filter(|line| REQUIRES.iter().any(|name| line.starts_with(name)));
-            all.extend(needs.map(String::from).chain([of_egg]));
+            let requirements =
+                headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
+            lines.extend(requirements.map(String::from).chain([egg_requirements]));
         }
-        all.extend(projects.iter().map(|one| pyproject::fingerprint(&self.code.join(&one.path))));
-        all.join("\n").replace(&*self.code.to_string_lossy(), "")
+        lines.extend(
+            projects.iter().map(|project| pyproject::fingerprint(&self.code.join(&project.path))),
+        );
+        lines.join("\n").replace(&*self.code.to_string_lossy(), "")
     }
 
     /// The core metadata of each installed project, and its `requires.txt` if it is an egg.
     fn metadata(&self) -> Vec<(String, String)> {
         let read =
             |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into();
-        let links = entries(&self.prefix, "egg-link").into_iter();
+        let links = site_entries(&self.prefix, "egg-link").into_iter();
         let linked = links.flat_map(|link| {
             let name = link.file_stem().unwrap_or_default().to_string_lossy();
             let name = pyproject::normalized(&name);
@@ -107,13 +111,14 @@ impl Overlay {
                     == name
             })
         });
-        let eggs = entries(&self.prefix, "egg-info").into_iter().chain(linked);
+        let eggs = site_entries(&self.prefix, "egg-info").into_iter().chain(linked);
         let eggs = eggs.map(|egg| (read(egg.join("PKG-INFO")), read(egg.join("requires.txt"))));
-        let wheels = entries(&self.prefix, "dist-info").into_iter();
+        let wheels = site_entries(&self.prefix, "dist-info").into_iter();
         wheels.map(|info| (read(info.join("METADATA")), String::new())).chain(eggs).collect()
     }
 
-    /// Adds what the job's processes need to find the overlay. `uv`: the node's.
+    /// Adds the variables by which the job's processes find the overlay, and installs a wrapper for
+    /// uv. `uv` is the node's uv, if it has one.
     pub(super) fn activate(
         &self,
         environment: &Path,
@@ -121,9 +126,9 @@ impl Overlay {
         options: &PythonOptions,
         activation: &mut Activation,
     ) -> Result<(), Failure> {
-        let own = Some(environment.join("bin/uv")).filter(|own| own.is_file());
+        let environment_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
         let bin = self.prefix.join("bin");
-        if let Some(uv) = own.as_deref().or(uv).filter(|_| !bin.join("uv").exists()) {
+        if let Some(uv) = environment_uv.as_deref().or(uv).filter(|_| !bin.join("uv").exists()) {
             let write = || {
                 fs::create_dir_all(&bin)?;
                 fs::write(bin.join("uv"), uv_wrapper(uv, environment, options))?;
@@ -133,7 +138,7 @@ impl Overlay {
         }
         if self.prefix.exists() {
             activation.paths.insert(0, bin.display().to_string());
-            activation.variables.push((VARIABLE.into(), self.prefix.display().to_string()));
+            activation.variables.push((OVERLAY_VARIABLE.into(), self.prefix.display().to_string()));
         }
         Ok(())
     }
@@ -144,7 +149,7 @@ pub(super) fn add_hook(environment: &Path) -> io::Result<()> {
     for packages in site_directories(environment) {
         let below = packages.strip_prefix(environment).unwrap_or(&packages).display();
         let hook = format!(
-            "import os, site; overlay = os.environ.get('{VARIABLE}'); \
+            "import os, site; overlay = os.environ.get('{OVERLAY_VARIABLE}'); \
              overlay and site.addsitedir(overlay + '/{below}')\n"
         );
         fs::write(packages.join("yard-overlay.pth"), hook)?;
@@ -159,42 +164,42 @@ pub(super) fn installed_from(code: &Path, environment: &Path) -> Vec<Project> {
         let origin: serde_json::Value = serde_json::from_slice(&origin).ok()?;
         let is_editable = origin.get("dir_info")?["editable"] == true;
         let path = local::decoded(origin["url"].as_str()?.strip_prefix("file://")?);
-        let path = requirements::normal(Path::new(&path).strip_prefix(code).ok()?)?;
+        let path = requirements::normalize_path(Path::new(&path).strip_prefix(code).ok()?)?;
         let path = path.to_str()?.into();
         Some(Project { path, line: None, is_editable })
     };
-    entries(environment, "dist-info").into_iter().filter_map(project).collect()
+    site_entries(environment, "dist-info").into_iter().filter_map(project).collect()
 }
 
 /// The projects that the job's file names, and then the others that the installer found.
-pub(super) fn merged(named: &[Project], found: impl Iterator<Item = Project>) -> Vec<Project> {
-    let others = found.filter(|one| named.iter().all(|named| named.path != one.path));
+pub(super) fn merged(named: &[Project], discovered: impl Iterator<Item = Project>) -> Vec<Project> {
+    let others = discovered.filter(|project| named.iter().all(|named| named.path != project.path));
     named.iter().cloned().chain(others).collect()
 }
 
-/// What is installed in an environment, as `name-version`.
+/// The distributions that are installed in an environment, as `name-version`.
 pub(super) fn distributions(environment: &Path) -> Vec<String> {
-    let all = entries(environment, "dist-info").into_iter();
-    all.filter_map(|info| Some(info.file_stem()?.to_str()?.into())).collect()
+    let infos = site_entries(environment, "dist-info").into_iter();
+    infos.filter_map(|info| Some(info.file_stem()?.to_str()?.into())).collect()
 }
 
 /// The `site-packages` of a prefix. Conda also has symlinks such as `lib/python3.1`.
 pub(super) fn site_directories(prefix: &Path) -> Vec<PathBuf> {
     let versions = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
     let versions = versions.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    versions.map(|entry| entry.path().join("site-packages")).filter(|it| it.is_dir()).collect()
+    versions.map(|entry| entry.path().join("site-packages")).filter(|path| path.is_dir()).collect()
 }
 
-fn entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
+fn site_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
     site_directories(prefix).iter().flat_map(|site| with_extension(site, extension)).collect()
 }
 
 fn with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    let all = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut all: Vec<PathBuf> =
-        all.filter(|it| it.extension() == Some(extension.as_ref())).collect();
-    all.sort();
-    all
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut paths: Vec<PathBuf> =
+        paths.filter(|path| path.extension() == Some(extension.as_ref())).collect();
+    paths.sort();
+    paths
 }
 
 fn first_line(path: &Path) -> String {
@@ -206,7 +211,8 @@ fn uv_wrapper(uv: &Path, environment: &Path, options: &PythonOptions) -> String 
     let extras = options.extras.iter().map(|name| format!("--extra={name}"));
     let groups = options.groups.iter().map(|name| format!("--group={name}"));
     let selected = extras.chain(groups).collect::<Vec<_>>().join(" ");
-    let (uv, python) = (quoted(uv), quoted(&environment.join("bin/python")));
+    let uv = quoted(uv);
+    let python = quoted(&environment.join("bin/python"));
     format!("#!/bin/bash\nuv={uv}\npython={python}\nselected=' {selected} '\n{UV_WRAPPER}")
 }
 
@@ -217,27 +223,28 @@ mod tests {
 
     #[test]
     fn uv_run_uses_the_prepared_environment_unless_it_asks_for_another() {
-        let place = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let options = PythonOptions { extras: vec!["gpu".into()], ..PythonOptions::default() };
         let script = uv_wrapper(Path::new("/bin/echo"), Path::new("/it's"), &options);
-        let run = |words: &str| {
+        let run = |arguments: &str| {
             let mut shell = Command::new("/bin/bash");
-            shell.args(["-c", &script, "uv"]).args(words.split(' ')).current_dir(&place);
+            shell.args(["-c", &script, "uv"]).args(arguments.split(' ')).current_dir(&directory);
             let output = shell.env_remove("UV_PROJECT_ENVIRONMENT").output().unwrap();
             (String::from_utf8(output.stdout).unwrap(), !output.stderr.is_empty())
         };
-        let own = |rest| (format!("run --no-project --python /it's/bin/python {rest}\n"), false);
-        assert_eq!(run("run a.py --extra b"), own("a.py --extra b"));
-        assert_eq!(run("run --frozen --extra gpu -m a"), own("-m a"));
-        assert_eq!(run("run --with six --extra=gpu -q -- a"), own("--with six -q -- a"));
+        let prepared =
+            |rest| (format!("run --no-project --python /it's/bin/python {rest}\n"), false);
+        assert_eq!(run("run a.py --extra b"), prepared("a.py --extra b"));
+        assert_eq!(run("run --frozen --extra gpu -m a"), prepared("-m a"));
+        assert_eq!(run("run --with six --extra=gpu -q -- a"), prepared("--with six -q -- a"));
         assert_eq!(
             run("run --frozen --extra cpu a"),
             ("run --frozen --extra cpu a\n".into(), true)
         );
         assert_eq!(run("run --project b a"), ("run --project b a\n".into(), true));
         assert_eq!(run("sync --frozen"), ("sync --frozen\n".into(), false));
-        fs::create_dir(place.path().join(".venv")).unwrap();
-        fs::write(place.path().join(".venv/pyvenv.cfg"), "").unwrap();
+        fs::create_dir(directory.path().join(".venv")).unwrap();
+        fs::write(directory.path().join(".venv/pyvenv.cfg"), "").unwrap();
         assert_eq!(run("run a"), ("run a\n".into(), false), "the job has run uv sync");
     }
 }

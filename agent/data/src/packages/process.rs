@@ -1,4 +1,5 @@
-//! Runs an installer: shows its output without logins, keeps the end of it, and watches the disk.
+//! Runs an installer: prints its output with credentials redacted, keeps the tail of that output,
+//! and monitors free disk space.
 
 use super::{Failure, verdict};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -14,31 +15,38 @@ const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 /// Longer lines are split.
 const LINE_BYTES_MAX: u64 = 8 * 1024;
 /// The time between two checks of the process and the disk.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long output is still read after the exit, if a leftover process keeps the pipe open.
-const DRAIN: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the disk may be nearly full: meanwhile the agent removes unused entries.
-const SHORT_MAX: Duration = Duration::from_secs(15);
+const DISK_LOW_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How a program exited, and the end of its output.
-pub(super) struct Ended {
+/// How a program exited, and the tail of its output.
+pub(super) struct ProcessOutput {
     pub(super) status: ExitStatus,
     pub(super) output: String,
 }
 
-/// Runs a program until it exits. `directory`: where it installs.
-pub(super) fn run(mut command: Command, directory: &Path, node: &str) -> Result<Ended, Failure> {
+/// Runs a program until it exits. Kills it if the disk of `directory` stays nearly full.
+pub(super) fn run(
+    mut command: Command,
+    directory: &Path,
+    node: &str,
+) -> Result<ProcessOutput, Failure> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let failed = |error: io::Error| Failure::of_node(format!("{name}: {error}"));
+    let failed = |error: io::Error| Failure::node_error(format!("{name}: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
     command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(failed)?).stdout(writer);
     let mut child = command.spawn().map_err(failed)?;
     // Closes our write ends, so that the pipe closes with its last writer.
     drop(command);
-    let (lines, mut output, mut short, mut exited) = (read(reader), Vec::new(), None, None);
-    let mut due = Instant::now() + POLL;
+    let lines = read_lines(reader);
+    let mut output = Vec::new();
+    let mut disk_low_since = None;
+    let mut exited_at = None;
+    let mut next_poll = Instant::now() + POLL_INTERVAL;
     loop {
-        match lines.recv_timeout(due.saturating_duration_since(Instant::now())) {
+        match lines.recv_timeout(next_poll.saturating_duration_since(Instant::now())) {
             Ok(line) => {
                 // The log may have no reader any more.
                 let _ = io::stdout().write_all(line.as_bytes());
@@ -48,46 +56,47 @@ pub(super) fn run(mut command: Command, directory: &Path, node: &str) -> Result<
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}
         }
-        if Instant::now() < due {
+        if Instant::now() < next_poll {
             continue;
         }
-        due = Instant::now() + POLL;
+        next_poll = Instant::now() + POLL_INTERVAL;
         if child.try_wait().map_err(failed)?.is_some() {
             // Its last lines, which name the error, may still be in the pipe.
-            if exited.get_or_insert_with(Instant::now).elapsed() >= DRAIN {
+            if exited_at.get_or_insert_with(Instant::now).elapsed() >= DRAIN_TIMEOUT {
                 break;
             }
             continue;
         }
         let Some(shortage) = disk::shortage(directory) else {
-            short = None;
+            disk_low_since = None;
             continue;
         };
-        if short.get_or_insert_with(Instant::now).elapsed() >= SHORT_MAX {
+        if disk_low_since.get_or_insert_with(Instant::now).elapsed() >= DISK_LOW_TIMEOUT {
             let _ = child.kill();
-            return Err(Failure::of_node(format!(
+            return Err(Failure::node_error(format!(
                 "not enough disk space for packages: less than {DISK_RESERVE_PERCENT}% of \
                  the disk's {shortage} are free on node {node}"
             )));
         }
     }
     let status = child.wait().map_err(failed)?;
-    Ok(Ended { status, output: String::from_utf8_lossy(&output).into_owned() })
+    Ok(ProcessOutput { status, output: String::from_utf8_lossy(&output).into_owned() })
 }
 
-/// Reads a pipe line by line, and hides the logins in URLs.
-fn read(from: io::PipeReader) -> Receiver<String> {
-    let (lines, read) = sync_channel(16);
+/// Reads a pipe line by line on a new thread, and redacts the credentials in URLs.
+fn read_lines(pipe: io::PipeReader) -> Receiver<String> {
+    let (sender, receiver) = sync_channel(16);
     std::thread::spawn(move || {
-        let (mut from, mut line) = (BufReader::new(from), Vec::new());
-        while let Ok(1..) = from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-            if lines.send(verdict::hidden(&String::from_utf8_lossy(&line))).is_err() {
+        let mut pipe = BufReader::new(pipe);
+        let mut line = Vec::new();
+        while let Ok(1..) = pipe.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+            if sender.send(verdict::redact_credentials(&String::from_utf8_lossy(&line))).is_err() {
                 return;
             }
             line.clear();
         }
     });
-    read
+    receiver
 }
 
 #[cfg(test)]
@@ -99,7 +108,7 @@ mod tests {
     fn output_that_arrives_after_the_exit_is_kept() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "echo Using Python; (sleep 1.2; echo error: the cause) & exit 1"]);
-        let ended = run(shell, &std::env::temp_dir(), "n1").unwrap();
-        assert_eq!(ended.output, "Using Python\nerror: the cause\n");
+        let finished = run(shell, &std::env::temp_dir(), "n1").unwrap();
+        assert_eq!(finished.output, "Using Python\nerror: the cause\n");
     }
 }

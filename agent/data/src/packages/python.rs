@@ -2,15 +2,15 @@
 //! `python3` on the job's `PATH`, with a warning.
 
 use super::index::Variables;
-use super::wanted::{Wanted, text_of};
-use super::{Failure, program};
+use super::wanted::{Wanted, read_text};
+use super::{Failure, find_program};
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The file that pins the version of a project.
-const PIN: &str = ".python-version";
+const PIN_FILE: &str = ".python-version";
 /// The minor versions that are searched as `python3.N`.
 const MINORS: RangeInclusive<u32> = 7..=20;
 
@@ -18,14 +18,14 @@ const MINORS: RangeInclusive<u32> = 7..=20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Python {
     pub(super) path: PathBuf,
-    /// As it reports it: another build is another Python.
+    /// The version and build as the interpreter reports them. Another build gets another cache key.
     pub(super) version: String,
 }
 
 /// The version that a job asks for.
 #[derive(Debug, Default)]
 pub(super) struct Request {
-    /// One version or a path, and where it is written.
+    /// A pinned version or path, and the name of the variable or file that pins it.
     pinned: Option<(String, &'static str)>,
     /// The `requires-python` of its project.
     range: Option<String>,
@@ -34,15 +34,17 @@ pub(super) struct Request {
 impl Request {
     pub(super) fn of(wanted: &Wanted, variables: &Variables) -> Result<Request, Failure> {
         let mut pinned = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
-        let above = wanted.directory.ancestors().map(|directory| directory.join(PIN));
-        let file = above.take_while(|it| it.starts_with(&wanted.code)).find(|it| it.is_file());
+        let candidates = wanted.directory.ancestors().map(|directory| directory.join(PIN_FILE));
+        let file = candidates
+            .take_while(|path| path.starts_with(&wanted.code))
+            .find(|path| path.is_file());
         let file = file.as_ref().and_then(|file| file.strip_prefix(&wanted.code).ok()?.to_str());
         if let Some(file) = file.filter(|_| pinned.is_none()) {
-            let text = text_of(&wanted.code, file)?;
+            let text = read_text(&wanted.code, file)?;
             let mut lines = text.lines().map(str::trim);
             let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
             // pyenv's name for the default.
-            pinned = first.filter(|pin| *pin != "system").map(|pin| (pin.into(), PIN));
+            pinned = first.filter(|pin| *pin != "system").map(|pin| (pin.into(), PIN_FILE));
         }
         Ok(Request { pinned, range: wanted.requires_python.clone() })
     }
@@ -61,31 +63,34 @@ pub(super) fn find(
     uv: Option<&Path>,
     node: &str,
 ) -> Result<(Python, Option<String>), Failure> {
-    let pinned = request.pinned.as_ref().and_then(|(pin, _)| of_version(pin, path, uv));
-    let lacks = || format!("node {node} has no python3 in {path}; install Python, or set env.PATH");
-    let chosen = pinned.clone().or_else(|| program("python3", path));
-    let mut python = ask(chosen.ok_or_else(|| Failure::of_job(lacks()))?)
-        .map_err(|why| Failure::of_node(format!("cannot run Python on node {node}: {why}")))?;
+    let pinned = request.pinned.as_ref().and_then(|(pin, _)| find_pinned(pin, path, uv));
+    let no_python =
+        || format!("node {node} has no python3 in {path}; install Python, or set env.PATH");
+    let chosen = pinned.clone().or_else(|| find_program("python3", path));
+    let mut python = query_version(chosen.ok_or_else(|| Failure::job_error(no_python()))?)
+        .map_err(|why| Failure::node_error(format!("cannot run Python on node {node}: {why}")))?;
     let range = request.range.as_deref().unwrap_or_default();
     if pinned.is_none() && !allows(range, python.number()) {
-        let named = MINORS.rev().filter_map(|minor| program(&format!("python3.{minor}"), path));
-        let all = named.chain(std::iter::once_with(|| of_uv(uv?, range)).flatten());
-        let mut all = all.filter_map(|path| ask(path).ok());
-        python = all.find(|other| allows(range, other.number())).unwrap_or(python);
+        let named =
+            MINORS.rev().filter_map(|minor| find_program(&format!("python3.{minor}"), path));
+        let candidates = named.chain(std::iter::once_with(|| find_with_uv(uv?, range)).flatten());
+        let mut candidates = candidates.filter_map(|path| query_version(path).ok());
+        python = candidates.find(|other| allows(range, other.number())).unwrap_or(python);
     }
-    let has = numbers(python.number());
-    let missed = request.pinned.clone().filter(|(pin, _)| {
-        let asked = numbers(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
-        // For a path or a range, finding one is all that can be checked.
-        match asked.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
-            true => pinned.is_none(),
-            false => !has.starts_with(&asked),
+    let actual = numbers(python.number());
+    let unmet_pin = request.pinned.clone().filter(|(pin, _)| {
+        let requested = numbers(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
+        // For a path or a range, only check that an interpreter was found.
+        if requested.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
+            pinned.is_none()
+        } else {
+            !actual.starts_with(&requested)
         }
     });
-    let outside = (!allows(range, python.number())).then(|| (range.into(), "requires-python"));
-    let warning = missed.or(outside).map(|(asked, source)| {
+    let unmet_range = (!allows(range, python.number())).then(|| (range.into(), "requires-python"));
+    let warning = unmet_pin.or(unmet_range).map(|(requested, source)| {
         format!(
-            "{source} asks for Python {asked}, but node {node} uses Python {}; install that \
+            "{source} asks for Python {requested}, but node {node} uses Python {}; install that \
              version there, or use an image or a conda environment file",
             python.number()
         )
@@ -101,15 +106,17 @@ fn numbers(version: &str) -> Vec<u32> {
 
 /// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440).
 fn allows(range: &str, version: &str) -> bool {
-    let has = numbers(version);
+    let actual = numbers(version);
     range.split(',').all(|clause| {
-        let at = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
-        let (operator, asked) = (clause[..at].trim(), numbers(&clause[at..]));
-        let padded = |all: &[u32]| [0, 1, 2].map(|at| all.get(at).copied().unwrap_or(0));
-        let order = padded(&has).cmp(&padded(&asked));
-        let is_equal = match clause.contains('*') {
-            true => has.starts_with(&asked),
-            false => order == Ordering::Equal,
+        let index = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
+        let operator = clause[..index].trim();
+        let requested = numbers(&clause[index..]);
+        let padded = |parts: &[u32]| [0, 1, 2].map(|index| parts.get(index).copied().unwrap_or(0));
+        let order = padded(&actual).cmp(&padded(&requested));
+        let is_equal = if clause.contains('*') {
+            actual.starts_with(&requested)
+        } else {
+            order == Ordering::Equal
         };
         match operator {
             "==" => is_equal,
@@ -118,37 +125,40 @@ fn allows(range: &str, version: &str) -> bool {
             ">" => order.is_gt(),
             "<=" => order.is_le(),
             "<" => order.is_lt(),
-            "~=" => order.is_ge() && has.starts_with(&asked[..asked.len().saturating_sub(1)]),
+            "~=" => {
+                order.is_ge() && actual.starts_with(&requested[..requested.len().saturating_sub(1)])
+            }
             _ => true,
         }
     })
 }
 
-/// The one of a version, such as `3.12`, `python3.12`, `3.12.4` or a path.
-fn of_version(pinned: &str, path: &str, uv: Option<&Path>) -> Option<PathBuf> {
+/// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4` or a path.
+fn find_pinned(pinned: &str, path: &str, uv: Option<&Path>) -> Option<PathBuf> {
     if pinned.starts_with('/') {
         return Some(PathBuf::from(pinned)).filter(|path| path.exists());
     }
     let number = pinned.trim_start_matches(|c: char| !c.is_ascii_digit());
     let mut parts = number.splitn(3, '.');
-    let (major, minor) = (parts.next()?, parts.next()?);
+    let major = parts.next()?;
+    let minor = parts.next()?;
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let name = format!("python{major}.{minor}");
-    let named = (digits(major) && digits(minor)).then(|| program(&name, path)).flatten();
-    named.or_else(|| of_uv(uv?, pinned))
+    let named = (digits(major) && digits(minor)).then(|| find_program(&name, path)).flatten();
+    named.or_else(|| find_with_uv(uv?, pinned))
 }
 
-/// uv also knows the interpreters that it has installed itself.
-fn of_uv(uv: &Path, request: &str) -> Option<PathBuf> {
+/// Finds an interpreter through uv, which also knows those that it has installed itself.
+fn find_with_uv(uv: &Path, request: &str) -> Option<PathBuf> {
     let mut command = Command::new(uv);
     command.args(["python", "find", "--no-project", "--system", request]);
     let output = command.stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-    let found = String::from_utf8(output.stdout).ok()?;
-    Some(PathBuf::from(found.trim())).filter(|path| path.is_absolute())
+    let stdout = String::from_utf8(output.stdout).ok()?;
+    Some(PathBuf::from(stdout.trim())).filter(|path| path.is_absolute())
 }
 
 /// Asks an interpreter for its version.
-fn ask(path: PathBuf) -> Result<Python, String> {
+fn query_version(path: PathBuf) -> Result<Python, String> {
     let mut command = Command::new(&path);
     command.args(["-I", "-S", "-c", "import sys; print(sys.version, sys.base_prefix)"]);
     let failed = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
@@ -159,17 +169,17 @@ fn ask(path: PathBuf) -> Result<Python, String> {
     Ok(Python { path, version: String::from_utf8_lossy(&output.stdout).into_owned() })
 }
 
-/// Whether a Python of a distribution lacks what environments need: some have a package of its own
-/// for that.
+/// Whether a Python lacks `ensurepip`, which virtual environments need. Some Linux distributions
+/// ship it as a separate package.
 pub(super) fn lacks_pip(python: &Path) -> bool {
     let Ok(real) = python.canonicalize() else { return false };
     let (Some(name), Some(root)) = (real.file_name(), real.parent().and_then(Path::parent)) else {
         return false;
     };
-    // Some distributions have two, and in the other one only what was installed.
+    // Some distributions have both directories, and only one holds the standard library.
     let mut libraries = ["lib64", "lib"].map(|lib| root.join(lib).join(name)).into_iter();
-    let own = libraries.find(|library| library.join("os.py").is_file());
-    own.is_some_and(|library| !library.join("ensurepip").is_dir())
+    let standard_library = libraries.find(|library| library.join("os.py").is_file());
+    standard_library.is_some_and(|library| !library.join("ensurepip").is_dir())
 }
 
 #[cfg(test)]
@@ -179,29 +189,30 @@ mod tests {
 
     #[test]
     fn a_version_is_found_by_its_name() {
-        let place = tempfile::tempdir().unwrap();
-        let at = place.path().join("python3.12");
-        std::fs::write(&at, "#!/bin/sh\n").unwrap();
-        std::fs::set_permissions(&at, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let path = place.path().display().to_string();
-        for pinned in ["3.12", "3.12.4", "python3.12", "cpython-3.12.1", &at.display().to_string()]
+        let temp_dir = tempfile::tempdir().unwrap();
+        let interpreter = temp_dir.path().join("python3.12");
+        std::fs::write(&interpreter, "#!/bin/sh\n").unwrap();
+        std::fs::set_permissions(&interpreter, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let path = temp_dir.path().display().to_string();
+        for pinned in
+            ["3.12", "3.12.4", "python3.12", "cpython-3.12.1", &interpreter.display().to_string()]
         {
-            assert_eq!(of_version(pinned, &path, None), Some(at.clone()), "{pinned}");
+            assert_eq!(find_pinned(pinned, &path, None), Some(interpreter.clone()), "{pinned}");
         }
         for pinned in ["3.13", "3", "pypy", "/nowhere/python3"] {
-            assert_eq!(of_version(pinned, &path, None), None, "{pinned}");
+            assert_eq!(find_pinned(pinned, &path, None), None, "{pinned}");
         }
     }
 
     #[test]
     fn a_version_that_the_node_lacks_is_reported() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         // Symlinks, because a script that was just written may still be open in a forked process.
         let fake = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/packages/fake_python.sh");
         for name in ["python3", "python3.9"] {
-            symlink(&fake, place.path().join(name)).unwrap();
+            symlink(&fake, temp_dir.path().join(name)).unwrap();
         }
-        let path = place.path().display().to_string();
+        let path = temp_dir.path().display().to_string();
         for (pin, range, chosen, warning) in [
             (Some("3.12"), None, "3.11.2", ".python-version asks for Python 3.12, but node n1"),
             (Some("3.9.7"), None, "3.9.2", ".python-version asks for Python 3.9.7"),
@@ -211,41 +222,41 @@ mod tests {
             (None, Some("~=3.12"), "3.11.2", "requires-python asks for Python ~=3.12"),
             (None, Some("==3.11.*"), "3.11.2", ""),
         ] {
-            let pinned = pin.map(|pin| (pin.to_string(), PIN));
+            let pinned = pin.map(|pin| (pin.to_string(), PIN_FILE));
             let request = Request { pinned, range: range.map(String::from) };
-            let (python, found) = find(&request, &path, None, "n1").unwrap();
-            let found = found.unwrap_or_default();
-            assert_eq!((python.number(), found.is_empty()), (chosen, warning.is_empty()));
-            assert!(found.starts_with(warning), "{found}");
+            let (python, actual_warning) = find(&request, &path, None, "n1").unwrap();
+            let actual_warning = actual_warning.unwrap_or_default();
+            assert_eq!((python.number(), actual_warning.is_empty()), (chosen, warning.is_empty()));
+            assert!(actual_warning.starts_with(warning), "{actual_warning}");
         }
     }
 
     #[test]
-    fn a_python_without_its_package_for_environments_is_known() {
-        let place = tempfile::tempdir().unwrap();
-        let at = |path: &str| place.path().join(path);
-        std::fs::create_dir_all(at("bin")).unwrap();
-        std::fs::create_dir_all(at("lib/python3.11")).unwrap();
-        std::fs::write(at("lib/python3.11/os.py"), "").unwrap();
-        std::fs::write(at("bin/python3.11"), "").unwrap();
-        symlink("python3.11", at("bin/python3")).unwrap();
-        assert!(lacks_pip(&at("bin/python3")));
-        std::fs::create_dir(at("lib/python3.11/ensurepip")).unwrap();
-        assert!(!lacks_pip(&at("bin/python3")));
+    fn a_python_without_ensurepip_is_detected() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path_of = |path: &str| temp_dir.path().join(path);
+        std::fs::create_dir_all(path_of("bin")).unwrap();
+        std::fs::create_dir_all(path_of("lib/python3.11")).unwrap();
+        std::fs::write(path_of("lib/python3.11/os.py"), "").unwrap();
+        std::fs::write(path_of("bin/python3.11"), "").unwrap();
+        symlink("python3.11", path_of("bin/python3")).unwrap();
+        assert!(lacks_pip(&path_of("bin/python3")));
+        std::fs::create_dir(path_of("lib/python3.11/ensurepip")).unwrap();
+        assert!(!lacks_pip(&path_of("bin/python3")));
     }
 
     #[test]
-    fn a_python_whose_modules_are_in_lib64_is_whole() {
-        let place = tempfile::tempdir().unwrap();
-        let at = |path: &str| place.path().join(path);
+    fn ensurepip_is_found_in_lib64() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path_of = |path: &str| temp_dir.path().join(path);
         for directory in ["bin", "lib/python3.9/site-packages", "lib64/python3.9/ensurepip"] {
-            std::fs::create_dir_all(at(directory)).unwrap();
+            std::fs::create_dir_all(path_of(directory)).unwrap();
         }
         for file in ["bin/python3.9", "lib64/python3.9/os.py"] {
-            std::fs::write(at(file), "").unwrap();
+            std::fs::write(path_of(file), "").unwrap();
         }
-        assert!(!lacks_pip(&at("bin/python3.9")));
-        std::fs::remove_dir(at("lib64/python3.9/ensurepip")).unwrap();
-        assert!(lacks_pip(&at("bin/python3.9")));
+        assert!(!lacks_pip(&path_of("bin/python3.9")));
+        std::fs::remove_dir(path_of("lib64/python3.9/ensurepip")).unwrap();
+        assert!(lacks_pip(&path_of("bin/python3.9")));
     }
 }

@@ -1,11 +1,11 @@
 //! Requirements files, with all that they include.
 //!
-//! The installer reads them itself. They are read here to find what an environment depends on, and
+//! The installer reads these files itself. They are parsed here to compute the cache key, and
 //! to explain a path that was not uploaded.
 
 use super::index::{Variables, expanded};
 use super::overlay::Project;
-use super::wanted::{replace, text_of};
+use super::wanted::{read_text, replace};
 use super::{Failure, local};
 use crate::limits::PACKAGE_FILES_MAX;
 use std::path::{Component, Path, PathBuf};
@@ -17,7 +17,7 @@ const EDITABLE: [&str; 2] = ["-e", "--editable"];
 /// Options that name an index; the first two replace the default one.
 const INDEXES: [&str; 3] = ["-i", "--index-url", "--extra-index-url"];
 
-/// What was read.
+/// The information that is collected from requirements files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
     /// Each line without its comment, and the hashes of the job's files that are installed.
@@ -26,17 +26,17 @@ pub(super) struct Requirements {
     pub(super) pins: Vec<String>,
     /// The directories of the job's code that are installed.
     pub(super) projects: Vec<Project>,
-    /// The lines that say where packages come from.
+    /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
     /// The node's own files that are installed.
-    pub(super) of_node: Vec<PathBuf>,
+    pub(super) node_files: Vec<PathBuf>,
 }
 
 /// Reads the requirements of a job.
 pub(super) struct Reader<'a> {
     pub(super) code: &'a Path,
     /// Where the installer runs, relative to the code directory.
-    pub(super) below: &'a Path,
+    pub(super) working_dir: &'a Path,
     pub(super) variables: &'a Variables,
 }
 
@@ -44,9 +44,9 @@ pub(super) struct Reader<'a> {
 #[derive(Clone, PartialEq, Eq)]
 struct Source {
     name: String,
-    /// Its directory, relative to the code directory.
+    /// The file's directory, relative to the code directory.
     directory: PathBuf,
-    /// Whether it only limits versions, and installs nothing.
+    /// Whether the file only constrains versions, and installs nothing.
     is_constraint: bool,
 }
 
@@ -55,54 +55,57 @@ impl Reader<'_> {
         self.read(Source::of(file.into(), false), self.text(file)?)
     }
 
-    /// Reads lines that are in no file of their own. `name`: what messages call them.
+    /// Reads requirements that are not in a file of their own. `name` identifies them in messages.
     pub(super) fn list(&self, name: &str, lines: &[String]) -> Result<Requirements, Failure> {
-        let directory = self.below.into();
+        let directory = self.working_dir.into();
         self.read(Source { name: name.into(), directory, is_constraint: false }, lines.join("\n"))
     }
 
-    /// The text of a file. uv refuses `-e git+...`, which `pip freeze` writes, so the job's copy of
-    /// the file loses that `-e`.
+    /// Reads a file. uv rejects `-e git+...`, which `pip freeze` writes, so that `-e` is removed
+    /// from the job's copy of the file.
     fn text(&self, file: &str) -> Result<String, Failure> {
-        let text = text_of(self.code, file)?;
+        let text = read_text(self.code, file)?;
         let is_remote = |target: &&str| local_path(target, true).is_none();
-        let plain = text
+        let rewritten = text
             .split('\n')
             .map(|line| option(line.trim_start(), &EDITABLE).filter(is_remote).unwrap_or(line));
-        let plain = plain.collect::<Vec<_>>().join("\n");
-        if plain != text {
-            replace(&self.code.join(file), &plain)?;
+        let rewritten = rewritten.collect::<Vec<_>>().join("\n");
+        if rewritten != text {
+            replace(&self.code.join(file), &rewritten)?;
         }
-        Ok(plain)
+        Ok(rewritten)
     }
 
     fn read(&self, first: Source, text: String) -> Result<Requirements, Failure> {
-        let (mut found, mut sources, mut at) = (Requirements::default(), vec![first], 0);
+        let mut requirements = Requirements::default();
+        let mut sources = vec![first];
+        let mut position = 0;
         let mut text = Some(text);
-        while let Some(source) = sources.get(at).cloned() {
-            at += 1;
+        while let Some(source) = sources.get(position).cloned() {
+            position += 1;
             let text = text.take().map_or_else(|| self.text(&source.name), Ok)?;
             for (number, line) in logical_lines(&text) {
-                let included = self.line(&source, &line, &mut found).map_err(|why| {
-                    Failure::of_job(format!("{} line {number}: {why}", source.name))
-                })?;
-                sources.extend(included.filter(|one| !sources.contains(one)));
-                found.texts.push(format!("{at} {line}"));
+                let included =
+                    self.read_line(&source, &line, &mut requirements).map_err(|why| {
+                        Failure::job_error(format!("{} line {number}: {why}", source.name))
+                    })?;
+                sources.extend(included.filter(|file| !sources.contains(file)));
+                requirements.texts.push(format!("{position} {line}"));
             }
             if sources.len() > PACKAGE_FILES_MAX {
                 let why = format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
-                return Err(Failure::of_job(why));
+                return Err(Failure::job_error(why));
             }
         }
-        Ok(found)
+        Ok(requirements)
     }
 
-    /// Records what a line says, and returns the file that it includes.
-    fn line(
+    /// Records one line in `requirements`, and returns the file that it includes, if any.
+    fn read_line(
         &self,
         source: &Source,
         written: &str,
-        found: &mut Requirements,
+        requirements: &mut Requirements,
     ) -> Result<Option<Source>, String> {
         let line = &*expanded(written, self.variables);
         let constraint = option(line, &CONSTRAINT);
@@ -110,26 +113,27 @@ impl Reader<'_> {
             if path.contains("://") {
                 return Ok(None);
             }
-            let file = self.inside(&source.directory, path).ok_or_else(|| not_uploaded(path))?;
+            let file =
+                self.path_in_code(&source.directory, path).ok_or_else(|| not_uploaded(path))?;
             return Ok(Some(Source::of(file, source.is_constraint || constraint.is_some())));
         }
         if let Some(path) = option(line, &LINKS) {
-            // Installers look next to the file first.
-            let inside = [&*source.directory, self.below].into_iter();
-            let inside = inside.filter_map(|from| self.inside(from, path)).next();
-            let inside = inside.map(|path| self.code.join(path));
-            found.texts.extend(inside.as_deref().map(local::of_links));
-            let absolute = inside.map(|path| format!("--find-links {}", local::file_url(&path)));
-            found.index_lines.push(absolute.unwrap_or_else(|| written.into()));
+            // Installers resolve the path relative to the file first.
+            let bases = [&*source.directory, self.working_dir].into_iter();
+            let relative = bases.filter_map(|from| self.path_in_code(from, path)).next();
+            let links = relative.map(|path| self.code.join(path));
+            requirements.texts.extend(links.as_deref().map(local::find_links_fingerprint));
+            let absolute = links.map(|path| format!("--find-links {}", local::file_url(&path)));
+            requirements.index_lines.push(absolute.unwrap_or_else(|| written.into()));
         } else if names_index(line)
-            || ["--no-index", "--trusted-host"].iter().any(|it| line.starts_with(it))
+            || ["--no-index", "--trusted-host"].iter().any(|flag| line.starts_with(flag))
         {
-            found.index_lines.push(written.into());
+            requirements.index_lines.push(written.into());
         } else if let Some(target) = option(line, &EDITABLE) {
-            self.package(source, (written, target), true, found)?;
+            self.package(source, (written, target), true, requirements)?;
         } else if !line.starts_with('-') {
-            found.pins.extend(pin(written));
-            self.package(source, (written, line), false, found)?;
+            requirements.pins.extend(pin(written));
+            self.package(source, (written, line), false, requirements)?;
         }
         Ok(None)
     }
@@ -140,39 +144,47 @@ impl Reader<'_> {
         source: &Source,
         (written, target): (&str, &str),
         is_editable: bool,
-        found: &mut Requirements,
+        requirements: &mut Requirements,
     ) -> Result<(), String> {
         let Some(path) = local_path(target, is_editable) else { return Ok(()) };
         if path.contains('\\') {
             return Err(format!("this is a Windows path; write {}", path.replace('\\', "/")));
         }
-        let at = Path::new(&path);
-        match self.inside(self.below, &path) {
+        let node_path = Path::new(&path);
+        match self.path_in_code(self.working_dir, &path) {
             Some(file) if self.code.join(&file).is_file() => {
-                found.texts.push(local::hash(&self.code.join(file)));
+                requirements.texts.push(local::hash(&self.code.join(file)));
             }
             Some(_) if source.is_constraint => {}
             Some(path) => {
-                found.projects.push(Project { path, line: Some(written.into()), is_editable });
+                requirements.projects.push(Project {
+                    path,
+                    line: Some(written.into()),
+                    is_editable,
+                });
             }
-            None if at.is_absolute() && at.exists() => match is_editable {
-                // Its code is read where it is, so only its metadata counts.
-                true => found.of_node.extend(local::of_editable(at)),
-                false => found.of_node.push(at.into()),
-            },
+            None if node_path.is_absolute() && node_path.exists() => {
+                if is_editable {
+                    // Its code is imported in place, so only its metadata affects the environment.
+                    requirements.node_files.extend(local::editable_metadata_files(node_path));
+                } else {
+                    requirements.node_files.push(node_path.into());
+                }
+            }
             // The marker may exclude it on this node.
             None if target.contains(';') => {}
-            None if at.is_absolute() => return Err(not_on_node(target, &path)),
+            None if node_path.is_absolute() => return Err(not_on_node(target, &path)),
             None => return Err(not_uploaded(&path)),
         }
         Ok(())
     }
 
-    /// A path that exists in the job's code, relative to the code directory.
-    fn inside(&self, from: &Path, path: &str) -> Option<String> {
+    /// Resolves `path` against `from`. Returns it relative to the code directory, if it exists
+    /// there.
+    fn path_in_code(&self, from: &Path, path: &str) -> Option<String> {
         let joined = from.join(path);
-        let inside = normal(joined.strip_prefix(self.code).unwrap_or(&joined))?;
-        self.code.join(&inside).exists().then(|| inside.to_string_lossy().into_owned())
+        let relative = normalize_path(joined.strip_prefix(self.code).unwrap_or(&joined))?;
+        self.code.join(&relative).exists().then(|| relative.to_string_lossy().into_owned())
     }
 }
 
@@ -193,8 +205,8 @@ pub(super) fn names_index(line: &str) -> bool {
     option(line, &INDEXES).is_some()
 }
 
-/// A requirement as a constraint, which may have neither extras nor options; none: it is no
-/// package of an index.
+/// Converts a requirement into a constraint, which may have neither extras nor options. Returns
+/// `None` unless it restricts the version of a package from an index.
 pub(super) fn pin(line: &str) -> Option<String> {
     let line = line.split(" --").next()?.trim();
     let named = line.split(';').next()?;
@@ -209,18 +221,21 @@ pub(super) fn pin(line: &str) -> Option<String> {
 /// The lines as pip sees them: continued lines are joined, and comments and blank lines are
 /// dropped. Each has the number of its first line.
 fn logical_lines(text: &str) -> Vec<(usize, String)> {
-    let (mut all, mut is_continued) = (Vec::<(usize, String)>::new(), false);
+    let mut lines = Vec::<(usize, String)>::new();
+    let mut is_continued = false;
     for (number, line) in (1..).zip(text.lines()) {
-        let is_comment = |(at, _): &(usize, &str)| *at == 0 || line[..*at].ends_with([' ', '\t']);
-        let line = line.match_indices('#').find(is_comment).map_or(line, |(at, _)| &line[..at]);
+        let is_comment =
+            |(index, _): &(usize, &str)| *index == 0 || line[..*index].ends_with([' ', '\t']);
+        let line =
+            line.match_indices('#').find(is_comment).map_or(line, |(index, _)| &line[..index]);
         let part = line.strip_suffix('\\');
-        match all.last_mut().filter(|_| is_continued) {
+        match lines.last_mut().filter(|_| is_continued) {
             Some((_, last)) => *last += part.unwrap_or(line),
-            None => all.push((number, part.unwrap_or(line).into())),
+            None => lines.push((number, part.unwrap_or(line).into())),
         }
         is_continued = part.is_some();
     }
-    let trimmed = all.into_iter().map(|(number, line)| (number, line.trim().to_string()));
+    let trimmed = lines.into_iter().map(|(number, line)| (number, line.trim().to_string()));
     trimmed.filter(|(_, line)| !line.is_empty()).collect()
 }
 
@@ -229,7 +244,7 @@ fn not_uploaded(path: &str) -> String {
 }
 
 fn not_on_node(requirement: &str, path: &str) -> String {
-    match requirement.split_once('@').map(|(name, _)| name.trim()).filter(|it| !it.is_empty()) {
+    match requirement.split_once('@').map(|(name, _)| name.trim()).filter(|name| !name.is_empty()) {
         Some(name) => format!(
             "{name} refers to a local file on the machine that generated this list; write \
              {name}==VERSION, as `pip list --format=freeze` does"
@@ -238,25 +253,27 @@ fn not_on_node(requirement: &str, path: &str) -> String {
     }
 }
 
-/// The value of an option, in all ways to write it.
+/// The value of an option in any of its spellings, if the line has that option.
 fn option<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
     names.iter().find_map(|name| {
         let rest = line.strip_prefix(name)?;
         let is_long = name.starts_with("--");
-        let ends = rest.starts_with(['=', ' ', '\t']);
+        let has_separator = rest.starts_with(['=', ' ', '\t']);
         let value = rest.trim_start_matches(['=', ' ', '\t']).trim();
-        (ends || !is_long && !rest.starts_with('-')).then_some(value.trim_matches('"'))
+        (has_separator || !is_long && !rest.starts_with('-')).then_some(value.trim_matches('"'))
     })
 }
 
-/// The path of a requirement that is a file or directory; none: it comes from an index or a server.
+/// The path of a requirement that is a file or directory; `None` if it comes from an index or a
+/// server.
 fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     let target = match requirement.split_once('@') {
-        // `name @ file:///path`. Without a name before it, `@` starts a revision or ends a login.
+        // `name @ file:///path`. Without a name before it, `@` starts a revision or ends
+        // credentials.
         Some((name, target)) if !name.contains(['/', ':']) => target.trim(),
         _ => requirement,
     };
-    // Markers, options and extras follow it.
+    // Strip the markers, options and extras.
     let target = target.split(';').next().unwrap_or(target);
     let target = target.split(" --").next().unwrap_or(target);
     let target = target.split(['[', '#']).next().unwrap_or(target).trim().trim_matches(['"', '\'']);
@@ -273,8 +290,8 @@ fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     (is_path && !is_remote).then(|| target.into())
 }
 
-/// A path without `..`; none: it leads out.
-pub(super) fn normal(path: &Path) -> Option<PathBuf> {
+/// Resolves `.` and `..` lexically. Returns `None` if the path is absolute or escapes its base.
+pub(super) fn normalize_path(path: &Path) -> Option<PathBuf> {
     let mut out = PathBuf::new();
     for part in path.components() {
         match part {
@@ -308,7 +325,7 @@ mod tests {
 
     fn read(code: &tempfile::TempDir, file: &str) -> Result<Requirements, Failure> {
         let variables = [("YARD_CODE_DIR".into(), code.path().display().to_string())].into();
-        Reader { code: code.path(), below: Path::new(""), variables: &variables }.file(file)
+        Reader { code: code.path(), working_dir: Path::new(""), variables: &variables }.file(file)
     }
 
     fn utf16(text: &str) -> Vec<u8> {
@@ -319,7 +336,8 @@ mod tests {
     #[test]
     fn files_are_read_as_any_editor_saves_them() {
         let plain = "six==1.16.0\ntorch>=2 # the latest\n";
-        let (windows, mac) = (plain.replace('\n', "\r\n"), plain.replace('\n', "\r"));
+        let windows = plain.replace('\n', "\r\n");
+        let mac = plain.replace('\n', "\r");
         let marked = format!("\u{feff}{}", plain.replace("torch", "\u{feff}torch"));
         for bytes in [plain.into(), utf16(&windows), windows.into(), mac.into(), marked.into()] {
             let code = code(&[("r.txt", &bytes)]);
@@ -343,15 +361,16 @@ mod tests {
         ] {
             let text = format!("{line}\t# ours");
             let code = code(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
-            let own = Project { path: "mylib".into(), line: Some(line.into()), is_editable: true };
-            assert_eq!(read(&code, "a/r.txt").unwrap().projects, [own]);
+            let expected =
+                Project { path: "mylib".into(), line: Some(line.into()), is_editable: true };
+            assert_eq!(read(&code, "a/r.txt").unwrap().projects, [expected]);
         }
         let code = code(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
         assert_eq!(read(&code, "r.txt").unwrap().projects, [], "without -e it is a name");
     }
 
     #[test]
-    fn included_files_and_wheels_count_and_other_files_do_not() {
+    fn included_files_and_wheels_affect_the_key_and_other_files_do_not() {
         let code = code(&[
             ("envs/all.txt", b"-r base.txt\n--constraint=../pins.txt\n-r https://a/b.txt\n-f .\n"),
             ("envs/base.txt", b"a[x]==1 \\\n  --hash=sha256:00\n-r all.txt\n./c-1.whl"),
@@ -359,14 +378,17 @@ mod tests {
             ("envs/b-1.whl", b""),
             ("c-1.whl", b""),
         ]);
-        let found = read(&code, "envs/all.txt").unwrap();
-        assert_eq!((found.pins.join(" "), found.projects), ("a==1 six==1.16.0".into(), vec![]));
-        for (file, counts) in
+        let requirements = read(&code, "envs/all.txt").unwrap();
+        assert_eq!(
+            (requirements.pins.join(" "), requirements.projects),
+            ("a==1 six==1.16.0".into(), vec![])
+        );
+        for (file, affects_key) in
             [("envs/a.py", false), ("envs/b-1.whl", true), ("c-1.whl", true), ("pins.txt", true)]
         {
             let before = read(&code, "envs/all.txt").unwrap().texts;
             fs::write(code.path().join(file), "changed").unwrap();
-            assert_eq!(read(&code, "envs/all.txt").unwrap().texts != before, counts, "{file}");
+            assert_eq!(read(&code, "envs/all.txt").unwrap().texts != before, affects_key, "{file}");
         }
     }
 
@@ -385,21 +407,22 @@ mod tests {
         ] {
             let code = code(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
             let failure = read(&code, "r.txt").unwrap_err();
-            let begin = format!("r.txt line 2: {why}");
-            assert!(failure.is_of_job && failure.why.starts_with(&begin), "{failure:?}");
+            let prefix = format!("r.txt line 2: {why}");
+            assert!(failure.is_job_error && failure.why.starts_with(&prefix), "{failure:?}");
         }
     }
 
     /// `pip freeze` writes such lines where a home is shared.
     #[test]
-    fn a_library_of_the_node_is_used_as_it_is_now() {
+    fn a_library_on_the_node_is_tracked_by_its_files() {
         let home = tempfile::tempdir().unwrap();
-        let at = home.path().display();
-        let code = code(&[("r.txt", format!("-e {at}\nmylib @ file://{at}\n").as_bytes())]);
-        let found = read(&code, "r.txt").unwrap();
-        let counted = ["pyproject.toml", "setup.py", "setup.cfg", ""];
-        assert_eq!(found.of_node, counted.map(|name| home.path().join(name)));
-        assert_eq!(found.projects, []);
+        let library = home.path().display();
+        let code =
+            code(&[("r.txt", format!("-e {library}\nmylib @ file://{library}\n").as_bytes())]);
+        let requirements = read(&code, "r.txt").unwrap();
+        let tracked = ["pyproject.toml", "setup.py", "setup.cfg", ""];
+        assert_eq!(requirements.node_files, tracked.map(|name| home.path().join(name)));
+        assert_eq!(requirements.projects, []);
     }
 
     #[test]

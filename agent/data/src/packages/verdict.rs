@@ -1,14 +1,15 @@
-//! What an installer's words come to: one line that says what is wrong, and whose fault it is.
+//! Diagnoses an installer's failure from its output: one line with the cause, and whose fault it
+//! is.
 
 use super::Failure;
 use super::pyproject::normalized;
 use super::wanted::Wanted;
 
-/// What is told of an installer's words.
-const SAID_MAX: usize = 400;
+/// The length limit of a message that quotes an installer, in characters.
+const MESSAGE_CHARS_MAX: usize = 400;
 
-/// What shows that an index or a server did not answer, which another try may change.
-const SILENT: [&str; 19] = [
+/// Phrases that indicate that an index or a server did not respond, so that a retry may succeed.
+const NETWORK_ERRORS: [&str; 19] = [
     "condahttperror: http 000",
     "could not resolve host",
     "couldn't resolve host",
@@ -30,13 +31,13 @@ const SILENT: [&str; 19] = [
     "http error 5",
 ];
 
-/// What shows that the disk, or the user's part of it, is full.
-const FULL: [&str; 2] = ["no space left on device", "disk quota exceeded"];
+/// Phrases that indicate a full disk or an exceeded quota.
+const DISK_FULL_ERRORS: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
-/// What a failure says if an index is unreachable.
+/// The phrase in a failure's message that marks an unreachable index.
 const UNREACHABLE: &str = "is unavailable";
 
-/// What people write, or a tool wrote for them, and what to write instead.
+/// Known invalid requirements, and the fix for each.
 const FIXES: [(&str, &str); 2] = [
     ("pkg-resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
     ("pkg_resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
@@ -53,56 +54,58 @@ const FROM_GIT: [(&str, &str); 6] = [
     ("poetry_dynamic_versioning", "POETRY_DYNAMIC_VERSIONING_BYPASS"),
 ];
 
-/// Judges the end of what an installer of packages wrote.
-pub(super) fn of(wanted: &Wanted, said: &str) -> Failure {
-    let lines = unwrapped(said);
+/// Diagnoses a failure from the tail of an installer's output.
+pub(super) fn diagnose(wanted: &Wanted, output: &str) -> Failure {
+    let lines = unwrap_lines(output);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-    let is_full = |line: &&&str| FULL.iter().any(|mark| line.to_lowercase().contains(mark));
+    let is_full =
+        |line: &&&str| DISK_FULL_ERRORS.iter().any(|phrase| line.to_lowercase().contains(phrase));
     if let Some(line) = lines.iter().rev().find(is_full) {
-        return Failure::of_node(shown(&format!(
+        return Failure::node_error(for_display(&format!(
             "not enough disk space for packages: {}",
             reason(line)
         )));
     }
-    let is_silent = |line: &&&str| {
+    let is_network_error = |line: &&&str| {
         let line = line.to_lowercase();
-        // pip tells of each try. Only the last one has failed for good.
-        let goes_on = line.contains("retry(total=") && !line.contains("retry(total=0");
-        !goes_on && SILENT.iter().any(|mark| line.contains(mark))
+        // pip reports every retry. Only the failure of the last one is final.
+        let will_retry = line.contains("retry(total=") && !line.contains("retry(total=0");
+        !will_retry && NETWORK_ERRORS.iter().any(|phrase| line.contains(phrase))
     };
-    if let Some(line) = lines.iter().rev().find(is_silent) {
-        let heads = ["Failed to fetch: ", "Looking in indexes: "];
-        let index = lines
-            .iter()
-            .rev()
-            .find_map(|line| heads.iter().find_map(|head| Some(line.split_once(head)?.1.trim())));
+    if let Some(line) = lines.iter().rev().find(is_network_error) {
+        let prefixes = ["Failed to fetch: ", "Looking in indexes: "];
+        let index = lines.iter().rev().find_map(|line| {
+            prefixes.iter().find_map(|prefix| Some(line.split_once(prefix)?.1.trim()))
+        });
         let index = index.map_or(String::new(), |index| format!(" at {index}"));
         let why = format!("the package index{index} {UNREACHABLE}: {}", reason(line));
-        return Failure::of_node(shown(&why));
+        return Failure::node_error(for_display(&why));
     }
-    let why = shown(&cause(&lines));
+    let why = for_display(&cause(&lines));
     let fix = fix(wanted, &why, &lines).map_or(String::new(), |fix| format!("; {fix}"));
-    Failure::of_job(format!("{}: {why}{fix}", wanted.file))
+    Failure::job_error(format!("{}: {why}{fix}", wanted.file))
 }
 
 pub(super) fn is_unreachable(failure: &Failure) -> bool {
-    !failure.is_of_job && failure.why.contains(UNREACHABLE)
+    !failure.is_job_error && failure.why.contains(UNREACHABLE)
 }
 
 /// Whether a variable gives a project the version that it would take from git.
 pub(super) fn sets_version(name: &str) -> bool {
     let mut names = FROM_GIT.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
-    names.any(|begin| name.starts_with(begin))
+    names.any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether pip or uv has warned that a package has no such extra.
-pub(super) fn lacks_extra(said: &str, extra: &str) -> bool {
-    let heads = ["does not provide the extra ", "does not have an extra named "];
-    let mut named = said.lines().filter_map(|line| heads.iter().find_map(|it| line.split_once(it)));
+pub(super) fn lacks_extra(output: &str, extra: &str) -> bool {
+    let prefixes = ["does not provide the extra ", "does not have an extra named "];
+    let mut named = output
+        .lines()
+        .filter_map(|line| prefixes.iter().find_map(|prefix| line.split_once(prefix)));
     named.any(|(_, name)| normalized(name.trim_matches(['\'', '`'])) == normalized(extra))
 }
 
-/// What to do about a cause.
+/// Suggests a fix for a failure with the cause `why`.
 fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
     if let Some(build) = build_output(lines) {
         let build = build.join("\n").to_lowercase();
@@ -134,39 +137,41 @@ fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
     FIXES.iter().find(|(part, _)| why.contains(part)).map(|(_, fix)| (*fix).into())
 }
 
-/// The package that pip found no version of: there is none, or an index has failed without a word.
-pub(super) fn unknown(said: &str) -> Option<&str> {
-    let line = said.lines().rev().find(|line| line.contains("(from versions: none)"))?;
+/// The requirement for which pip found no versions: either none exist, or an index failed silently.
+pub(super) fn package_without_versions(output: &str) -> Option<&str> {
+    let line = output.lines().rev().find(|line| line.contains("(from versions: none)"))?;
     let (_, rest) = line.split_once("satisfies the requirement ")?;
     Some(rest.split_whitespace().next()?.trim_end_matches(';'))
 }
 
-/// A text whose addresses have no login: people read it who may not know it.
-pub(super) fn hidden(text: &str) -> String {
-    let (mut out, mut rest) = (String::new(), text);
+/// Redacts the credentials in all URLs of a text, whose readers may not be entitled to them.
+pub(super) fn redact_credentials(text: &str) -> String {
+    let mut out = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         out += before;
         out += "://";
-        let ends = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'' | '`');
-        let host = &after[..after.find(ends).unwrap_or(after.len())];
-        let login = host.rfind('@').unwrap_or(0);
-        out += if login > 0 { "****" } else { "" };
-        rest = &after[login..];
+        let ends_host = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'' | '`');
+        let host = &after[..after.find(ends_host).unwrap_or(after.len())];
+        let credentials_len = host.rfind('@').unwrap_or(0);
+        out += if credentials_len > 0 { "****" } else { "" };
+        rest = &after[credentials_len..];
     }
     out + rest
 }
 
-/// The lines of a text. uv breaks long ones within its tree of causes, to fit a terminal.
-fn unwrapped(said: &str) -> Vec<String> {
-    let (mut lines, mut is_within) = (Vec::<String>::new(), false);
-    for line in said.lines().map(str::trim_end) {
-        let plain = line.trim_start_matches([' ', '│']);
-        let begins = plain.starts_with(['×', '├', '╰']) || plain.starts_with("help: ");
-        match lines.last_mut().filter(|_| is_within && !begins && !plain.is_empty()) {
-            Some(last) => *last += &format!(" {plain}"),
+/// Splits output into lines, and rejoins those that uv wrapped in its tree of causes.
+fn unwrap_lines(output: &str) -> Vec<String> {
+    let mut lines = Vec::<String>::new();
+    let mut in_cause_tree = false;
+    for line in output.lines().map(str::trim_end) {
+        let text = line.trim_start_matches([' ', '│']);
+        let starts_cause = text.starts_with(['×', '├', '╰']) || text.starts_with("help: ");
+        match lines.last_mut().filter(|_| in_cause_tree && !starts_cause && !text.is_empty()) {
+            Some(last) => *last += &format!(" {text}"),
             None => {
-                // Behind its arrow, pip shows what a build wrote.
-                is_within = begins && !plain.contains("─>");
+                // pip's arrow introduces the output of a build, whose lines must stay separate.
+                in_cause_tree = starts_cause && !text.contains("─>");
                 lines.push(line.into());
             }
         }
@@ -176,7 +181,7 @@ fn unwrapped(said: &str) -> Vec<String> {
 
 /// The part of a line that says why a connection failed.
 fn reason(line: &str) -> &str {
-    let line = bare(line.trim_start_matches("WARNING: "));
+    let line = strip_decoration(line.trim_start_matches("WARNING: "));
     // pip shows the error of its library, with the address of an object.
     match line.rsplit_once(">: ") {
         Some((_, rest)) => rest.trim_end_matches(|c: char| c != '\'').trim_end_matches(['\'', ')']),
@@ -188,91 +193,106 @@ fn reason(line: &str) -> &str {
 fn cause(lines: &[&str]) -> String {
     if let Some(inner) = build_output(lines).and_then(error_of_build) {
         let name = package(lines).unwrap_or("a package");
-        return format!("{name} cannot be built: {}", bare(inner));
+        return format!("{name} cannot be built: {}", strip_decoration(inner));
     }
     // What follows these headings explains them, up to pip's general advice.
-    let explained = ["The conflict is caused by:", "Could not solve for", "PackagesNotFoundError"];
-    if let Some(at) = lines.iter().position(|line| explained.iter().any(|it| line.contains(it))) {
-        let ends = ["To fix this", "Current channels", "critical "];
-        let parts = lines[at..].iter().take_while(|it| !ends.iter().any(|end| it.starts_with(end)));
-        let words = parts.flat_map(|line| bare(line).split_whitespace());
+    let headings = ["The conflict is caused by:", "Could not solve for", "PackagesNotFoundError"];
+    if let Some(start) =
+        lines.iter().position(|line| headings.iter().any(|heading| line.contains(heading)))
+    {
+        let terminators = ["To fix this", "Current channels", "critical "];
+        let parts = lines[start..]
+            .iter()
+            .take_while(|line| !terminators.iter().any(|end| line.starts_with(end)));
+        let words = parts.flat_map(|line| strip_decoration(line).split_whitespace());
         return words.collect::<Vec<_>>().join(" ");
     }
     // pip and uv only report the exit code of git.
     if let Some(line) = lines.iter().rev().find(|line| line.trim_start().starts_with("fatal: ")) {
         return format!("git: {}", line.trim());
     }
-    let heads = ["ERROR: ", "critical libmamba "];
-    let error = |line: &&str| heads.iter().find_map(|head| Some(line.strip_prefix(head)?.into()));
+    let prefixes = ["ERROR: ", "critical libmamba "];
+    let error =
+        |line: &&str| prefixes.iter().find_map(|prefix| Some(line.strip_prefix(prefix)?.into()));
     if let Some(error) = lines.iter().rev().find_map(error) {
         return error;
     }
-    // uv says what it did, and then why.
-    let begins = |line: &&str| line.starts_with("error: ") || line.trim_start().starts_with('×');
-    let Some(at) = lines.iter().rposition(begins) else {
+    // uv prints the failed step, and then its causes.
+    let starts_error =
+        |line: &&str| line.starts_with("error: ") || line.trim_start().starts_with('×');
+    let Some(start) = lines.iter().rposition(starts_error) else {
         let last = lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
         return last.map_or("the installer failed without any output".into(), |last| {
             format!("the installer failed, and its last line was: {last}")
         });
     };
-    // Behind the causes stands what the package was needed for.
-    let tells = |line: &&str| !line.is_empty() && !line.starts_with("help: ");
-    let parts = lines[at..].iter().map(|line| bare(line).trim_end_matches(':')).filter(tells);
+    // A `help:` line after the causes only explains why the package was needed.
+    let is_cause = |line: &&str| !line.is_empty() && !line.starts_with("help: ");
+    let parts = lines[start..]
+        .iter()
+        .map(|line| strip_decoration(line).trim_end_matches(':'))
+        .filter(is_cause);
     parts.take(4).collect::<Vec<_>>().join(": ")
 }
 
 /// The output of a build that failed: pip frames it, and uv shows it below a heading.
 fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
-    let ends_with = |wanted: &'static str| move |line: &&str| line.trim().ends_with(wanted);
+    let ends_with = |suffix: &'static str| move |line: &&str| line.trim().ends_with(suffix);
     if let Some(end) = lines.iter().position(ends_with("[end of output]")) {
         let start = lines[..end].iter().rposition(ends_with("lines of output]"));
-        return Some(&lines[start.map_or(0, |at| at + 1)..end]);
+        return Some(&lines[start.map_or(0, |index| index + 1)..end]);
     }
-    let is_of_git = lines.iter().any(|line| line.contains("Git operation failed"));
+    let is_git_failure = lines.iter().any(|line| line.contains("Git operation failed"));
     let heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
-    let rest = &lines[lines.iter().position(heading).filter(|_| !is_of_git)? + 1..];
-    let is_advice = |line: &&str| ["hint:", "help:"].iter().any(|it| line.trim().starts_with(it));
+    let rest = &lines[lines.iter().position(heading).filter(|_| !is_git_failure)? + 1..];
+    let is_advice =
+        |line: &&str| ["hint:", "help:"].iter().any(|prefix| line.trim().starts_with(prefix));
     Some(&rest[..rest.iter().position(is_advice).unwrap_or(rest.len())])
 }
 
 /// The first error of a compiler, else the last exception or error, else the last line. Advice
 /// often follows the exception.
 fn error_of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
-    let of_compiler = |line: &&str| line.contains(": fatal error: ") || line.contains(": error: ");
+    let is_compiler_error =
+        |line: &&str| line.contains(": fatal error: ") || line.contains(": error: ");
     let is_error = |line: &&str| {
         let first = line.split_whitespace().next().unwrap_or_default();
         first == "error:" || first.ends_with("Error:") || first.ends_with("Exception:")
     };
-    let all = || lines.iter().copied();
-    let last = || all().rfind(|line| !bare(line).is_empty());
-    all().find(of_compiler).or_else(|| all().rfind(is_error)).or_else(last)
+    let each_line = || lines.iter().copied();
+    let last = || each_line().rfind(|line| !strip_decoration(line).is_empty());
+    each_line().find(is_compiler_error).or_else(|| each_line().rfind(is_error)).or_else(last)
 }
 
-/// The package that was worked on last.
+/// The package that the installer processed last.
 fn package<'a>(lines: &[&'a str]) -> Option<&'a str> {
-    let of_uv = ["Failed to build `", "Failed to download and build `"];
-    let of_pip = ["Building wheel for ", "Collecting ", "Processing ", "Obtaining "];
+    let uv_prefixes = ["Failed to build `", "Failed to download and build `"];
+    let pip_prefixes = ["Building wheel for ", "Collecting ", "Processing ", "Obtaining "];
     let end = lines.iter().position(|line| line.ends_with("[end of output]"));
     lines[..end.unwrap_or(lines.len())].iter().rev().find_map(|line| {
-        let mut heads = of_uv.iter().chain(&of_pip);
-        let name =
-            heads.find_map(|head| bare(line).strip_prefix(head))?.split([' ', '`']).next()?;
-        // The directory of the job says nothing.
-        Some(name.strip_prefix("file://").and_then(|it| it.rsplit('/').next()).unwrap_or(name))
+        let mut prefixes = uv_prefixes.iter().chain(&pip_prefixes);
+        let name = prefixes
+            .find_map(|prefix| strip_decoration(line).strip_prefix(prefix))?
+            .split([' ', '`'])
+            .next()?;
+        // Omit the job's directory, which means nothing to the user.
+        Some(name.strip_prefix("file://").and_then(|path| path.rsplit('/').next()).unwrap_or(name))
     })
 }
 
-/// A line without what frames it.
-fn bare(line: &str) -> &str {
+/// Strips tree-drawing characters and prefixes such as `error: ` from a line.
+fn strip_decoration(line: &str) -> &str {
     let line = line.trim_start_matches([' ', '×', '│', '╰', '─', '▶', '>', '├']).trim();
-    let heads = ["error: ", "cause: ", "Caused by: "];
-    heads.iter().fold(line, |line, head| line.strip_prefix(head).unwrap_or(line))
+    let prefixes = ["error: ", "cause: ", "Caused by: "];
+    prefixes.iter().fold(line, |line, prefix| line.strip_prefix(prefix).unwrap_or(line))
 }
 
-fn shown(text: &str) -> String {
-    let text = hidden(text);
-    let mut shown: String = text.chars().filter(|c| !c.is_control()).take(SAID_MAX).collect();
-    if text.chars().count() > SAID_MAX {
+/// Prepares a text for display: redacts credentials, drops control characters and truncates it.
+fn for_display(text: &str) -> String {
+    let text = redact_credentials(text);
+    let mut shown: String =
+        text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
+    if text.chars().count() > MESSAGE_CHARS_MAX {
         shown.push_str("...");
     }
     shown
@@ -282,14 +302,14 @@ fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn of(file: &str, said: &str) -> Failure {
-        super::of(&Wanted { file: file.into(), ..Wanted::default() }, said)
+    fn diagnose(file: &str, output: &str) -> Failure {
+        super::diagnose(&Wanted { file: file.into(), ..Wanted::default() }, output)
     }
 
-    /// What the installers wrote, and what people are told of it.
+    /// Pairs of installer output and the expected message.
     #[test]
-    fn the_cause_is_told_in_one_line() {
-        for (said, why) in [
+    fn the_cause_is_reported_in_one_line() {
+        for (output, why) in [
             (
                 "Collecting six==1.16.0\n\
                  ERROR: Could not find a version that satisfies the requirement torhc==2.1 (from \
@@ -337,8 +357,8 @@ mod tests {
             ),
             ("", "r.txt: the installer failed without any output"),
         ] {
-            let failure = of("r.txt", said);
-            assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+            let failure = diagnose("r.txt", output);
+            assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
         }
     }
 
@@ -350,7 +370,7 @@ mod tests {
                       for /c.; the package takes its version from \
              git, but .git is not uploaded: add --env \
                       SETUPTOOLS_SCM_PRETEND_VERSION=";
-        for (said, why) in [
+        for (output, why) in [
             (
                 &*format!("Obtaining file:///c\n ╰─> [3 lines of output]\n{scm} [end of output]"),
                 no_git,
@@ -381,14 +401,14 @@ mod tests {
             ),
             ("Using Python 3.11.2\n", "the installer failed, and its last line was: Using Python"),
         ] {
-            let failure = of("r.txt", said);
-            assert!(failure.is_of_job && failure.why.contains(why), "{failure:?}");
+            let failure = diagnose("r.txt", output);
+            assert!(failure.is_job_error && failure.why.contains(why), "{failure:?}");
         }
     }
 
     #[test]
-    fn an_index_that_does_not_answer_is_no_mistake_of_the_job() {
-        for (said, why) in [
+    fn an_unreachable_index_is_not_the_jobs_fault() {
+        for (output, why) in [
             (
                 "Looking in indexes: http://own/simple\nWARNING: Retrying (Retry(total=0, x)) \
                  after connection broken by 'NewConnectionError('<HTTPConnection object at 0x7ff>: \
@@ -408,16 +428,16 @@ mod tests {
                 "at http://own/ is unavailable: HTTP status server error (503",
             ),
         ] {
-            let failure = of("r.txt", said);
-            let begin = format!("the package index {why}");
-            assert!(!failure.is_of_job && failure.why.starts_with(&begin), "{failure:?}");
+            let failure = diagnose("r.txt", output);
+            let prefix = format!("the package index {why}");
+            assert!(!failure.is_job_error && failure.why.starts_with(&prefix), "{failure:?}");
         }
     }
 
     /// As uv 0.5 and 0.13 and pip 23 write it.
     #[test]
-    fn a_download_that_breaks_off_is_no_mistake_of_the_job() {
-        for (said, why) in [
+    fn an_interrupted_download_is_not_the_jobs_fault() {
+        for (output, why) in [
             (
                 "  × Failed to download `a @ http://own/a.whl`\n  ├─▶ an upstream reader returned \
                  an error: Failed to download distribution\n  │   due to network timeout. Try \
@@ -449,14 +469,14 @@ mod tests {
                  an OSError: [Errno 28] No space left on device",
             ),
         ] {
-            let failure = of("r.txt", said);
-            assert!(!failure.is_of_job && failure.why.contains(why), "{failure:?}");
+            let failure = diagnose("r.txt", output);
+            assert!(!failure.is_job_error && failure.why.contains(why), "{failure:?}");
         }
     }
 
     #[test]
-    fn nobody_reads_a_login() {
-        for (text, shown) in [
+    fn credentials_in_urls_are_redacted() {
+        for (text, expected) in [
             (
                 "git fetch 'https://ann:t0@host/a.git' b@c",
                 "git fetch 'https://****@host/a.git' b@c",
@@ -464,17 +484,17 @@ mod tests {
             ("https://t0@a/x https://b/y@main", "https://****@a/x https://b/y@main"),
             ("six", "six"),
         ] {
-            assert_eq!(hidden(text), shown);
+            assert_eq!(redact_credentials(text), expected);
         }
-        let failure = of("r.txt", "ERROR: https://t0@host/a.git is not there\n");
+        let failure = diagnose("r.txt", "ERROR: https://t0@host/a.git is not there\n");
         assert_eq!(failure.why, "r.txt: https://****@host/a.git is not there");
     }
 
     #[test]
     fn a_package_without_versions_is_named() {
-        let said = "ERROR: Could not find a version that satisfies the requirement six==1.16.0 \
+        let output = "ERROR: Could not find a version that satisfies the requirement six==1.16.0 \
                     (from versions: none)\nERROR: No matching";
-        assert_eq!(unknown(said), Some("six==1.16.0"));
-        assert_eq!(unknown("requirement six==9 (from versions: 1, 2)"), None);
+        assert_eq!(package_without_versions(output), Some("six==1.16.0"));
+        assert_eq!(package_without_versions("requirement six==9 (from versions: 1, 2)"), None);
     }
 }

@@ -1,14 +1,16 @@
-//! Path checks: whether the machine has what its pool needs, and what jobs did not find on it or on
-//! others.
+//! Path checks: whether this node has the paths that its pool requires, and those that jobs found
+//! missing on this or another node.
 //!
-//! Each look is a process of its own: a share that hangs holds up nobody but that, and the next
-//! look for the same waits for its end.
+//! Each check runs in its own process, so a share that hangs blocks only that process. The next
+//! check of the same path starts only after that process has exited.
 
 mod program;
 
 pub use program::main;
 
-use crate::limits::{LOOK_HANGS_MS, LOOK_MS, LOOK_PATH_BYTES_MAX, LOOK_THERE_MS, LOOKS_MAX};
+use crate::limits::{
+    LOOK_MS, LOOK_PATH_BYTES_MAX, LOOKS_MAX, PATH_CHECK_TIMEOUT_MS, PATH_PRESENT_INTERVAL_MS,
+};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -21,51 +23,53 @@ use yard_agent_sys::wall_ms;
 use yard_core::command::{Lack, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
 
-/// Checks paths, and reports what it found.
+/// Checks paths periodically, and publishes the results.
 #[derive(Debug)]
 pub struct PathChecker {
-    /// Our own program.
+    /// The path of the `yard` executable.
     pub program: PathBuf,
-    /// The directories in which ranks look for programs.
+    /// The search path in which ranks find programs.
     pub directories: String,
     /// The groups that ranks do not get.
     pub dropped_groups: Vec<String>,
-    /// What is to be looked for; none: nobody has said so since the agent began.
+    /// The checks to run; `None` until the first request since the agent started.
     pub requested: watch::Receiver<Option<Vec<PathCheck>>>,
-    /// What was found.
+    /// The latest results.
     pub results: watch::Sender<Vec<PathResult>>,
 }
 
-/// What is known of one path.
+/// The state of one path check.
 #[derive(Debug)]
 struct CheckState {
-    /// What is missing, once it is known.
-    found: Option<Option<Lack>>,
-    /// Since when that is so.
+    /// The latest result: `None` until there is one, and `Some(None)` if the path exists.
+    result: Option<Option<Lack>>,
+    /// When the result last changed.
     since_wall_ms: u64,
-    /// When it is looked for next; while it is being looked for, when that takes too long.
+    /// When the next check starts or, while one is running, when it times out.
     due: Instant,
-    looks: bool,
+    is_running: bool,
 }
 
-/// What a look came to; none: it cannot be told.
+/// A check and its result, which is `None` if the check process failed.
 type Outcome = (PathCheck, Option<Option<Lack>>);
 
 impl PathChecker {
-    /// Looks until it is stopped.
+    /// Runs the requested checks until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut checks: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
         let mut running: JoinSet<Outcome> = JoinSet::new();
-        // What was told before holds until there is something newer.
-        let before = self.results.borrow().clone();
+        // Results that were published earlier remain valid until a new check replaces them.
+        let previous_results = self.results.borrow().clone();
         loop {
             let requested = self.requested.borrow_and_update().clone();
             if let Some(wanted) = &requested {
-                checks.retain(|look, _| wanted.contains(look));
-                for look in wanted.iter().take(LOOKS_MAX) {
-                    checks.entry(look.clone()).or_insert_with(|| CheckState::new(look, &before));
+                checks.retain(|request, _| wanted.contains(request));
+                for request in wanted.iter().take(LOOKS_MAX) {
+                    checks
+                        .entry(request.clone())
+                        .or_insert_with(|| CheckState::new(request, &previous_results));
                 }
-                self.begin(&mut checks, &mut running);
+                self.start_due_checks(&mut checks, &mut running);
                 self.publish(&checks);
             }
             let due = checks.values().map(|check| check.due).min();
@@ -76,9 +80,9 @@ impl PathChecker {
                         return;
                     }
                 }
-                Some(Ok((look, found))) = running.join_next(), if !running.is_empty() => {
-                    if let Some(check) = checks.get_mut(&look) {
-                        check.see(found);
+                Some(Ok((request, result))) = running.join_next(), if !running.is_empty() => {
+                    if let Some(check) = checks.get_mut(&request) {
+                        check.finish(result);
                     }
                 }
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
@@ -86,81 +90,88 @@ impl PathChecker {
         }
     }
 
-    /// Begins the looks that are due.
-    fn begin(&self, checks: &mut BTreeMap<PathCheck, CheckState>, running: &mut JoinSet<Outcome>) {
+    /// Starts the checks that are due, and marks paths whose check has timed out as missing.
+    fn start_due_checks(
+        &self,
+        checks: &mut BTreeMap<PathCheck, CheckState>,
+        running: &mut JoinSet<Outcome>,
+    ) {
         let now = Instant::now();
-        for (look, check) in checks.iter_mut().filter(|(_, check)| check.due <= now) {
-            if check.looks {
+        for (request, check) in checks.iter_mut().filter(|(_, check)| check.due <= now) {
+            if check.is_running {
                 let why = "does not answer".into();
-                check.know(Some(Lack { from: look.path.clone(), why }));
-                check.due = now + Duration::from_millis(LOOK_HANGS_MS);
+                check.set_result(Some(Lack { from: request.path.clone(), why }));
+                check.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
             } else if running.len() < 2 * LOOKS_MAX {
-                (check.looks, check.due) = (true, now + Duration::from_millis(LOOK_HANGS_MS));
+                check.is_running = true;
+                check.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
                 let mut command = Command::new(&self.program);
-                command.args(program::words(look, &self.directories, &self.dropped_groups));
-                running.spawn(once(command, look.clone()));
+                command.args(program::arguments(request, &self.directories, &self.dropped_groups));
+                running.spawn(run_check(command, request.clone()));
             } else {
                 check.due = now + Duration::from_millis(LOOK_MS);
             }
         }
     }
 
-    /// Tells what is known, if that has changed.
+    /// Publishes the known results, and notifies receivers if they changed.
     fn publish(&self, checks: &BTreeMap<PathCheck, CheckState>) {
-        let known = checks.iter().filter_map(|(look, check)| {
-            let lack = check.found.clone()?;
-            Some(PathResult { look: look.clone(), lack, since_wall_ms: check.since_wall_ms })
+        let known = checks.iter().filter_map(|(request, check)| {
+            let lack = check.result.clone()?;
+            Some(PathResult { look: request.clone(), lack, since_wall_ms: check.since_wall_ms })
         });
         let known: Vec<PathResult> = known.collect();
-        self.results.send_if_modified(|told| {
-            let is_new = *told != known;
-            *told = known;
+        self.results.send_if_modified(|published| {
+            let is_new = *published != known;
+            *published = known;
             is_new
         });
     }
 }
 
 impl CheckState {
-    fn new(look: &PathCheck, before: &[PathResult]) -> CheckState {
-        let known = before.iter().find(|one| one.look == *look);
+    fn new(request: &PathCheck, previous_results: &[PathResult]) -> CheckState {
+        let known = previous_results.iter().find(|previous| previous.look == *request);
         CheckState {
-            found: known.map(|one| one.lack.clone()),
-            since_wall_ms: known.map_or(0, |one| one.since_wall_ms),
+            result: known.map(|previous| previous.lack.clone()),
+            since_wall_ms: known.map_or(0, |previous| previous.since_wall_ms),
             due: Instant::now(),
-            looks: false,
+            is_running: false,
         }
     }
 
-    fn know(&mut self, found: Option<Lack>) {
-        if self.found.as_ref() != Some(&found) {
-            (self.found, self.since_wall_ms) = (Some(found), wall_ms());
+    fn set_result(&mut self, result: Option<Lack>) {
+        if self.result.as_ref() != Some(&result) {
+            self.result = Some(result);
+            self.since_wall_ms = wall_ms();
         }
     }
 
-    fn see(&mut self, found: Option<Option<Lack>>) {
-        self.looks = false;
-        if let Some(found) = found {
-            self.know(found);
+    fn finish(&mut self, result: Option<Option<Lack>>) {
+        self.is_running = false;
+        if let Some(result) = result {
+            self.set_result(result);
         }
-        let ms = if self.found == Some(None) { LOOK_THERE_MS } else { LOOK_MS };
-        self.due = Instant::now() + Duration::from_millis(ms);
+        let interval_ms =
+            if self.result == Some(None) { PATH_PRESENT_INTERVAL_MS } else { LOOK_MS };
+        self.due = Instant::now() + Duration::from_millis(interval_ms);
     }
 }
 
-/// One look, however long it takes.
-async fn once(mut command: Command, look: PathCheck) -> Outcome {
+/// Runs one check process to completion, without a timeout.
+async fn run_check(mut command: Command, request: PathCheck) -> Outcome {
     command.current_dir("/").env_clear().stdin(Stdio::null()).stderr(Stdio::null());
-    let ended = command.kill_on_drop(true).output().await;
-    let out = ended.ok().filter(|ended| ended.status.success()).map(|ended| ended.stdout);
-    let found = out.map(|out| read(&String::from_utf8_lossy(&out)));
-    (look, found)
+    let output = command.kill_on_drop(true).output().await;
+    let stdout = output.ok().filter(|output| output.status.success()).map(|output| output.stdout);
+    let result = stdout.map(|stdout| parse_output(&String::from_utf8_lossy(&stdout)));
+    (request, result)
 }
 
-/// What the process wrote.
-fn read(text: &str) -> Option<Lack> {
+/// Parses the output of a check process.
+fn parse_output(text: &str) -> Option<Lack> {
     let (from, why) = text.split_once('\0')?;
-    let cut = |text: &str| text[..text.floor_char_boundary(LOOK_PATH_BYTES_MAX)].into();
-    Some(Lack { from: cut(from), why: cut(why) })
+    let truncate = |text: &str| text[..text.floor_char_boundary(LOOK_PATH_BYTES_MAX)].into();
+    Some(Lack { from: truncate(from), why: truncate(why) })
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The process that checks one path: `yard look LOGIN MOUNTED DIRECTORIES PATH`.
 //!
-//! It is the user who asks from its first step on, since root may not see what lies in a home on a
-//! share of another machine. What hangs, hangs here. It writes what is missing and why, with a zero
-//! byte between them, and nothing if all is there.
+//! The process first switches to the requesting user, since root may be unable to read a home
+//! directory on a network share. If the file system hangs, only this process blocks. It prints the
+//! missing path and the reason, separated by a NUL byte, or nothing if the path exists.
 
 use nix::errno::Errno;
 use std::fs;
@@ -13,22 +13,26 @@ use yard_agent_base::account::{helper_argument, helper_identity};
 use yard_agent_sys::become_user;
 use yard_core::command::{Lack, PathCheck};
 
-/// The words that it is started with.
-pub(super) fn words(look: &PathCheck, directories: &str, dropped_groups: &[String]) -> [String; 5] {
-    let mounted = if look.mounted { "mounted" } else { "" };
-    let login = helper_argument(look.login.as_deref().unwrap_or_default(), dropped_groups);
-    ["look", &login, mounted, directories, &look.path].map(str::to_string)
+/// The command-line arguments of the process for a check.
+pub(super) fn arguments(
+    check: &PathCheck,
+    directories: &str,
+    dropped_groups: &[String],
+) -> [String; 5] {
+    let mounted = if check.mounted { "mounted" } else { "" };
+    let login = helper_argument(check.login.as_deref().unwrap_or_default(), dropped_groups);
+    ["look", &login, mounted, directories, &check.path].map(str::to_string)
 }
 
-/// Runs it with the arguments after its name.
+/// Runs `yard look` with the arguments that follow the subcommand.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let words: Vec<String> = arguments.collect();
-    let [login, mounted, directories, path] = words.as_slice() else {
+    let values: Vec<String> = arguments.collect();
+    let [login, mounted, directories, path] = values.as_slice() else {
         eprintln!("usage: look LOGIN MOUNTED DIRECTORIES PATH");
         return ExitCode::from(64);
     };
-    match find(login, !mounted.is_empty(), directories, path) {
+    match run_check(login, !mounted.is_empty(), directories, path) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(Lack { from, why })) => {
             let written = io::stdout().write_all(format!("{from}\0{why}").as_bytes());
@@ -41,39 +45,46 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn find(login: &str, mounted: bool, directories: &str, path: &str) -> io::Result<Option<Lack>> {
+fn run_check(
+    login: &str,
+    mounted: bool,
+    directories: &str,
+    path: &str,
+) -> io::Result<Option<Lack>> {
     if let Some(identity) = helper_identity(login).map_err(io::Error::other)? {
         become_user(&identity)?;
     }
     if mounted {
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        return Ok(mount_lack(&mounts, path));
+        return Ok(check_mount(&mounts, path));
     }
-    Ok(match path.starts_with('/') {
-        true => lack(Path::new(path)),
-        false => program_lack(directories, path),
+    Ok(if path.starts_with('/') {
+        check_path(Path::new(path))
+    } else {
+        check_program(directories, path)
     })
 }
 
-/// What is missing of a path: the first part of it that is not there. A directory without anything
-/// in it is where a share is to be mounted, as a rule: then all below it is missing.
-fn lack(path: &Path) -> Option<Lack> {
+/// Finds the first missing component of a path. An empty parent directory is usually the mount
+/// point of an unmounted share, so everything below it is then reported as missing.
+fn check_path(path: &Path) -> Option<Lack> {
     let mut parts: Vec<&Path> = path.ancestors().collect();
     parts.reverse();
-    let mut above = Path::new("/");
+    let mut parent = Path::new("/");
     for part in parts {
         match part.metadata() {
-            Ok(_) => above = part,
+            Ok(_) => parent = part,
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
-                let is_bare = above.parent().is_some() && is_empty(above);
-                return Some(match is_bare {
-                    true => lack_at(&format!("{}/", above.display()), "is empty"),
-                    false => lack_at(&part.to_string_lossy(), "is not there"),
+                let is_empty_mount_point = parent.parent().is_some() && is_empty(parent);
+                return Some(if is_empty_mount_point {
+                    lack_at(&format!("{}/", parent.display()), "is empty")
+                } else {
+                    lack_at(&part.to_string_lossy(), "is not there")
                 });
             }
-            // What this user may not see is no question of this machine.
+            // A permission error concerns the user, and is not a fault of the node.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
             Err(error) => return Some(lack_at(&part.to_string_lossy(), &cannot_be_read(&error))),
         }
@@ -85,18 +96,23 @@ fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// What is missing of a mount.
-fn mount_lack(mounts: &str, path: &str) -> Option<Lack> {
-    if !mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|at| plain(at) == path) {
+/// Checks that a file system is mounted at `path` and responds. `mounts` is the text of
+/// `mountinfo`.
+fn check_mount(mounts: &str, path: &str) -> Option<Lack> {
+    if !mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .any(|mount_point| unescape(mount_point) == path)
+    {
         return Some(lack_at(path, "has nothing mounted"));
     }
-    // Only its server knows: what is known here says nothing of whether it is still there.
-    let asked = nix::sys::statvfs::statvfs(path).map_err(io::Error::from);
-    asked.err().map(|error| lack_at(path, &cannot_be_read(&error)))
+    // Cached metadata may be stale, but `statvfs` reaches the server.
+    let statistics = nix::sys::statvfs::statvfs(path).map_err(io::Error::from);
+    statistics.err().map(|error| lack_at(path, &cannot_be_read(&error)))
 }
 
-/// A path as the kernel writes it: spaces and the like by their numbers.
-fn plain(text: &str) -> String {
+/// Decodes the octal escapes, such as `\040` for a space, in a path from `mountinfo`.
+fn unescape(text: &str) -> String {
     let mut parts = text.split('\\');
     let mut out = parts.next().unwrap_or_default().to_string();
     for part in parts {
@@ -109,10 +125,12 @@ fn plain(text: &str) -> String {
     out
 }
 
-fn program_lack(directories: &str, name: &str) -> Option<Lack> {
-    let mut places = directories.split(':').map(|at| PathBuf::from(at).join(name));
-    let is_there = places.any(|place| place.metadata().is_ok_and(|found| found.is_file()));
-    (!is_there).then(|| lack_at(name, "is not in PATH"))
+fn check_program(directories: &str, name: &str) -> Option<Lack> {
+    let mut candidates =
+        directories.split(':').map(|directory| PathBuf::from(directory).join(name));
+    let exists =
+        candidates.any(|candidate| candidate.metadata().is_ok_and(|metadata| metadata.is_file()));
+    (!exists).then(|| lack_at(name, "is not in PATH"))
 }
 
 fn cannot_be_read(error: &io::Error) -> String {
@@ -128,38 +146,41 @@ fn lack_at(from: &str, why: &str) -> Lack {
 mod tests {
     use super::*;
 
-    fn found(path: &Path) -> Option<(String, String)> {
-        lack(path).map(|lack| (lack.from.into(), lack.why.into()))
+    fn missing(path: &Path) -> Option<(String, String)> {
+        check_path(path).map(|lack| (lack.from.into(), lack.why.into()))
     }
 
     #[test]
-    fn what_is_missing_begins_where_nothing_is_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |path: &str| folder.path().join(path);
-        fs::create_dir_all(at("share")).unwrap();
-        fs::write(at("file"), "").unwrap();
-        let text = |path: &str| at(path).display().to_string();
-        assert_eq!(found(&at("share")), None, "a job may begin in an empty directory");
-        assert_eq!(found(&at("share/ann/x")), Some((text("share/"), "is empty".into())));
-        fs::create_dir_all(at("share/bob")).unwrap();
-        assert_eq!(found(&at("share/ann/x")), Some((text("share/ann"), "is not there".into())));
-        assert_eq!(found(&at("file/x")), Some((text("file/x"), "is not there".into())));
-        assert_eq!(found(&at("share/bob")), None);
+    fn the_first_missing_component_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let path_of = |path: &str| directory.path().join(path);
+        fs::create_dir_all(path_of("share")).unwrap();
+        fs::write(path_of("file"), "").unwrap();
+        let text = |path: &str| path_of(path).display().to_string();
+        assert_eq!(missing(&path_of("share")), None, "a job may begin in an empty directory");
+        assert_eq!(missing(&path_of("share/ann/x")), Some((text("share/"), "is empty".into())));
+        fs::create_dir_all(path_of("share/bob")).unwrap();
+        assert_eq!(
+            missing(&path_of("share/ann/x")),
+            Some((text("share/ann"), "is not there".into()))
+        );
+        assert_eq!(missing(&path_of("file/x")), Some((text("file/x"), "is not there".into())));
+        assert_eq!(missing(&path_of("share/bob")), None);
     }
 
     #[test]
-    fn a_mount_is_one_and_answers() {
+    fn a_mount_must_exist_and_respond() {
         let mounts = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
-        assert_eq!(mount_lack(mounts, "/tmp"), None);
-        let why = |path: &str| mount_lack(mounts, path).map(|lack| lack.why);
+        assert_eq!(check_mount(mounts, "/tmp"), None);
+        let why = |path: &str| check_mount(mounts, path).map(|lack| lack.why);
         assert_eq!(why("/share").as_deref(), Some("has nothing mounted"));
         assert_eq!(why("/my data").as_deref(), Some("cannot be read: No such file or directory"));
     }
 
     #[test]
-    fn a_program_is_looked_for_where_ranks_find_it() {
-        assert_eq!(program_lack("/nowhere:/bin", "sh"), None);
-        assert_eq!(program_lack("/nowhere", "sh").map(|lack| lack.from).as_deref(), Some("sh"));
+    fn a_program_is_searched_in_the_ranks_path() {
+        assert_eq!(check_program("/nowhere:/bin", "sh"), None);
+        assert_eq!(check_program("/nowhere", "sh").map(|lack| lack.from).as_deref(), Some("sh"));
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 use yard_common::spec::python::PythonOptions;
 
-/// What an installer refers to.
+/// Owns the values that an [`Installer`] borrows.
 struct Setup {
     tool: Tool,
     wanted: Wanted,
@@ -38,43 +38,43 @@ impl Setup {
     }
 
     fn command(&self, variables: &[(&str, &str)], installed: &[String]) -> Command {
-        self.installer(variables).install_command(place(Path::new("/cache/a")), installed)
+        self.installer(variables).install_command(install_dirs(Path::new("/cache/a")), installed)
     }
 
-    fn words(&self) -> String {
+    fn arguments(&self) -> String {
         let command = self.command(&[], &[]);
-        command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+        command.get_args().map(|argument| argument.to_string_lossy()).collect::<Vec<_>>().join(" ")
     }
 }
 
-fn place(entry: &Path) -> Place<'_> {
-    Place { entry, downloads: Path::new("/cache/downloads") }
+fn install_dirs(entry: &Path) -> InstallDirs<'_> {
+    InstallDirs { entry, downloads: Path::new("/cache/downloads") }
 }
 
-fn variable(command: &Command, wanted: &str) -> Option<String> {
-    let found = command.get_envs().find(|(name, _)| *name == wanted);
-    found.and_then(|(_, value)| Some(value?.to_string_lossy().into_owned()))
+fn variable(command: &Command, wanted_name: &str) -> Option<String> {
+    let entry = command.get_envs().find(|(name, _)| *name == wanted_name);
+    entry.and_then(|(_, value)| Some(value?.to_string_lossy().into_owned()))
 }
 
 #[test]
-fn no_setting_leads_out_of_the_environment() {
-    let set = [
+fn no_variable_redirects_an_install_out_of_the_environment() {
+    let overrides = [
         ("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"),
         ("UV_LINK_MODE", "symlink"),
         ("PIP_TARGET", "/home/ann/lib"),
         ("PIP_USER", "1"),
     ];
     for is_uv in [true, false] {
-        let command = Setup::new(is_uv, Form::Requirements).command(&set, &[]);
-        let found = set.map(|(name, _)| variable(&command, name));
-        let own = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
-        assert_eq!(found.each_ref().map(Option::as_deref), own);
+        let command = Setup::new(is_uv, Form::Requirements).command(&overrides, &[]);
+        let actual = overrides.map(|(name, _)| variable(&command, name));
+        let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
+        assert_eq!(actual.each_ref().map(Option::as_deref), expected);
     }
 }
 
 #[test]
 fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
-    for (is_uv, form, end) in [
+    for (is_uv, form, suffix) in [
         (true, Form::Dependencies, "-r pyproject.toml --extra=a --group=b"),
         (true, Form::Package, "-e .[a] --group=b"),
         (true, Form::Lock, "--python /usr/bin/python3 --extra=a --group=b"),
@@ -83,46 +83,47 @@ fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
         let mut setup = Setup::new(is_uv, form);
         setup.order.options.extras.push("a".into());
         setup.order.options.groups.push("b".into());
-        assert!(setup.words().ends_with(end), "{}", setup.words());
+        assert!(setup.arguments().ends_with(suffix), "{}", setup.arguments());
     }
 }
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
     let mut setup = Setup::new(true, Form::Requirements);
-    let cache = |setup: &Setup, set: &[(&str, &str)], torch: &str| {
-        variable(&setup.command(set, &[torch.into()]), "UV_CACHE_DIR").unwrap()
+    let cache = |setup: &Setup, variables: &[(&str, &str)], torch: &str| {
+        variable(&setup.command(variables, &[torch.into()]), "UV_CACHE_DIR").unwrap()
     };
     assert_eq!(cache(&setup, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
     let with_gpu = |value| cache(&setup, &[("HOROVOD_GPU", value)], "torch-1");
     assert_ne!(with_gpu("1"), with_gpu("2"));
     setup.order.options.no_build_isolation = true;
     assert_ne!(cache(&setup, &[], "torch-1"), cache(&setup, &[], "torch-2"));
-    setup.wanted.of_node.push("/home/ann/mylib".into());
-    assert!(setup.words().ends_with("-r r.txt --no-build-isolation --refresh"));
+    setup.wanted.node_files.push("/home/ann/mylib".into());
+    assert!(setup.arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 
 #[test]
-fn the_key_counts_what_is_installed_and_not_who_asks() {
-    let place = tempfile::tempdir().unwrap();
-    fs::write(place.path().join("c.txt"), "six==1").unwrap();
+fn the_key_covers_what_is_installed_but_not_credentials() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("c.txt"), "six==1").unwrap();
     let mut setup = Setup::new(false, Form::Requirements);
-    setup.wanted.directory = place.path().into();
+    setup.wanted.directory = directory.path().into();
     setup.wanted.texts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
-    let marks = |name: &str, value: &str| {
-        let all = [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
-        setup.installer(&all).marks()
+    let key_parts = |name: &str, value: &str| {
+        let variables =
+            [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
+        setup.installer(&variables).key_parts()
     };
-    let before = marks("A", "1");
-    assert_eq!(marks("TOKEN", "t1"), before);
-    assert_eq!(marks("UV_INDEX_OWN_PASSWORD", "t1"), before);
-    assert_eq!(marks("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), before);
-    assert_ne!(marks("REF", "next"), before);
-    assert_ne!(marks("DS_BUILD_OPS", "1"), before);
-    let index = |login: &str| marks("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
+    let before = key_parts("A", "1");
+    assert_eq!(key_parts("TOKEN", "t1"), before);
+    assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), before);
+    assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), before);
+    assert_ne!(key_parts("REF", "next"), before);
+    assert_ne!(key_parts("DS_BUILD_OPS", "1"), before);
+    let index = |login: &str| key_parts("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
     assert_eq!(index("ann:1"), index("ann:2"));
-    fs::write(place.path().join("c.txt"), "six==2").unwrap();
-    assert_ne!(marks("A", "1"), before);
+    fs::write(directory.path().join("c.txt"), "six==2").unwrap();
+    assert_ne!(key_parts("A", "1"), before);
 }
 
 #[test]
@@ -131,6 +132,6 @@ fn an_installer_that_is_killed_is_reported_as_such() {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
     let setup = Setup::new(false, Form::Requirements);
-    let failure = setup.installer(&[]).run(shell, place(entry.path())).unwrap_err();
-    assert!(failure.is_killed && !failure.is_of_job, "{failure:?}");
+    let failure = setup.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
+    assert!(failure.is_killed && !failure.is_job_error, "{failure:?}");
 }

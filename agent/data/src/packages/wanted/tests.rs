@@ -1,8 +1,8 @@
 use super::*;
 
-const OWN: &str = "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
+const PROJECT: &str = "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
 const BUILD: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
-const CHOICES: &str = "[project.optional-dependencies]\nGPU_x = [\"torch[opt]==2.6\"]\n\
+const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"torch[opt]==2.6\"]\n\
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
 
@@ -23,44 +23,47 @@ fn project(text: &str) -> Wanted {
     read(&[("pyproject.toml", text)]).unwrap()
 }
 
-fn choosing(extra: &str, group: &str) -> PythonOptions {
+fn selecting(extra: &str, group: &str) -> PythonOptions {
     PythonOptions { extras: vec![extra.into()], groups: vec![group.into()], ..Default::default() }
 }
 
 #[test]
 fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
-    let wanted = project(OWN);
+    let wanted = project(PROJECT);
     assert_eq!((wanted.form, wanted.lines), (Form::Dependencies, vec!["six".into()]));
-    let wanted = project(&format!("\u{feff}{OWN}{BUILD}"));
+    let wanted = project(&format!("\u{feff}{PROJECT}{BUILD}"));
     assert_eq!((wanted.form, wanted.lines), (Form::Package, vec!["-e .".into()]));
-    let wanted = project(&format!("{OWN}{BUILD}[tool.uv]\npackage = false\n"));
+    let wanted = project(&format!("{PROJECT}{BUILD}[tool.uv]\npackage = false\n"));
     assert_eq!((wanted.form, wanted.projects), (Form::Dependencies, vec![]));
 }
 
 #[test]
 fn only_the_dependencies_of_a_project_change_its_environment() {
-    let before = project(OWN).texts;
-    assert_eq!(project(&(OWN.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts, before);
-    assert_ne!(project(&OWN.replace("six", "six>1")).texts, before);
-    assert_ne!(project(&format!("{OWN}{BUILD}")).texts, before);
+    let before = project(PROJECT).texts;
+    assert_eq!(project(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts, before);
+    assert_ne!(project(&PROJECT.replace("six", "six>1")).texts, before);
+    assert_ne!(project(&format!("{PROJECT}{BUILD}")).texts, before);
 }
 
 #[test]
 fn extras_and_groups_are_expanded_for_pip() {
     let lines = |text: &str| {
-        let wanted = read_with(&[("pyproject.toml", text)], &choosing("all", "dev"));
+        let wanted = read_with(&[("pyproject.toml", text)], &selecting("all", "dev"));
         wanted.unwrap().lines.join(" ")
     };
-    assert_eq!(lines(&format!("{OWN}{CHOICES}")), "six wandb torch[opt]==2.6 ruff pytest");
-    assert_eq!(lines(&format!("{OWN}{CHOICES}{BUILD}")), "-e .[all] ruff pytest");
+    assert_eq!(
+        lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
+        "six wandb torch[opt]==2.6 ruff pytest"
+    );
+    assert_eq!(lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD}")), "-e .[all] ruff pytest");
 }
 
 #[test]
 fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
-    let text = format!("{OWN}{CHOICES}");
+    let text = format!("{PROJECT}{EXTRAS_AND_GROUPS}");
     let why = |options| read_with(&[("pyproject.toml", &text)], &options).unwrap_err().why;
-    assert_eq!(why(choosing("gpu", "dev")), "pyproject.toml has no extra gpu; it has: GPU_x, all");
-    assert!(why(choosing("all", "doc")).starts_with("pyproject.toml has no dependency group doc"));
+    assert_eq!(why(selecting("gpu", "dev")), "pyproject.toml has no extra gpu; it has: GPU_x, all");
+    assert!(why(selecting("all", "doc")).starts_with("pyproject.toml has no dependency group doc"));
 }
 
 #[test]
@@ -79,14 +82,14 @@ fn the_first_step_gets_the_versions_and_indexes_of_the_second() {
 
 #[test]
 fn the_indexes_that_a_job_names_are_found() {
-    for (says, replaces, names) in [
+    for (section, replaces, names) in [
         ("[tool.uv.sources]\nb = { path = \"libs/b\" }", false, false),
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
         ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
     ] {
-        let wanted = project(&format!("{OWN}{says}\n"));
-        let found = (wanted.only_uv.is_some(), wanted.replaces_index, wanted.names_index);
-        assert_eq!(found, (true, replaces, names), "{says}");
+        let wanted = project(&format!("{PROJECT}{section}\n"));
+        let actual = (wanted.requires_uv.is_some(), wanted.replaces_index, wanted.names_index);
+        assert_eq!(actual, (true, replaces, names), "{section}");
     }
     for (list, settings, replaces, names) in [
         ("--no-index\n-f wheels", "", false, false),
@@ -102,11 +105,11 @@ fn the_indexes_that_a_job_names_are_found() {
 #[test]
 fn a_change_in_a_library_of_the_node_changes_the_environment() {
     let home = tempfile::tempdir().unwrap();
-    let at = home.path().display();
-    let own = format!("{OWN}[tool.uv.sources]\nsix = {{ path = \"{at}\" }}\n");
-    let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{at}\" }}\n");
-    let list = format!("six @ file://{at}\n");
-    let files = [("pyproject.toml", &*own), ("uv.lock", &*lock), ("r.txt", &*list)];
+    let library = home.path().display();
+    let pyproject = format!("{PROJECT}[tool.uv.sources]\nsix = {{ path = \"{library}\" }}\n");
+    let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{library}\" }}\n");
+    let list = format!("six @ file://{library}\n");
+    let files = [("pyproject.toml", &*pyproject), ("uv.lock", &*lock), ("r.txt", &*list)];
     for (len, file) in (1..).zip(files) {
         let before = read(&[file, files[0]]).unwrap().texts;
         fs::write(home.path().join("a.py"), "1".repeat(len)).unwrap();
@@ -117,14 +120,14 @@ fn a_change_in_a_library_of_the_node_changes_the_environment() {
 #[test]
 fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
     let read = |depends: &str| {
-        let own = format!("[project]\nname = \"a\"\ndependencies = [{depends}]\n");
+        let pyproject = format!("[project]\nname = \"a\"\ndependencies = [{depends}]\n");
         let lock = "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
-        read(&[("uv.lock", lock), ("pyproject.toml", &own)])
+        read(&[("uv.lock", lock), ("pyproject.toml", &pyproject)])
     };
     let wanted = read("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
     assert_eq!(wanted.pins, ["ruamel-yaml==1"]);
     let why = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
-    assert_eq!(read("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::of_job(why));
+    assert_eq!(read("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::job_error(why));
 }
 
 #[test]
@@ -135,6 +138,6 @@ fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
         let failure = read(&[(file, text)]).unwrap_err();
-        assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+        assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
     }
 }
