@@ -2,24 +2,29 @@
 
 use std::io::{self, BufRead, Read};
 
-/// How gzip and zstd begin; the last is a frame that zstd skips.
-const GZIP: [u8; 2] = [0x1f, 0x8b];
-const ZSTD: [[u8; 4]; 2] = [[0x28, 0xb5, 0x2f, 0xfd], [0x50, 0x2a, 0x4d, 0x18]];
+/// The magic number of gzip.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+/// The magic numbers of a zstd frame, and of a skippable frame.
+const ZSTD_MAGICS: [[u8; 4]; 2] = [[0x28, 0xb5, 0x2f, 0xfd], [0x50, 0x2a, 0x4d, 0x18]];
 
-/// Whether bytes that begin so are compressed.
-pub(crate) fn is_compressed(first: &[u8]) -> bool {
-    first.starts_with(&GZIP) || ZSTD.iter().any(|magic| first.starts_with(magic))
+/// Whether a stream with these leading bytes is compressed.
+pub(crate) fn is_compressed(prefix: &[u8]) -> bool {
+    prefix.starts_with(&GZIP_MAGIC) || ZSTD_MAGICS.iter().any(|magic| prefix.starts_with(magic))
 }
 
-/// The bytes of a stream as they were, by how it begins: what manifests say of it is often wrong.
-pub(crate) fn decompressed<'a>(mut from: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut first = Vec::new();
-    from.by_ref().take(4).read_to_end(&mut first)?;
-    let (is_gzip, is_other) = (first.starts_with(&GZIP), is_compressed(&first));
-    let whole = io::Cursor::new(first).chain(from);
-    Ok(match () {
-        () if is_gzip => Box::new(flate2::bufread::MultiGzDecoder::new(whole)),
-        () if is_other => Box::new(zstd::Decoder::with_buffer(whole)?),
-        () => Box::new(whole),
+/// Decompresses a stream according to its magic number, since media types in manifests are often
+/// wrong. An uncompressed stream is passed through.
+pub(crate) fn decompressed<'a>(mut reader: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut prefix = Vec::new();
+    reader.by_ref().take(4).read_to_end(&mut prefix)?;
+    let is_gzip = prefix.starts_with(&GZIP_MAGIC);
+    let has_known_magic = is_compressed(&prefix);
+    let stream = io::Cursor::new(prefix).chain(reader);
+    Ok(if is_gzip {
+        Box::new(flate2::bufread::MultiGzDecoder::new(stream))
+    } else if has_known_magic {
+        Box::new(zstd::Decoder::with_buffer(stream)?)
+    } else {
+        Box::new(stream)
     })
 }

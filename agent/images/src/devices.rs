@@ -9,15 +9,15 @@ use std::str::FromStr;
 /// The default, as in the `imex`, `gdrcopy` and `gds` modes of NVIDIA's container toolkit.
 pub(crate) const GPU_DEVICES: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
-/// What each container already has in `/dev`.
+/// The entries that every container already has in `/dev`.
 const STANDARD: [&str; 13] = [
     "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
     "urandom", "zero",
 ];
-/// Devices of one container. Further matches are left out.
+/// The limit on additional devices per container. Further matches are ignored.
 const DEVICES_MAX: usize = 256;
 
-/// A path below `/dev`. A final `*` matches any rest of the file name.
+/// A path below `/dev`. A trailing `*` matches the rest of the file name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevicePattern(String);
 
@@ -28,11 +28,12 @@ pub(crate) fn matching(patterns: &[DevicePattern], dev: &Path, has_gpus: bool) -
         has_gpus || !(pattern.0.starts_with("/dev/nvidia") || GPU_DEVICES.contains(&&*pattern.0))
     };
     let is_device = |path: &PathBuf| {
-        path.metadata().is_ok_and(|found| found.is_dir() || found.file_type().is_char_device())
+        path.metadata()
+            .is_ok_and(|metadata| metadata.is_dir() || metadata.file_type().is_char_device())
     };
     let paths = patterns.iter().filter(is_wanted).flat_map(|pattern| pattern.expand(dev));
-    let below = |path: PathBuf| Some(path.strip_prefix(dev).ok()?.to_str()?.to_string());
-    let mut names: Vec<String> = paths.filter(is_device).filter_map(below).collect();
+    let relative_name = |path: PathBuf| Some(path.strip_prefix(dev).ok()?.to_str()?.to_string());
+    let mut names: Vec<String> = paths.filter(is_device).filter_map(relative_name).collect();
     names.retain(|name| !is_reserved(name));
     names.sort();
     names.dedup();
@@ -49,11 +50,11 @@ fn is_reserved(path: &str) -> bool {
 impl DevicePattern {
     fn expand(&self, dev: &Path) -> Vec<PathBuf> {
         let relative = self.0.trim_start_matches("/dev/");
-        let Some(start) = relative.strip_suffix('*') else { return vec![dev.join(relative)] };
-        let (directory, start) = start.rsplit_once('/').unwrap_or(("", start));
+        let Some(prefix) = relative.strip_suffix('*') else { return vec![dev.join(relative)] };
+        let (directory, prefix) = prefix.rsplit_once('/').unwrap_or(("", prefix));
         let entries = fs::read_dir(dev.join(directory)).into_iter().flatten().flatten();
         let entries =
-            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(start));
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
         entries.map(|entry| entry.path()).collect()
     }
 }
@@ -96,14 +97,15 @@ mod tests {
         }
         fs::create_dir(dev.path().join("nvidia-caps-imex-channels")).unwrap();
         fs::write(dev.path().join("nvidia-fs.txt"), "").unwrap();
-        let patterns: Vec<DevicePattern> = patterns.iter().map(|it| it.parse().unwrap()).collect();
+        let patterns: Vec<DevicePattern> =
+            patterns.iter().map(|pattern| pattern.parse().unwrap()).collect();
         matching(&patterns, dev.path(), has_gpus).join(" ").replace("/dev/", "")
     }
 
     #[test]
     fn gpu_jobs_get_imex_gdrcopy_and_gds_by_default() {
-        let all = "gdrdrv nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1";
-        assert_eq!(matches(&GPU_DEVICES, true), all);
+        let expected = "gdrdrv nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1";
+        assert_eq!(matches(&GPU_DEVICES, true), expected);
         assert_eq!(matches(&GPU_DEVICES, false), "");
         assert_eq!(matches(&["/dev/xpmem", "/dev/absent", "/dev/xp*"], false), "xpmem");
     }

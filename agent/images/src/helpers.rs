@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use yard_common::image::{DOCKER_HUB, Remote, registry_host};
 use yard_runtime::config::Section;
 
-/// Workspaces and variables of one helper.
+/// The length limit of a helper's `workspaces` and `env` lists.
 const LIST_MAX: usize = 64;
 /// The entry of `workspaces` that stands for all of them.
 const ALL_WORKSPACES: &str = "*";
@@ -47,7 +47,7 @@ const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 const TOKEN_USER: &str = "<token>";
 /// The user name with which Azure Container Registry accepts such a token as a password.
 const AZURE_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
-/// Endings of the words after which an error message may have a secret.
+/// Suffixes of the words that may precede a secret in an error message.
 const SECRET_LABELS: [&str; 5] = ["password", "secret", "token", "key", "bearer"];
 
 /// A credential helper, and the pulls that it serves.
@@ -64,7 +64,7 @@ pub struct Helper {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Scope {
     host: String,
-    /// Empty: all repositories.
+    /// The path prefix of the repositories. If empty, all repositories match.
     path: String,
 }
 
@@ -75,14 +75,16 @@ struct Variable {
     value: String,
 }
 
-/// The helper for an image and a workspace; without a workspace, one that serves all of them. Of
-/// several, the one with the longest path wins, and then one that names the workspace.
+/// Selects the helper for an image and a workspace. Without a workspace, only helpers that serve
+/// all workspaces qualify. The longest matching path wins; on a tie, a helper that names the
+/// workspace.
 pub(crate) fn choose<'a>(
     helpers: &'a [Helper],
     image: &Remote,
     workspace: Option<&str>,
 ) -> Option<&'a Helper> {
-    let is_named = |helper: &Helper| helper.workspaces.iter().any(|it| Some(&**it) == workspace);
+    let is_named =
+        |helper: &Helper| helper.workspaces.iter().any(|listed| Some(&**listed) == workspace);
     let helpers = helpers.iter().filter(|helper| helper.covers(image));
     let allowed = helpers.filter(|helper| is_named(helper) || helper.serves_all());
     allowed.max_by_key(|helper| (helper.scope.path.len(), is_named(helper)))
@@ -103,12 +105,12 @@ impl Helper {
         Some(Helper { name: name.into(), scope: scope?, program: program?, workspaces, env })
     }
 
-    /// Gives it a variable, unless its own `env` sets that.
+    /// Sets an environment variable for the helper, unless its own `env` sets it.
     pub(crate) fn set_default(&mut self, name: &str, value: &str) {
         self.env.insert(0, Variable { name: name.into(), value: value.into() });
     }
 
-    /// Whether it is for the registry and the repository of an image.
+    /// Whether the helper's scope includes the registry and repository of an image.
     pub(crate) fn covers(&self, image: &Remote) -> bool {
         self.scope.covers(image)
     }
@@ -126,7 +128,7 @@ impl Helper {
     /// Runs the helper as the agent's user.
     ///
     /// # Errors
-    /// If it fails, times out or returns no credentials. That is the node's fault.
+    /// If the helper fails, times out or returns no credentials. These count as the node's fault.
     pub async fn login(&self) -> Result<Login, Failure> {
         let host = self.scope.host.as_str();
         let server = if host == DOCKER_HUB { DOCKER_HUB_SERVER } else { host };
@@ -163,11 +165,11 @@ impl Helper {
 }
 
 /// A running helper. Dropping it kills the helper and its children.
-struct Running(tokio::process::Child);
+struct RunningHelper(tokio::process::Child);
 
-impl Drop for Running {
+impl Drop for RunningHelper {
     fn drop(&mut self) {
-        // There is an id only until the process is reaped, so it is not another one's.
+        // `id` returns `None` once the process is reaped, so the pid cannot have been reused.
         if let Some(pid) = self.0.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process_group(pid, Signal::KILL);
         }
@@ -175,7 +177,7 @@ impl Drop for Running {
 }
 
 async fn run(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
-    let mut helper = Running(command.spawn()?);
+    let mut helper = RunningHelper(command.spawn()?);
     if let Some(mut stdin) = helper.0.stdin.take() {
         // A helper for a single registry need not read its input.
         let _ = stdin.write_all(server.as_bytes()).await;
@@ -191,10 +193,12 @@ fn parse(output: &[u8]) -> Option<Login> {
     let answer: Value = serde_json::from_slice(output).ok()?;
     // Docker decodes the answer with Go, which ignores the case of keys.
     let field = |name: &str| {
-        let (_, value) = answer.as_object()?.iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
+        let (_, value) =
+            answer.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
         value.as_str().filter(|text| !text.is_empty())
     };
-    let (user, password) = (field("Username")?, field("Secret")?);
+    let user = field("Username")?;
+    let password = field("Secret")?;
     let user = if user == TOKEN_USER { AZURE_TOKEN_USER } else { user };
     Some(Login { user: user.into(), password: password.into() })
 }
@@ -204,11 +208,12 @@ fn parse(output: &[u8]) -> Option<Login> {
 fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     let text = std::str::from_utf8(output).ok()?;
     let line = text.lines().find(|line| !line.trim().is_empty())?;
-    // That is an answer or a bare value, not a sentence.
+    // JSON or a single word may be a credential rather than a message.
     if line.contains('{') || line.split_whitespace().nth(1).is_none() {
         return None;
     }
-    let (mut words, mut follows_label) = (Vec::new(), false);
+    let mut words = Vec::new();
+    let mut follows_label = false;
     for word in line.split_whitespace().take(HELPER_MESSAGE_WORDS_MAX) {
         let bare = word.trim_matches(['(', ')', '.', ',', ':', ';', '\'', '"']);
         let is_plain = bare.bytes().all(|byte| byte.is_ascii_alphabetic())
@@ -219,7 +224,7 @@ fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
             && env.iter().all(|variable| variable.value != bare);
         words.push(if is_shown { word } else { "***" });
         let label = bare.to_ascii_lowercase();
-        follows_label = SECRET_LABELS.iter().any(|end| label.ends_with(end))
+        follows_label = SECRET_LABELS.iter().any(|suffix| label.ends_with(suffix))
             || follows_label && matches!(bare, "" | "=" | "is");
     }
     Some(words.join(" "))
@@ -243,7 +248,7 @@ impl FromStr for Scope {
         if host.ends_with(':') || !path.chars().all(is_allowed) {
             return Err("write HOST or HOST/PATH, without a scheme, a tag or a wildcard");
         }
-        let host = registry_host(host).map_err(|bad| bad.message)?;
+        let host = registry_host(host).map_err(|error| error.message)?;
         Ok(Scope { host, path: path.trim_matches('/').into() })
     }
 }
@@ -310,7 +315,8 @@ mod tests {
 
     #[test]
     fn the_answer_of_a_helper_becomes_a_login() {
-        let login = |text: &str| parse(text.as_bytes()).map(|it| it.user + ":" + &it.password);
+        let login =
+            |text: &str| parse(text.as_bytes()).map(|parsed| parsed.user + ":" + &parsed.password);
         let ecr = r#"{"ServerURL":"r.example","Username":"AWS","Secret":"p"}"#;
         assert_eq!(login(ecr).unwrap(), "AWS:p");
         let azure = r#"{"username":"<token>","secret":"t"}"#;

@@ -1,16 +1,16 @@
-//! One layer on its way to the node: fetched and unpacked once, however many jobs wait for it.
+//! Downloads and unpacks one layer. This happens only once, however many jobs wait for the layer.
 //!
 //! ```text
 //! source --> blob on disk --> digest, decompress --> unpack
 //!                 `--> other nodes of the gang
 //! ```
 //!
-//! All of that goes on at the same time. What has come stays if the source breaks off or the job is
-//! stopped, and whoever wants the layer next goes on there.
+//! All stages run concurrently. A partial download is kept if the source fails or the job is
+//! stopped, and the next pull of the layer resumes it.
 
 use crate::compression::decompressed;
 use crate::manifest::Blob;
-use crate::source::{Part, Patience, Source};
+use crate::source::{Part, RetryBudget, Source};
 use crate::store::Entry;
 use crate::unpack::unpack;
 use crate::{Blame, Failure, Images, blocking, lock};
@@ -30,73 +30,76 @@ use yard_common::image::Digest;
 use yard_common::limits::IMAGE_LAYERS_AT_ONCE_MAX;
 use yard_runtime::digest::Sha256;
 
-/// What is handed from one thread to the next at a time, and how many of them may wait.
-const PIECE_BYTES: usize = 256 * 1024;
-const PIECES_AHEAD: usize = 16;
+/// The size of a chunk that the decompressor passes to the unpacker.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// How many chunks may be queued between the two threads.
+const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// The layers that somebody waits for.
+/// The blobs that pulls are currently fetching or waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
-    all: Mutex<BTreeMap<String, Weak<Slot>>>,
-    /// Places of those that are worked on, by their source: one that trickles holds up no other.
-    places: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    by_key: Mutex<BTreeMap<String, Weak<Slot>>>,
+    /// Limits concurrent downloads per source, so that a slow source delays no other.
+    semaphores: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
-/// One of them.
+/// The state that concurrent pulls of one blob share.
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
-    /// Whoever has it fetches; the others find it there.
-    pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Of a file that is an image by itself: its digest, once somebody has read it all.
+    /// The holder of this lock fetches the blob. The other pulls then find it in the store.
+    pub(crate) fetch_lock: tokio::sync::Mutex<()>,
+    /// For a single-file image: its digest, once a pull has hashed the file.
     pub(crate) digest: tokio::sync::OnceCell<Digest>,
-    /// Bytes of the blob that are unpacked.
+    /// How many bytes of the blob have been unpacked.
     done: AtomicU64,
-    /// The blob while it comes in.
-    coming: Mutex<Option<Readable>>,
+    /// The blob while it is being downloaded.
+    incoming: Mutex<Option<Readable>>,
 }
 
 impl Slots {
     pub(crate) fn of(&self, key: &str) -> Arc<Slot> {
-        shared(&self.all, key, Slot::default)
+        shared(&self.by_key, key, Slot::default)
     }
 }
 
-/// What all have in common who want it at the same time.
-fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, make: fn() -> T) -> Arc<T> {
-    let mut all = lock(all);
-    all.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
-        let new = Arc::new(make());
-        all.retain(|_, one| one.strong_count() > 0);
-        all.insert(key.into(), Arc::downgrade(&new));
-        new
+/// Returns the value that concurrent users of `key` share, or creates it. The value is dropped with
+/// its last user.
+fn shared<T>(values: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, make: fn() -> T) -> Arc<T> {
+    let mut values = lock(values);
+    values.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let created = Arc::new(make());
+        values.retain(|_, value| value.strong_count() > 0);
+        values.insert(key.into(), Arc::downgrade(&created));
+        created
     })
 }
 
-/// How far the layers of an image are.
+/// The progress of a pull: total bytes, bytes that were already cached, and the layers to fetch.
 #[derive(Debug, Default)]
-pub(crate) struct Tally(Mutex<(u64, u64, Vec<Arc<Slot>>)>);
+pub(crate) struct PullProgress(Mutex<(u64, u64, Vec<Arc<Slot>>)>);
 
-impl Tally {
-    /// Of so many bytes, so many were there before; these layers are to come.
-    pub(crate) fn begin(&self, total: u64, there: u64, slots: Vec<Arc<Slot>>) {
-        *lock(&self.0) = (total, there, slots);
+impl PullProgress {
+    /// Starts tracking `slots`, the missing layers. `cached` of the `total` bytes are already
+    /// present.
+    pub(crate) fn begin(&self, total: u64, cached: u64, slots: Vec<Arc<Slot>>) {
+        *lock(&self.0) = (total, cached, slots);
     }
 
-    /// Bytes that are there, and all.
-    pub(crate) fn so_far(&self) -> (u64, u64) {
-        let (total, there, slots) = &*lock(&self.0);
+    /// The completed and the total bytes.
+    pub(crate) fn completed_and_total(&self) -> (u64, u64) {
+        let (total, cached, slots) = &*lock(&self.0);
         let done = slots.iter().map(|slot| slot.done.load(Ordering::Relaxed));
-        (done.fold(*there, u64::saturating_add).min(*total), *total)
+        (done.fold(*cached, u64::saturating_add).min(*total), *total)
     }
 }
 
 impl Images {
-    /// A blob for another node; none: nothing of it is here yet.
+    /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
     pub fn open(&self, key: &str) -> Option<Readable> {
-        let slot = lock(&self.slots.all).get(key).and_then(Weak::upgrade);
-        let coming = slot.and_then(|slot| lock(&slot.coming).clone());
-        // One that was given up has no sender.
-        coming.filter(|coming| coming.progress.has_changed().is_ok()).or_else(|| {
+        let slot = lock(&self.slots.by_key).get(key).and_then(Weak::upgrade);
+        let incoming = slot.and_then(|slot| lock(&slot.incoming).clone());
+        // An aborted download has dropped its progress sender.
+        incoming.filter(|incoming| incoming.progress.has_changed().is_ok()).or_else(|| {
             let file = self.store.blob(key)?;
             let size = file.metadata().ok()?.len();
             let (_, progress) = watch::channel(Progress { held: size, size });
@@ -105,123 +108,129 @@ impl Images {
     }
 }
 
-/// How it ended.
-enum Filled {
-    Whole,
-    /// The bytes are not those of the digest.
-    Other,
+/// The outcome of downloading and unpacking a layer.
+enum LayerOutcome {
+    Complete,
+    /// The bytes do not match the digest.
+    DigestMismatch,
 }
 
-/// Brings a layer, unless it is there by the time that it is its turn.
-pub(crate) async fn bring(
+/// Fetches and unpacks a layer, unless another pull has stored it while this one waited.
+pub(crate) async fn fetch_layer(
     source: &Source<'_>,
     blob: &Blob,
     slot: &Arc<Slot>,
 ) -> Result<(), Failure> {
     let images = source.images();
-    let _turn = slot.turn.lock().await;
-    let places = || Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX);
-    let _place = shared(&images.slots.places, source.scope(), places).acquire_owned().await;
-    let (store, key) = (images.store.clone(), source.key(Part::Layer, blob.digest));
+    let _fetch_guard = slot.fetch_lock.lock().await;
+    let new_semaphore = || Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX);
+    let _permit =
+        shared(&images.slots.semaphores, source.scope(), new_semaphore).acquire_owned().await;
+    let store = images.store.clone();
+    let key = source.key(Part::Layer, blob.digest);
     let entry = Arc::new(blocking(move || Ok(store.take(&key)?)).await?);
-    if entry.is_whole() {
+    if entry.is_complete() {
         return Ok(());
     }
-    let mut filled = fill(source, blob, slot, (&entry, source.is_remote())).await;
-    if source.is_remote() && matches!(filled, Ok(Filled::Other)) {
-        // What lay on the disk, or what another node gave, may have been damaged.
-        source.go_alone("a layer does not match its digest");
-        filled = fill(source, blob, slot, (&entry, false)).await;
+    let mut outcome = download_and_unpack(source, blob, slot, (&entry, source.is_remote())).await;
+    if source.is_remote() && matches!(outcome, Ok(LayerOutcome::DigestMismatch)) {
+        // The partial blob on disk, or the data from a peer, may have been corrupt.
+        source.disable_peers("a layer does not match its digest");
+        outcome = download_and_unpack(source, blob, slot, (&entry, false)).await;
     }
     let blame = if source.is_remote() { Blame::Source } else { Blame::Job };
-    let (failure, keeps_blob) = match filled {
-        Ok(Filled::Whole) => return Ok(()),
-        Ok(Filled::Other) => {
+    let (failure, keeps_blob) = match outcome {
+        Ok(LayerOutcome::Complete) => return Ok(()),
+        Ok(LayerOutcome::DigestMismatch) => {
             let why = format!("layer {} does not match its digest", blob.digest);
             (Failure { blame, why }, false)
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
-            let goes_on = source.is_remote() && is_temporary;
-            (failure, goes_on)
+            let can_resume = source.is_remote() && is_temporary;
+            (failure, can_resume)
         }
     };
     let clear = move || {
-        match keeps_blob {
-            true => entry.clear(true)?,
-            false => entry.discard(),
+        if keeps_blob {
+            entry.clear(true)?;
+        } else {
+            entry.discard();
         }
         Ok(())
     };
     blocking(clear).await.and(Err(failure))
 }
 
-async fn fill(
+/// Downloads and unpacks a layer concurrently. With `resumes`, continues a partial blob.
+async fn download_and_unpack(
     source: &Source<'_>,
     blob: &Blob,
     slot: &Arc<Slot>,
     (entry, resumes): (&Arc<Entry>, bool),
-) -> Result<Filled, Failure> {
-    let own = Arc::clone(entry);
-    let begin = move || {
-        own.clear(resumes)?;
-        let file = own.blob()?;
-        Ok((file.metadata()?.len(), Arc::new(file), own.part()?))
+) -> Result<LayerOutcome, Failure> {
+    let task_entry = Arc::clone(entry);
+    let prepare = move || {
+        task_entry.clear(resumes)?;
+        let file = task_entry.blob()?;
+        Ok((file.metadata()?.len(), Arc::new(file), task_entry.part()?))
     };
-    let (held, file, part) = blocking(begin).await?;
+    let (held, file, part) = blocking(prepare).await?;
     let size = blob.size.unwrap_or(0);
     let progress = watch::Sender::new(Progress { held: held.min(size), size });
-    let coming = Readable { file: Arc::clone(&file), progress: progress.subscribe() };
-    *lock(&slot.coming) = Some(coming.clone());
-    let tail = Tail { coming, at: 0, hash: Sha256::default(), slot: Arc::clone(slot) };
-    let (own, into, digest) = (Arc::clone(entry), part.clone(), blob.digest);
+    let incoming = Readable { file: Arc::clone(&file), progress: progress.subscribe() };
+    *lock(&slot.incoming) = Some(incoming.clone());
+    let tail = TailReader { incoming, offset: 0, hash: Sha256::default(), slot: Arc::clone(slot) };
+    let task_entry = Arc::clone(entry);
+    let destination = part.clone();
+    let digest = blob.digest;
     let keeps_blob = source.is_remote();
     let mut unpacked = std::pin::pin!(blocking(move || {
-        let filled = unpack_checked(tail, &into, digest)?;
-        if matches!(filled, Filled::Whole) {
-            own.finish(Some(&into), keeps_blob)?;
+        let outcome = unpack_checked(tail, &destination, digest)?;
+        if matches!(outcome, LayerOutcome::Complete) {
+            task_entry.finish(Some(&destination), keeps_blob)?;
         }
-        Ok(filled)
+        Ok(outcome)
     }));
     let failure = tokio::select! {
-        filled = &mut unpacked => return filled,
+        outcome = &mut unpacked => return outcome,
         Err(failure) = download(source, blob, (&file, &part), &progress) => failure,
     };
-    // Nothing writes there any more when it is cleared.
+    // Stop the unpacker and wait for it, so that nothing writes to the entry when it is cleared.
     drop(progress);
     let _ = unpacked.await;
     Err(failure)
 }
 
-/// Writes the rest of a blob to its file.
+/// Downloads the rest of a blob to its file, and retries if a remote source fails.
 async fn download(
     source: &Source<'_>,
     blob: &Blob,
-    (file, disk): (&Arc<File>, &PathBuf),
+    (file, directory): (&Arc<File>, &PathBuf),
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
-    let mut patience = Patience::new();
+    let mut retries = RetryBudget::new();
     loop {
         let before = *progress.borrow();
         if before.size > 0 && before.held >= before.size {
             return Ok(());
         }
-        let failure = match download_once(source, blob, (file, disk), progress).await {
+        let failure = match download_once(source, blob, (file, directory), progress).await {
             Ok(()) => continue,
             Err(failure) if source.is_remote() => failure,
             Err(failure) => return Err(failure),
         };
         if progress.borrow().held > before.held {
-            patience = Patience::new();
+            retries = RetryBudget::new();
         }
-        patience.after(failure).await?;
+        retries.wait_or_fail(failure).await?;
     }
 }
 
 async fn download_once(
     source: &Source<'_>,
     blob: &Blob,
-    (file, disk): (&Arc<File>, &PathBuf),
+    (file, directory): (&Arc<File>, &PathBuf),
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
     let Progress { mut held, mut size } = *progress.borrow();
@@ -231,7 +240,9 @@ async fn download_once(
             continue;
         }
         size = blob.size.or(stream.size()).unwrap_or(0);
-        let (file, disk, at) = (Arc::clone(file), disk.clone(), held);
+        let file = Arc::clone(file);
+        let directory = directory.clone();
+        let offset = held;
         held += data.len() as u64;
         if held > size {
             return Err(Failure::of_job(format!(
@@ -239,95 +250,106 @@ async fn download_once(
                 blob.digest
             )));
         }
-        let write = move || match disk::shortage(&disk) {
+        let write = move || match disk::shortage(&directory) {
             Some(_) => Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into()),
-            None => Ok(file.write_all_at(&data, at)?),
+            None => Ok(file.write_all_at(&data, offset)?),
         };
         blocking(write).await?;
         progress.send_replace(Progress { held, size });
     }
     let why = || format!("layer {} is truncated: got {held} of {size} bytes", blob.digest);
-    match () {
-        () if size > 0 && held == size => Ok(()),
-        () if source.is_remote() => Err(Failure::of_source(why())),
-        () => Err(Failure::of_job(why())),
+    if size > 0 && held == size {
+        Ok(())
+    } else if source.is_remote() {
+        Err(Failure::of_source(why()))
+    } else {
+        Err(Failure::of_job(why()))
     }
 }
 
-/// Reads a blob while it comes in, and hashes it.
-struct Tail {
-    coming: Readable,
-    at: u64,
+/// Reads and hashes a blob while it is being downloaded.
+struct TailReader {
+    incoming: Readable,
+    offset: u64,
     hash: Sha256,
     slot: Arc<Slot>,
 }
 
-impl Tail {
-    fn read(&mut self, runtime: &Handle, into: &mut [u8]) -> io::Result<usize> {
-        let given_up = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
-        let (at, progress) = (self.at, &mut self.coming.progress);
-        progress.has_changed().map_err(given_up)?;
-        let is_due = |now: &Progress| now.held > at || (now.size > 0 && at >= now.size);
-        let held = runtime.block_on(progress.wait_for(is_due)).map_err(given_up)?.held;
-        let len = usize::try_from(held - at).unwrap_or(usize::MAX).min(into.len());
-        self.coming.file.read_exact_at(&mut into[..len], at)?;
-        self.hash.update(&into[..len]);
-        self.at += len as u64;
-        self.slot.done.store(self.at, Ordering::Relaxed);
+impl TailReader {
+    fn read(&mut self, runtime: &Handle, buffer: &mut [u8]) -> io::Result<usize> {
+        let aborted = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
+        let offset = self.offset;
+        let progress = &mut self.incoming.progress;
+        progress.has_changed().map_err(aborted)?;
+        let is_readable = |current: &Progress| {
+            current.held > offset || (current.size > 0 && offset >= current.size)
+        };
+        let held = runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.held;
+        let len = usize::try_from(held - offset).unwrap_or(usize::MAX).min(buffer.len());
+        self.incoming.file.read_exact_at(&mut buffer[..len], offset)?;
+        self.hash.update(&buffer[..len]);
+        self.offset += len as u64;
+        self.slot.done.store(self.offset, Ordering::Relaxed);
         Ok(len)
     }
 }
 
-/// A function as a reader.
-struct ReadBy<F>(F);
+/// Adapts a function to [`Read`].
+struct FnReader<F>(F);
 
-impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for ReadBy<F> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        (self.0)(into)
+impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for FnReader<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        (self.0)(buffer)
     }
 }
 
-/// Unpacks a blob: one thread decompresses while another one writes files.
-fn unpack_checked(mut tail: Tail, into: &Path, digest: Digest) -> Result<Filled, Failure> {
+/// Unpacks a blob and verifies its digest. One thread decompresses while another writes files.
+fn unpack_checked(
+    mut tail: TailReader,
+    destination: &Path,
+    digest: Digest,
+) -> Result<LayerOutcome, Failure> {
     let runtime = Handle::current();
-    let (hand, handed) = sync_channel(PIECES_AHEAD);
+    let (sender, receiver) = sync_channel(QUEUED_CHUNKS_MAX);
     let unpacked = std::thread::scope(|threads| {
-        let from = ReadBy(|into: &mut [u8]| tail.read(&runtime, into));
+        let reader = FnReader(|buffer: &mut [u8]| tail.read(&runtime, buffer));
         let decompress = move || {
-            let from = decompressed(BufReader::with_capacity(PIECE_BYTES, from));
-            let handed_on = from.and_then(|mut from| {
+            let reader = decompressed(BufReader::with_capacity(CHUNK_BYTES, reader));
+            let sent = reader.and_then(|mut reader| {
                 loop {
-                    let mut piece = Vec::with_capacity(PIECE_BYTES);
-                    let count = from.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
-                    if count == 0 || hand.send(Ok(piece)).is_err() {
+                    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+                    let count = reader.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+                    if count == 0 || sender.send(Ok(chunk)).is_err() {
                         return Ok(());
                     }
                 }
             });
-            // Unless the other one has ended before.
-            let _ = handed_on.map_err(|error| hand.send(Err(error)));
+            // Sending fails only if the unpacker has already stopped.
+            let _ = sent.map_err(|error| sender.send(Err(error)));
         };
         std::thread::Builder::new().name("yard-layer".into()).spawn_scoped(threads, decompress)?;
-        unpack(pieces(handed), into)
+        unpack(chunk_reader(receiver), destination)
     });
     if let Err(failure @ Failure { blame: Blame::Node, .. }) = unpacked {
         return Err(failure);
     }
-    // Also behind the end of the archive, and behind damage: only the digest says whose that is.
-    io::copy(&mut ReadBy(|into: &mut [u8]| tail.read(&runtime, into)), &mut io::sink())?;
-    match Digest(tail.hash.finish()) == digest {
-        true => unpacked.map(|()| Filled::Whole),
-        false => Ok(Filled::Other),
+    // Hash the rest of the blob, past the end of the archive or an error. Only the digest shows
+    // whether the image or the transfer is corrupt.
+    io::copy(&mut FnReader(|buffer: &mut [u8]| tail.read(&runtime, buffer)), &mut io::sink())?;
+    if Digest(tail.hash.finish()) == digest {
+        unpacked.map(|()| LayerOutcome::Complete)
+    } else {
+        Ok(LayerOutcome::DigestMismatch)
     }
 }
 
-/// What another thread hands on, as a reader.
-fn pieces(handed: Receiver<io::Result<Vec<u8>>>) -> impl Read {
-    let mut piece = io::Cursor::new(Vec::new());
-    ReadBy(move |into: &mut [u8]| {
-        if piece.position() == piece.get_ref().len() as u64 {
-            piece = io::Cursor::new(handed.recv().unwrap_or_else(|_| Ok(Vec::new()))?);
+/// Adapts a channel of chunks to [`Read`].
+fn chunk_reader(receiver: Receiver<io::Result<Vec<u8>>>) -> impl Read {
+    let mut chunk = io::Cursor::new(Vec::new());
+    FnReader(move |buffer: &mut [u8]| {
+        if chunk.position() == chunk.get_ref().len() as u64 {
+            chunk = io::Cursor::new(receiver.recv().unwrap_or_else(|_| Ok(Vec::new()))?);
         }
-        piece.read(into)
+        chunk.read(buffer)
     })
 }

@@ -1,24 +1,25 @@
-//! Container images: a root file system for ranks, and no service (docs/adr/0050).
+//! Container images: a root file system for ranks, without a container daemon (docs/adr/0050).
 //!
 //! ```text
 //!  registry, file --reader--> blob --unpack--> cache/images/0/<key>/root --root--> ranks
 //!  another node   --peers---/
 //! ```
 //!
-//! - `pull` brings all of an image: `manifest` reads what it is made of, `layer` fetches and
-//!   unpacks one layer, `source` knows from where. `store` keeps them, and `records` what each
-//!   reference has named, and for whom.
-//! - `reader` is a process without rights that speaks to a registry, or reads a user's file.
-//! - `root` is the process that makes the mount namespace of an attempt of those layers.
-//! - `operator` lists, pulls and removes for `yard image`, and keeps what is `wanted` by the pool.
+//! - `pull` fetches a whole image: `manifest` parses its metadata, `layer` fetches and unpacks one
+//!   layer, and `source` selects where the bytes come from. `store` caches layers, and `records`
+//!   tracks which digest each reference resolved to, and for which login.
+//! - `reader` is an unprivileged process that accesses a registry, or reads a user's file.
+//! - `root` is the process that builds an attempt's mount namespace from the layers.
+//! - `operator` lists, pulls and removes images for `yard image`; `wanted` is the pool's preload
+//!   list.
 //! - `helpers` runs the credential helpers of the node's operator, and `devices` finds the
 //!   additional devices that containers get.
 //! - `limits`: the limits that this crate enforces.
 //!
-//! **Invariants:** no byte counts before its digest has been compared. A layer serves images of the
-//! registry that it came from, or files of the same account, and no others: to know a digest opens
-//! nothing. A job gets an image of a registry only after that has allowed all of it
-//! to the job's login.
+//! **Invariants:** no data is used before its digest is verified. A cached layer serves only images
+//! from the same registry, or files of the same account: knowing a digest grants no access. A job
+//! gets an image from a registry only after that registry has granted the job's login access to all
+//! of it.
 #![forbid(unsafe_code)]
 
 mod compression;
@@ -51,7 +52,7 @@ pub use root::main as root_main;
 pub use settings::Settings;
 pub use source::{Asker, BlobPiece, BlobStream, Parent};
 
-use layer::{Slots, Tally};
+use layer::{PullProgress, Slots};
 use minicbor::{Decode, Encode};
 use reader::Readers;
 use records::Records;
@@ -78,17 +79,17 @@ pub struct Images {
     records: Records,
     readers: Readers,
     slots: Slots,
-    /// How far the images of assignments are.
-    tallies: Mutex<BTreeMap<AssignmentId, Weak<Tally>>>,
-    /// The entries that pulls of no assignment use.
+    /// The progress of each assignment's pull.
+    pull_progress: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
+    /// The keys of the cache entries that pulls without an assignment are using.
     held: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
     wanted: PreloadList,
-    /// The default image of the pool; empty: none.
+    /// The default image of the pool, or empty if it has none.
     default: watch::Sender<String>,
 }
 
 impl Images {
-    /// `program`: our own.
+    /// Opens the node's image cache. `program` is the path of the `yard` executable.
     pub fn new(
         paths: &Paths,
         program: PathBuf,
@@ -96,8 +97,8 @@ impl Images {
         cgroups: Support,
     ) -> Arc<Images> {
         let store = Store::new(paths);
-        // The agent before this one may have had no time.
-        store.flush_apart(store.keys());
+        // The previous agent may have exited before it flushed its entries.
+        store.flush_in_background(store.keys());
         Arc::new(Images {
             settings,
             paths: paths.clone(),
@@ -105,63 +106,63 @@ impl Images {
             records: Records::new(paths),
             readers: Readers::new(program, cgroups),
             slots: Slots::default(),
-            tallies: Mutex::default(),
+            pull_progress: Mutex::default(),
             held: Mutex::default(),
             wanted: PreloadList::new(paths),
             default: watch::Sender::default(),
         })
     }
 
-    /// The pool wants the node to have these, and no others.
+    /// Replaces the list of images that the pool wants preloaded.
     pub fn set_preloaded(&self, references: Vec<String>) {
         self.wanted.set(references);
     }
 
-    /// Follows the references that the pool wants preloaded; none: it has not said yet.
+    /// Subscribes to the pool's preload list, which is `None` until this agent has received one.
     pub fn watch_wanted(&self) -> watch::Receiver<Option<Vec<String>>> {
         self.wanted.watch()
     }
 
-    /// Sets the default image of the pool; empty: none.
+    /// Sets the default image of the pool. An empty string means none.
     pub fn set_default(&self, image: String) {
         self.default.send_if_modified(|known| std::mem::replace(known, image) != *known);
     }
 
-    /// Follows the default image of the pool.
+    /// Subscribes to the default image of the pool.
     pub fn watch_default(&self) -> watch::Receiver<String> {
         self.default.subscribe()
     }
 
-    /// Bytes of the image of an assignment that are there, and all; none: it waits for none.
+    /// The completed and total bytes of an assignment's pull, or `None` if it is not pulling.
     pub fn progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
-        Some(lock(&self.tallies).get(&id)?.upgrade()?.so_far())
+        Some(lock(&self.pull_progress).get(&id)?.upgrade()?.completed_and_total())
     }
 }
 
-fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while it is held.
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // No code panics while it holds one of these locks.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Why there is no image.
+/// Why an image could not be pulled or mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Failure {
-    /// Where the cause lies.
+    /// Whose fault the failure is.
     #[n(0)]
     pub blame: Blame,
-    /// One line for people, with the fix.
+    /// A one-line message for the user, with the fix.
     #[n(1)]
     pub why: String,
 }
 
-/// What is to blame for it.
+/// The party that is responsible for a [`Failure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Blame {
-    /// What the job names: no other try and no other node would do.
+    /// The job's image or reference is wrong. Neither a retry nor another node would help.
     #[n(0)]
     Job,
-    /// The source does not answer, or has broken off: it may go on in a moment.
+    /// The source did not respond, or the transfer was interrupted. A retry may succeed.
     #[n(1)]
     Source,
     /// This node.
@@ -173,7 +174,7 @@ pub enum Blame {
 }
 
 impl Blame {
-    /// Whether the source has answered, and does not provide the image to this job.
+    /// Whether the source responded, but does not provide the image to this job.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         matches!(self, Blame::Job | Blame::Credentials)
@@ -200,8 +201,8 @@ impl Failure {
         Failure { blame: Blame::Node, why: why.into() }
     }
 
-    /// As the coordinator counts it. A full disk is no `Disk`: that counts against the machine, and
-    /// one huge image would have node after node taken out of service.
+    /// The failed step to report to the coordinator. A full disk is not reported as `Disk`, which
+    /// counts against the node: one huge image would take one node after another out of service.
     pub fn step(&self) -> PrepareStep {
         match self.blame {
             Blame::Job | Blame::Credentials => PrepareStep::ImageRefused,
@@ -211,19 +212,21 @@ impl Failure {
 }
 
 impl From<io::Error> for Failure {
-    /// Of the node's own disk.
+    /// Converts an error of the node's own disk.
     fn from(error: io::Error) -> Failure {
-        Failure::of_node(match is_full(&error) {
-            true => "not enough disk space on the node; ask an operator to free some".to_string(),
-            false => format!("cannot store the image on the node: {error}"),
+        Failure::of_node(if is_full(&error) {
+            "not enough disk space on the node; ask an operator to free some".to_string()
+        } else {
+            format!("cannot store the image on the node: {error}")
         })
     }
 }
 
-/// Runs what may wait for a disk where nobody else waits.
+/// Runs blocking work, such as disk I/O, on the runtime's blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Failure::of_node(format!("a background task failed: {error}"))))
+    let joined = tokio::task::spawn_blocking(work).await;
+    joined
+        .unwrap_or_else(|error| Err(Failure::of_node(format!("a background task failed: {error}"))))
 }

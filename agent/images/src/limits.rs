@@ -4,18 +4,18 @@
 
 /// Layers of an image. Docker builds at most 127.
 pub(crate) const IMAGE_LAYERS_MAX: usize = 256;
-/// An index, a manifest or a configuration of an image; registries take 4 MiB of a manifest.
+/// The size of an index, a manifest or a configuration. Registries accept manifests of 4 MiB.
 pub(crate) const IMAGE_DOCUMENT_BYTES_MAX: usize = 8 << 20;
-/// What a layer says of one file before its content: long names, and extended attributes.
+/// The size of the tar headers of one file in a layer, with long names and extended attributes.
 pub(crate) const IMAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
-/// References of which a node remembers what they named, and for whom.
+/// The number of records, each for one reference and login, that a node keeps.
 pub(crate) const IMAGE_RECORDS_MAX: usize = 512;
 
 // --- Credential helpers ----------------------------------------------------------------------
 
 /// How long a credential helper may run, in milliseconds. Then it is killed, and the pull fails.
 pub(crate) const HELPER_TIMEOUT_MS: u64 = 30_000;
-/// The answer of a credential helper. A longer one counts as no credentials.
+/// The size of a credential helper's output. Longer output counts as no credentials.
 pub(crate) const HELPER_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Words of a failed helper's message that an error quotes.
 pub(crate) const HELPER_MESSAGE_WORDS_MAX: usize = 24;

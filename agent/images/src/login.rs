@@ -1,4 +1,4 @@
-//! Logins of registries, as people keep them: `USER:PASSWORD`, or a `config.json` of Docker.
+//! Registry credentials in the formats that users have: `USER:PASSWORD`, or Docker's `config.json`.
 
 use data_encoding::BASE64_NOPAD;
 use minicbor::{Decode, Encode};
@@ -15,16 +15,16 @@ pub struct Login {
     pub(crate) password: String,
 }
 
-/// Whether some bytes are a login for a registry.
+/// Checks that `bytes` contain credentials for the registry `host`.
 ///
 /// # Errors
-/// What they are instead, as the rest of a sentence. It has nothing of them.
+/// The problem, as the predicate of a sentence. It quotes nothing from `bytes`.
 pub fn check_login(bytes: &[u8], host: &str) -> Result<(), String> {
     Login::read(bytes, host).map(drop)
 }
 
 impl Login {
-    /// The login for a registry. See [`check_login`].
+    /// Parses the credentials for a registry. See [`check_login`].
     pub fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
         let text = decode::text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();
@@ -32,14 +32,15 @@ impl Login {
             return Login::of_pair(text).ok_or_else(|| "is not USER:PASSWORD".into());
         }
         let config: Value = serde_json::from_str(text).map_err(|_| "is not valid JSON")?;
-        let of_host = |part: &str| {
-            let mut all = config[part].as_object()?.iter();
-            all.find(|(name, _)| registry_host(name).is_ok_and(|name| name == host))
-                .map(|one| one.1)
+        let entry_for_host = |section: &str| {
+            let mut entries = config[section].as_object()?.iter();
+            entries
+                .find(|(name, _)| registry_host(name).is_ok_and(|name| name == host))
+                .map(|(_, entry)| entry)
         };
-        let found = of_host("auths").and_then(Login::of_entry);
-        let helper = of_host("credHelpers").unwrap_or(&config["credsStore"]).as_str();
-        found.ok_or_else(|| match helper {
+        let login = entry_for_host("auths").and_then(Login::of_entry);
+        let helper = entry_for_host("credHelpers").unwrap_or(&config["credsStore"]).as_str();
+        login.ok_or_else(|| match helper {
             Some(helper) => {
                 format!(
                     "uses docker-credential-{helper} for {host}, but only an operator can \
@@ -52,7 +53,8 @@ impl Login {
 
     fn of_pair(text: &str) -> Option<Login> {
         let (user, password) = text.split_once(':')?;
-        // The key of a service account at Google is a password of many lines.
+        // Only the user is checked for whitespace: a Google service account key is a multi-line
+        // password.
         let is_user = !user.is_empty() && !user.contains(char::is_whitespace);
         (is_user && !password.is_empty())
             .then(|| Login { user: user.into(), password: password.into() })
@@ -66,7 +68,7 @@ impl Login {
         }
         let pair = entry["auth"].as_str()?.trim_end_matches('=');
         let pair = String::from_utf8(BASE64_NOPAD.decode(pair.as_bytes()).ok()?).ok()?;
-        // `az acr login` leaves a token in place of a password, which serves as one.
+        // `az acr login` stores an identity token and an empty password. The token works as one.
         let token = entry["identitytoken"].as_str().filter(|_| pair.ends_with(':'));
         Login::of_pair(&(pair + token.unwrap_or_default()))
     }
@@ -81,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_are_read_as_people_keep_them() {
+    fn credentials_are_parsed_from_a_pair_or_a_docker_config() {
         assert_eq!(read("\u{feff}$oauthtoken:a:b\r\n", "nvcr.io").unwrap(), "$oauthtoken a:b");
         let config = r#"{"auths": {
             "https://index.docker.io/v1/": {"auth": "YW5uOnB3ZA=="},

@@ -1,5 +1,5 @@
-//! What an image is made of, as the OCI image specification and `docker save` write it down. No
-//! I/O.
+//! Parses image metadata in the formats of the OCI image specification and of `docker save`. This
+//! module does no I/O.
 
 use crate::Failure;
 use crate::limits::IMAGE_LAYERS_MAX;
@@ -9,18 +9,20 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use yard_common::image::{Digest, Reference};
 
-/// Annotations by which a layout names its images.
-const NAMES: [&str; 2] = ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
-/// Bytes of what a configuration gives to ranks; Linux takes 128 KiB for one variable.
+/// The annotations by which an OCI layout names its images.
+const NAME_ANNOTATIONS: [&str; 2] =
+    ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
+/// The total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. Linux allows 128 KiB for one
+/// variable.
 const CONFIG_BYTES_MAX: usize = 128 * 1024;
 
-/// A layer, or a document about layers.
+/// A reference to a layer, or to a document: an index, a manifest or a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Blob {
     pub(crate) digest: Digest,
-    /// Its bytes; none: nobody has said.
+    /// The size in bytes, if it is known.
     pub(crate) size: Option<u64>,
-    /// Its name in an archive; none: it is found by its digest.
+    /// The blob's name in an archive. If `None`, it is located by its digest.
     pub(crate) member: Option<String>,
 }
 
@@ -30,34 +32,34 @@ impl Blob {
     }
 }
 
-/// What a digest of an image leads to.
+/// The document that an image's digest refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Document {
-    /// An index, of which this is for the machine.
+    /// An index, with its entry for this node's platform.
     Index(Blob),
-    /// The image itself.
+    /// The manifest of one image.
     Manifest { config: Blob, layers: Vec<Blob> },
 }
 
-/// How the programs of an image want to be run.
+/// The runtime configuration of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Config {
     /// Environment variables, as names and values.
     #[n(0)]
     pub env: Vec<(String, String)>,
-    /// None: it names none, or the root.
+    /// The image's `WORKDIR`; `None` if it is unset or `/`.
     #[n(1)]
     pub workdir: Option<String>,
     /// The image's `ENTRYPOINT`.
     #[n(2)]
     pub entrypoint: Vec<String>,
-    /// Empty: it names none.
+    /// The image's `USER`; empty if it is unset.
     #[n(3)]
     pub user: String,
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct IndexOrManifest {
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
@@ -88,13 +90,13 @@ struct Platform {
 struct ConfigFile {
     #[serde(flatten)]
     platform: Platform,
-    config: Option<Run>,
+    config: Option<RunConfig>,
     rootfs: Option<RootFs>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Run {
+struct RunConfig {
     env: Option<Vec<String>>,
     working_dir: Option<String>,
     entrypoint: Option<Vec<String>>,
@@ -109,13 +111,13 @@ struct RootFs {
 /// An image in `manifest.json` of an archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Saved {
+pub(crate) struct ArchiveImage {
     config: String,
     repo_tags: Option<Vec<String>>,
     layers: Vec<String>,
 }
 
-/// The processor of this machine, as images name it.
+/// This node's CPU architecture, as OCI images name it.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -125,13 +127,13 @@ pub(crate) fn architecture() -> &'static str {
     }
 }
 
-fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Failure> {
-    let damaged = |_| Failure::of_job(format!("the image's {what} is invalid; rebuild the image"));
+fn parse<T: DeserializeOwned>(kind: &str, bytes: &[u8]) -> Result<T, Failure> {
+    let damaged = |_| Failure::of_job(format!("the image's {kind} is invalid; rebuild the image"));
     serde_json::from_slice(bytes).map_err(damaged)
 }
 
-/// What an image says, as far as people are to read it.
-fn shown(text: &str) -> String {
+/// Sanitizes text from an image for a message: drops control characters and truncates it.
+fn sanitize(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(80).collect()
 }
 
@@ -144,7 +146,8 @@ impl Descriptor {
         Ok(Blob { digest, size: Some(self.size), member: None })
     }
 
-    /// A registry takes the name of a foreign layer unchecked: it could be that of a private one.
+    /// Rejects foreign layers: a registry does not verify their digests, so one could name a
+    /// private layer that the node has cached.
     fn layer(&self) -> Result<Blob, Failure> {
         let kind = self.media_type.as_deref().unwrap_or("tar");
         let is_foreign = kind.contains("foreign") || kind.contains("nondistributable");
@@ -155,7 +158,7 @@ impl Descriptor {
             ));
         }
         if !kind.contains("tar") || kind.contains("encrypted") || kind.contains("helm") {
-            let why = format!("not a container image: unsupported media type {}", shown(kind));
+            let why = format!("not a container image: unsupported media type {}", sanitize(kind));
             return Err(Failure::of_job(why));
         }
         self.blob()
@@ -163,48 +166,60 @@ impl Descriptor {
 }
 
 impl Platform {
-    /// Images that say nothing of it are taken to fit.
+    /// An image that declares no platform is assumed to match.
     fn fits(&self, architecture: &str) -> bool {
         ["", "linux"].contains(&&*self.os) && ["", architecture].contains(&&*self.architecture)
     }
 }
 
-fn misfit<'a>(has: impl Iterator<Item = &'a Platform>, architecture: &str) -> Failure {
-    // Attestations stand among the images, as of no platform.
-    let has = has.filter(|one| one.os != "unknown").take(8);
-    let has: Vec<_> = has.map(|one| shown(&format!("{}/{}", one.os, one.architecture))).collect();
+fn platform_mismatch<'a>(
+    platforms: impl Iterator<Item = &'a Platform>,
+    architecture: &str,
+) -> Failure {
+    // An index also lists attestations, with the platform `unknown`.
+    let platforms = platforms.filter(|platform| platform.os != "unknown").take(8);
+    let platforms: Vec<_> = platforms
+        .map(|platform| sanitize(&format!("{}/{}", platform.os, platform.architecture)))
+        .collect();
     Failure::of_job(format!(
         "the image is for {}, but the node is linux/{architecture}; build it with --platform \
          linux/{architecture}",
-        has.join(", ")
+        platforms.join(", ")
     ))
 }
 
 /// Reads an index or a manifest.
 pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Failure> {
     match parse("manifest", bytes)? {
-        Listed { manifests: Some(all), .. } => choose(&all, architecture).map(Document::Index),
-        Listed { config: Some(config), layers, .. } => {
-            let layers = layers.iter().flatten().filter(|it| it.size > 0).map(Descriptor::layer);
-            let layers = counted(layers.collect::<Result<_, _>>()?)?;
+        IndexOrManifest { manifests: Some(manifests), .. } => {
+            choose(&manifests, architecture).map(Document::Index)
+        }
+        IndexOrManifest { config: Some(config), layers, .. } => {
+            let layers =
+                layers.iter().flatten().filter(|layer| layer.size > 0).map(Descriptor::layer);
+            let layers = check_layer_count(layers.collect::<Result<_, _>>()?)?;
             Ok(Document::Manifest { config: config.blob()?, layers })
         }
-        Listed { .. } => Err(Failure::of_job(
+        IndexOrManifest { .. } => Err(Failure::of_job(
             "manifest schema 1 is not supported; push the image again with a current tool",
         )),
     }
 }
 
-/// The image for a machine: of several, the one that asks least of its processor.
-fn choose(all: &[Descriptor], architecture: &str) -> Result<Blob, Failure> {
-    let fits = |one: &&Descriptor| one.platform.as_ref().is_none_or(|it| it.fits(architecture));
-    let variant = |one: &&Descriptor| one.platform.as_ref().map(|it| it.variant.clone());
-    let chosen = all.iter().filter(fits).min_by_key(variant);
-    let platforms = all.iter().filter_map(|one| one.platform.as_ref());
-    chosen.ok_or_else(|| misfit(platforms, architecture))?.blob()
+/// Selects the image for an architecture. Of several, takes the lowest CPU variant.
+fn choose(manifests: &[Descriptor], architecture: &str) -> Result<Blob, Failure> {
+    let fits = |manifest: &&Descriptor| {
+        manifest.platform.as_ref().is_none_or(|platform| platform.fits(architecture))
+    };
+    let variant = |manifest: &&Descriptor| {
+        manifest.platform.as_ref().map(|platform| platform.variant.clone())
+    };
+    let chosen = manifests.iter().filter(fits).min_by_key(variant);
+    let platforms = manifests.iter().filter_map(|manifest| manifest.platform.as_ref());
+    chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.blob()
 }
 
-fn counted(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
+fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
     match layers.len() {
         1..=IMAGE_LAYERS_MAX => Ok(layers),
         count => Err(Failure::of_job(format!(
@@ -217,12 +232,12 @@ fn counted(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
 pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure> {
     let file: ConfigFile = parse("configuration", bytes)?;
     if !file.platform.fits(architecture) {
-        return Err(misfit([&file.platform].into_iter(), architecture));
+        return Err(platform_mismatch([&file.platform].into_iter(), architecture));
     }
-    let Run { env, working_dir, entrypoint, user } = file.config.unwrap_or_default();
+    let RunConfig { env, working_dir, entrypoint, user } = file.config.unwrap_or_default();
     let texts = || env.iter().chain(&entrypoint).flatten().chain(&working_dir);
     if texts().map(String::len).sum::<usize>() > CONFIG_BYTES_MAX
-        || texts().any(|t| t.contains('\0'))
+        || texts().any(|text| text.contains('\0'))
     {
         let why = format!(
             "the image's ENV, ENTRYPOINT and WORKDIR contain a NUL byte or exceed \
@@ -230,65 +245,68 @@ pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure
         );
         return Err(Failure::of_job(why));
     }
-    let env = env.iter().flatten().filter_map(|one| one.split_once('='));
-    let workdir = working_dir.as_deref().map(|at| format!("/{}", at.trim_matches('/')));
+    let env = env.iter().flatten().filter_map(|variable| variable.split_once('='));
+    let workdir = working_dir.as_deref().map(|path| format!("/{}", path.trim_matches('/')));
     Ok(Config {
         env: env.map(|(name, value)| (name.into(), value.into())).collect(),
-        workdir: workdir.filter(|at| at != "/"),
+        workdir: workdir.filter(|path| path != "/"),
         entrypoint: entrypoint.unwrap_or_default(),
-        user: shown(&user.unwrap_or_default()),
+        user: sanitize(&user.unwrap_or_default()),
     })
 }
 
-/// The one of several images that has a name; without a name, the only one.
-fn named<T>(
-    all: Vec<T>,
+/// Selects the images with `name`. Without a name, all images must have the same one.
+fn select_by_name<T>(
+    images: Vec<T>,
     name: Option<&str>,
     names: impl Fn(&T) -> Vec<String>,
 ) -> Result<Vec<T>, Failure> {
-    let mut known: Vec<String> = all.iter().filter_map(|one| names(one).pop()).collect();
+    let mut known: Vec<String> = images.iter().filter_map(|image| names(image).pop()).collect();
     known.dedup();
-    let whole = |text: &str| text.parse::<Reference>().ok();
-    let is_it = |one: &T| match name {
-        Some(name) => names(one).iter().any(|own| own == name || whole(own) == whole(name)),
+    let parse_reference = |text: &str| text.parse::<Reference>().ok();
+    let is_selected = |image: &T| match name {
+        Some(name) => names(image).iter().any(|candidate| {
+            candidate == name || parse_reference(candidate) == parse_reference(name)
+        }),
         None => known.len() <= 1,
     };
-    let found: Vec<T> = all.into_iter().filter(is_it).collect();
-    let known: Vec<String> = known.iter().take(8).map(|name| shown(name)).collect();
-    match found.is_empty() {
-        false => Ok(found),
-        true => Err(Failure::of_job(format!(
+    let selected: Vec<T> = images.into_iter().filter(is_selected).collect();
+    let known: Vec<String> = known.iter().take(8).map(|name| sanitize(name)).collect();
+    if selected.is_empty() {
+        Err(Failure::of_job(format!(
             "select an image by appending :NAME; available names: {}",
             if known.is_empty() { "none".into() } else { known.join(", ") }
-        ))),
+        )))
+    } else {
+        Ok(selected)
     }
 }
 
-/// The image in `index.json` of a layout.
+/// Selects an image from the `index.json` of an OCI layout.
 pub(crate) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Failure> {
-    let index: Listed = parse("index.json", bytes)?;
-    let names = |one: &Descriptor| {
-        let of = |key: &&str| one.annotations.as_ref()?.get(*key).cloned();
-        NAMES.iter().filter_map(of).collect()
+    let index: IndexOrManifest = parse("index.json", bytes)?;
+    let names = |manifest: &Descriptor| {
+        let annotation = |key: &&str| manifest.annotations.as_ref()?.get(*key).cloned();
+        NAME_ANNOTATIONS.iter().filter_map(annotation).collect()
     };
-    let found = named(index.manifests.unwrap_or_default(), name, names)?;
-    Ok(choose(&found, architecture())?.digest)
+    let selected = select_by_name(index.manifests.unwrap_or_default(), name, names)?;
+    Ok(choose(&selected, architecture())?.digest)
 }
 
-/// The image in `manifest.json` of an archive.
-pub(crate) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<Saved, Failure> {
-    let names = |one: &Saved| one.repo_tags.clone().unwrap_or_default();
-    Ok(named(parse("manifest.json", bytes)?, name, names)?.swap_remove(0))
+/// Selects an image from the `manifest.json` of an archive.
+pub(crate) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<ArchiveImage, Failure> {
+    let names = |image: &ArchiveImage| image.repo_tags.clone().unwrap_or_default();
+    Ok(select_by_name(parse("manifest.json", bytes)?, name, names)?.swap_remove(0))
 }
 
-/// The digest that a file of an archive is named after, if it is.
+/// The digest in the name of an archive member, if the name has one.
 fn digest_in(member: &str) -> Option<Digest> {
     let name = member.rsplit(['/', ':']).next()?;
     Digest::of_hex(name.split('.').next()?)
 }
 
-impl Saved {
-    /// Its configuration, whose digest is what Docker calls the id of the image.
+impl ArchiveImage {
+    /// The image's configuration, whose digest is Docker's image id.
     pub(crate) fn config(&self) -> Result<Blob, Failure> {
         let digest = digest_in(&self.config);
         let digest = digest.ok_or_else(|| {
@@ -300,17 +318,17 @@ impl Saved {
         Ok(Blob { digest, size: None, member: Some(self.config.clone()) })
     }
 
-    /// Its layers. Those that are not named after their bytes are not compressed, and the
-    /// configuration has their digests.
+    /// The image's layers. A layer that is not named after its digest is uncompressed, so its
+    /// digest is the diff id in the configuration.
     pub(crate) fn layers(&self, config: &[u8]) -> Result<Vec<Blob>, Failure> {
         let file: ConfigFile = parse("configuration", config)?;
         let ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);
-        let layer = |(at, member): (usize, &String)| {
-            let digest = digest_in(member).or_else(|| Digest::parse(ids.get(at)?))?;
+        let layer = |(position, member): (usize, &String)| {
+            let digest = digest_in(member).or_else(|| Digest::parse(ids.get(position)?))?;
             Some(Blob { digest, size: None, member: Some(member.clone()) })
         };
         let layers = self.layers.iter().enumerate().map(layer).collect::<Option<_>>();
-        counted(layers.ok_or_else(|| {
+        check_layer_count(layers.ok_or_else(|| {
             Failure::of_job("the archive has more layers than the image configuration lists")
         })?)
     }
@@ -325,9 +343,9 @@ mod tests {
         Digest([byte; 32])
     }
 
-    fn of(byte: u8, mut more: Value) -> Value {
-        (more["digest"], more["size"]) = (digest(byte).to_string().into(), 5.into());
-        more
+    fn descriptor(byte: u8, mut fields: Value) -> Value {
+        (fields["digest"], fields["size"]) = (digest(byte).to_string().into(), 5.into());
+        fields
     }
 
     fn bytes(value: &Value) -> Vec<u8> {
@@ -335,10 +353,10 @@ mod tests {
     }
 
     #[test]
-    fn an_index_leads_to_the_image_that_any_such_processor_runs() {
+    fn an_index_resolves_to_the_lowest_variant_of_the_architecture() {
         let platform = |byte, os, architecture, variant| {
             let platform = json!({"os": os, "architecture": architecture, "variant": variant});
-            of(byte, json!({"platform": platform}))
+            descriptor(byte, json!({"platform": platform}))
         };
         let index = bytes(&json!({"manifests": [
             platform(1, "windows", "amd64", ""), platform(2, "linux", "amd64", "v4"),
@@ -354,18 +372,20 @@ mod tests {
     }
 
     #[test]
-    fn layers_that_the_registry_has_not_checked_are_refused() {
+    fn foreign_layers_are_refused() {
         let layers =
             [json!({"urls": ["https://a.example"]}), json!({"mediaType": "a.foreign.tar"})];
         for layer in layers {
-            let manifest = json!({"config": of(1, json!({})), "layers": [of(2, layer)]});
+            let manifest =
+                json!({"config": descriptor(1, json!({})), "layers": [descriptor(2, layer)]});
             assert!(document(&bytes(&manifest), "amd64").unwrap_err().why.contains("elsewhere"));
         }
     }
 
     #[test]
     fn archives_are_read_as_old_docker_new_docker_and_crane_write_them() {
-        let (a, b) = (digest(1).hex(), digest(2).hex());
+        let a = digest(1).hex();
+        let b = digest(2).hex();
         let config = bytes(&json!({"rootfs": {"diff_ids": [digest(9).to_string()]}}));
         for (named, layer, byte) in [
             (format!("{a}.json"), format!("{b}/layer.tar"), 9),
@@ -380,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_images_of_an_archive_is_named() {
+    fn one_of_several_images_in_an_archive_is_selected_by_name() {
         let saved = |tag: &str| json!({"Config": tag, "RepoTags": [tag], "Layers": []});
         let list = bytes(&json!([saved("docker.io/library/a:1"), saved("b:2")]));
         assert_eq!(in_archive(&list, Some("a:1")).unwrap().config, "docker.io/library/a:1");

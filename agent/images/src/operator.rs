@@ -1,4 +1,4 @@
-//! What operators want of the images of a node: `yard image`, and those that the pool has it keep.
+//! Operator actions on a node's images: `yard image`, and preloading for the pool.
 
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::reader::Request;
@@ -17,7 +17,7 @@ use yard_core::locality::LocalityKey;
 
 /// The interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// Digits of a digest by which people may name an image.
+/// The shortest digest prefix that may identify an image, in hex digits.
 const DIGITS_MIN: usize = 6;
 
 /// An image on the node.
@@ -31,7 +31,7 @@ pub struct ImageInfo {
     pub layers: u32,
     /// Its size on disk, including layers that it shares with other images.
     pub size_bytes: u64,
-    /// When it was last used, in milliseconds since 1970; 0: not known.
+    /// When it was last used, in milliseconds since 1970; 0 if unknown.
     pub used_wall_ms: u64,
     /// Whether a job on the node uses it.
     pub in_use: bool,
@@ -47,9 +47,11 @@ pub async fn pull_for_all(
     login: Option<Login>,
     report: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
-    let (asker, reference) = (Asker::of_node(login, Policy::Always), Reference::Registry(remote));
+    let asker = Asker::of_node(login, Policy::Always);
+    let reference = Reference::Registry(remote);
     let mut pull = Pull::new(images, reference.clone(), asker).of_node();
-    let (tally, mut ticks) = (Arc::clone(&pull.tally), interval(REPORT_INTERVAL));
+    let progress = Arc::clone(&pull.progress);
+    let mut ticks = interval(REPORT_INTERVAL);
     let mut pulled = std::pin::pin!(async {
         let digest = pull.resolve().await?;
         pull.fetch(digest).await
@@ -58,7 +60,7 @@ pub async fn pull_for_all(
         tokio::select! {
             pulled = &mut pulled => break pulled?,
             _ = ticks.tick() => {
-                let (done, total) = tally.so_far();
+                let (done, total) = progress.completed_and_total();
                 report(done, total);
             }
         }
@@ -71,7 +73,7 @@ pub async fn pull_for_all(
 /// Checks that a registry has an image, with a single request.
 ///
 /// # Errors
-/// If it has not, rejects the login or does not respond.
+/// If the registry lacks the image, rejects the login or does not respond.
 pub async fn check_remote(
     images: &Arc<Images>,
     remote: &Remote,
@@ -81,30 +83,30 @@ pub async fn check_remote(
     let asker = Asker::of_node(login, Policy::Always);
     let source = Source::new(images, Reference::Registry(remote.clone()), asker);
     let answer = source.ask(&Request::Digest(remote.repository.clone(), name)).await?;
-    answer.whole(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
+    answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
-/// Checks that an image file exists. A reader does it, because its storage may hang.
+/// Checks that an image file exists. A reader process checks it, because its storage may hang.
 ///
 /// # Errors
 /// If it is missing, or its storage fails.
 pub async fn check_file(images: &Images, file: &Local) -> Result<(), Failure> {
     let answer = images.readers.ask(&as_user(None), &Request::Exists(file.path.clone())).await?;
-    answer.whole(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
+    answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
 impl Images {
-    /// The records of images that are whole.
-    fn whole(&self) -> Vec<Record> {
-        let mut all = self.records.all();
-        all.retain(|record| record.image.keys().iter().all(|key| self.store.has(key)));
-        all
+    /// The records of the images that are completely cached.
+    fn complete_records(&self) -> Vec<Record> {
+        let mut records = self.records.all();
+        records.retain(|record| record.image.keys().iter().all(|key| self.store.has(key)));
+        records
     }
 
-    /// The entries of what the pool wants, and of what is on its way for no job: removed, they
-    /// would be fetched again at once. Blocks.
+    /// The cache entries that must not be evicted: those of preloaded images, and of running pulls
+    /// without an assignment. They would be fetched again immediately. Blocks.
     pub fn spared(&self) -> Vec<PathBuf> {
-        // These first: a pull that ends meanwhile has left its record.
+        // Read these before the records: a pull that finishes in between has written its record.
         let held: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> = held.iter().flat_map(|keys| lock(keys).clone()).collect();
         let wanted = self.wanted.references();
@@ -131,9 +133,9 @@ pub async fn list(
         let bytes = |key: &String| cache.bytes_of(&images.store.path(key));
         let describe = |record: Record| {
             let keys = record.image.keys();
-            // Its first entry is its own; layers may be those of others too.
+            // The first entry belongs to this image alone, whereas layers may be shared.
             let used =
-                images.store.used(&keys[0]).and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+                images.store.used(&keys[0]).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let image = ImageInfo {
                 digest: record.image.digest.to_string(),
                 layers: u32::try_from(record.image.layers.len()).unwrap_or(u32::MAX),
@@ -145,13 +147,13 @@ pub async fn list(
             };
             ((image.reference.clone(), image.digest.clone()), image)
         };
-        let all: BTreeMap<_, _> = images.whole().into_iter().map(describe).collect();
-        Ok(all.into_values().collect())
+        let infos: BTreeMap<_, _> = images.complete_records().into_iter().map(describe).collect();
+        Ok(infos.into_values().collect())
     })
     .await
 }
 
-/// Takes an image from the node. Returns the bytes that are free by it.
+/// Removes an image from the node. Returns the number of bytes freed.
 pub async fn remove(
     images: Arc<Images>,
     cache: Arc<cache::Keeper>,
@@ -159,33 +161,34 @@ pub async fn remove(
     name: String,
 ) -> Result<u64, Failure> {
     blocking(move || {
-        let whole = name.parse::<Reference>().ok().map(|reference| reference.to_string());
-        let digits = Some(name.trim_start_matches("sha256:")).filter(|it| it.len() >= DIGITS_MIN);
+        let full_reference = name.parse::<Reference>().ok().map(|reference| reference.to_string());
+        let digits =
+            Some(name.trim_start_matches("sha256:")).filter(|digits| digits.len() >= DIGITS_MIN);
         let is_named = |record: &Record| {
-            whole.as_ref() == Some(&record.reference)
+            full_reference.as_ref() == Some(&record.reference)
                 || digits.is_some_and(|digits| record.image.digest.hex().starts_with(digits))
         };
-        let (named, others): (Vec<_>, Vec<_>) = images.whole().into_iter().partition(is_named);
+        let (named, others): (Vec<_>, Vec<_>) =
+            images.complete_records().into_iter().partition(is_named);
         let in_use = cache::in_use(&images.paths)?;
-        let refusal = match () {
-            () if named.is_empty() => {
-                let why = format!("not cached on {node}; see `yard image ls --node {node}`");
-                return Err(Failure::of_job(why));
-            }
-            () if named.iter().any(|one| in_use.contains(&one.image.keys()[0])) => {
-                Some(format!("in use by a job on {node}; wait for the job to finish"))
-            }
-            () if named.iter().any(|one| images.is_preloaded(one)) => {
-                Some(format!("preloaded by the pool of {node}; change the pool's --preload first"))
-            }
-            () => None,
+        if named.is_empty() {
+            let why = format!("not cached on {node}; see `yard image ls --node {node}`");
+            return Err(Failure::of_job(why));
+        }
+        if named.iter().any(|record| in_use.contains(&record.image.keys()[0])) {
+            let why = format!("in use by a job on {node}; wait for the job to finish");
+            return Err(Failure::of_node(why));
+        }
+        if named.iter().any(|record| images.is_preloaded(record)) {
+            let why = format!("preloaded by the pool of {node}; change the pool's --preload first");
+            return Err(Failure::of_node(why));
+        }
+        let keys = |records: &[Record]| -> BTreeSet<String> {
+            records.iter().flat_map(|record| record.image.keys()).collect()
         };
-        refusal.map_or(Ok(()), |why| Err(Failure::of_node(why)))?;
-        let keys = |all: &[Record]| -> BTreeSet<String> {
-            all.iter().flat_map(|record| record.image.keys()).collect()
-        };
-        named.iter().for_each(|one| images.records.remove(&one.reference, &one.allowed));
-        let (mut freed, _marking) = (0, images.store.marking());
+        named.iter().for_each(|record| images.records.remove(&record.reference, &record.allowed));
+        let mut freed = 0;
+        let _marking = images.store.marking();
         for key in keys(&named).difference(&keys(&others)) {
             let path = images.store.path(key);
             let bytes = cache.bytes_of(&path);

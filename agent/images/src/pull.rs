@@ -1,12 +1,12 @@
-//! An image on its way to the node: what its reference names, and then all that this is made of.
+//! Pulls an image: resolves its reference to a digest, and then fetches its documents and layers.
 
-use crate::layer::{self, Slot, Tally};
+use crate::layer::{self, PullProgress, Slot};
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::manifest::{self, Blob, Config, Document, architecture};
 use crate::pulled::Pulled;
 use crate::reader::Request;
 use crate::records::Record;
-use crate::source::{Asker, Part, Patience, Source, as_user};
+use crate::source::{Asker, Part, RetryBudget, Source, as_user};
 use crate::unpack::{patch_keys, patch_layers};
 use crate::{Blame, Failure, Images, blocking, lock};
 use futures_util::future::try_join_all;
@@ -23,57 +23,64 @@ use yard_core::agent::AssignmentId;
 use yard_core::launch::Pull as Policy;
 use yard_runtime::digest::Sha256;
 
-/// Indexes on the way to a manifest.
+/// How many nested indexes may lead to a manifest.
 const INDEXES_MAX: usize = 3;
 
-/// One who wants an image.
+/// One request for an image.
 pub struct Pull<'a> {
     source: Source<'a>,
-    /// Where the entries are named that it uses, so that they stay; none: nowhere.
+    /// The file that lists the cache entries in use, which protects them from eviction. Only the
+    /// pull of an assignment has one.
     claims: Option<PathBuf>,
-    /// The same in memory, for one that is no assignment.
+    /// The same list in memory, for a pull without an assignment.
     held: Arc<Mutex<Vec<String>>>,
-    pub(crate) tally: Arc<Tally>,
-    /// The size of its file, and what changes with that.
+    pub(crate) progress: Arc<PullProgress>,
+    /// For an image file: its size, inode and timestamps, by which changes are detected.
     stamp: String,
-    /// Keeps the digest of its file for others, until that is among the records.
+    /// Keeps the digest of the image file available to concurrent pulls until it is recorded.
     hashed: Option<Arc<Slot>>,
-    /// Whether other nodes wait for its word of what the image is, and have nothing to give.
-    is_first: bool,
-    /// What it is made of, as far as that is known.
+    /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
+    /// have nothing to serve yet.
+    bypass_peers: bool,
+    /// The cache keys of the documents that were read so far.
     documents: Vec<String>,
     /// Whether the node's copy is used without the registry's confirmation, so that no grant is
     /// recorded.
     is_unconfirmed: bool,
-    /// Whether this node has resolved the reference, and not another node or an earlier attempt.
+    /// Whether this node resolved the reference, rather than another node or an earlier attempt.
     is_resolved: bool,
-    /// For people: why the digest is not the one that the registry has for the reference now.
+    /// A note for the user on why the digest may differ from the registry's current one.
     pub note: Option<String>,
 }
 
 impl Images {
-    /// A small file, as a user reads it.
-    pub async fn read_as(&self, who: Option<&Identity>, path: String) -> Result<Vec<u8>, Failure> {
-        let answer = self.readers.ask(&as_user(who), &Request::File(path, None)).await?;
-        answer.whole(IMAGE_DOCUMENT_BYTES_MAX).await
+    /// Reads a small file with the permissions of a user.
+    pub async fn read_as(
+        &self,
+        identity: Option<&Identity>,
+        path: String,
+    ) -> Result<Vec<u8>, Failure> {
+        let answer = self.readers.ask(&as_user(identity), &Request::File(path, None)).await?;
+        answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await
     }
 }
 
 impl<'a> Pull<'a> {
-    /// The names of logins among the records that all jobs may use: nobody's, and the cluster's.
+    /// The login names in records that all jobs may use: the anonymous one, and the cluster's.
     pub const OF_ALL: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
     pub fn new(images: &'a Arc<Images>, reference: Reference, asker: Asker<'a>) -> Pull<'a> {
-        let (source, tally) = (Source::new(images, reference, asker), Arc::default());
+        let source = Source::new(images, reference, asker);
+        let progress = Arc::default();
         Pull {
             source,
             claims: None,
             held: Arc::default(),
-            tally,
+            progress,
             stamp: String::new(),
             hashed: None,
-            is_first: false,
+            bypass_peers: false,
             documents: Vec::new(),
             is_unconfirmed: false,
             is_resolved: false,
@@ -81,26 +88,28 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// For an assignment, which names in a file what it uses.
+    /// Makes this the pull of an assignment, which lists the entries that it uses in the file
+    /// `claims`.
     pub fn of_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
-        let mut tallies = lock(&self.source.images().tallies);
-        tallies.retain(|_, tally| tally.strong_count() > 0);
-        tallies.insert(id, Arc::downgrade(&self.tally));
-        drop(tallies);
+        let mut pull_progress = lock(&self.source.images().pull_progress);
+        pull_progress.retain(|_, progress| progress.strong_count() > 0);
+        pull_progress.insert(id, Arc::downgrade(&self.progress));
+        drop(pull_progress);
         Pull { claims: Some(claims), ..self }
     }
 
-    /// For an operator or a pool: its first layers stay while the last ones come.
+    /// Makes this a pull for an operator or a pool. Its first layers are protected from eviction
+    /// while the others download.
     pub(crate) fn of_node(self) -> Pull<'a> {
-        let mut all = lock(&self.source.images().held);
-        all.retain(|held| held.strong_count() > 0);
-        all.push(Arc::downgrade(&self.held));
-        drop(all);
+        let mut pulls = lock(&self.source.images().held);
+        pulls.retain(|held| held.strong_count() > 0);
+        pulls.push(Arc::downgrade(&self.held));
+        drop(pulls);
         self
     }
 
-    /// It runs what the reference has named a while ago, which must not take the place of what the
-    /// node has heard since.
+    /// Pins the pull to a digest that the reference resolved to earlier, so that it does not
+    /// overwrite a newer record for the tag.
     pub fn keep_to(&mut self, digest: Digest) {
         let has_moved = self.record().is_some_and(|record| record.image.digest != digest);
         if let (true, Reference::Registry(remote)) = (has_moved, &mut self.source.reference) {
@@ -110,7 +119,8 @@ impl<'a> Pull<'a> {
 
     fn record(&self) -> Option<Record> {
         let Source { reference, asker, .. } = &self.source;
-        let (records, reference) = (&self.source.images().records, reference.to_string());
+        let records = &self.source.images().records;
+        let reference = reference.to_string();
         asker.names().find_map(|name| records.get(&reference, name))
     }
 
@@ -118,21 +128,22 @@ impl<'a> Pull<'a> {
     /// this node's login, which may be anonymous and so stand for all jobs.
     fn grantee(&self, before: Option<&Record>) -> String {
         let asker = &self.source.asker;
-        let has_access = self.is_resolved || before.is_some_and(|it| it.allowed == asker.name);
+        let has_access =
+            self.is_resolved || before.is_some_and(|record| record.allowed == asker.name);
         asker.workspace.as_ref().filter(|_| !has_access).unwrap_or(&asker.name).clone()
     }
 
-    async fn text(&self, request: &Request) -> Result<String, Failure> {
-        let bytes = self.source.ask(request).await?.whole(IMAGE_DOCUMENT_BYTES_MAX).await?;
+    async fn request_text(&self, request: &Request) -> Result<String, Failure> {
+        let bytes = self.source.ask(request).await?.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     async fn digest(&self, request: &Request) -> Result<Digest, Failure> {
-        let digest = Digest::parse(&self.text(request).await?);
+        let digest = Digest::parse(&self.request_text(request).await?);
         digest.ok_or_else(|| Failure::of_job("the image digest is not SHA-256"))
     }
 
-    /// What the reference names now, for whoever asks.
+    /// Resolves the reference to its current digest, with the requester's credentials.
     pub async fn resolve(&mut self) -> Result<Digest, Failure> {
         self.is_resolved = true;
         match self.source.reference.clone() {
@@ -141,8 +152,8 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// The digest for a further attempt of a job that the registry has granted `earlier` to. That
-    /// grant holds: the registry is asked only if the node lacks the image.
+    /// The digest for a later attempt of a job, to which the registry granted `earlier`. That grant
+    /// remains valid: the registry is contacted only if the node lacks the image.
     pub async fn resume(&mut self, earlier: Digest) -> Result<Digest, Failure> {
         let Reference::Registry(remote) = self.source.reference.clone() else {
             return self.resolve().await;
@@ -175,7 +186,8 @@ impl<'a> Pull<'a> {
 
     /// Whether the node has all of an image. Contacts neither the registry nor another node.
     async fn is_cached(&self, digest: Digest) -> bool {
-        let (images, reference) = (self.source.images(), self.source.reference.clone());
+        let images = self.source.images();
+        let reference = self.source.reference.clone();
         let mut offline = Pull::new(images, reference, Asker::of_node(None, Policy::Never));
         let Ok((_, config, layers)) = offline.manifest(digest).await else { return false };
         let has = |part, blob: &Blob| images.store.has(&offline.source.key(part, blob.digest));
@@ -185,99 +197,114 @@ impl<'a> Pull<'a> {
     async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, Failure> {
         let policy = self.source.asker.pull;
         if policy == Policy::Never
-            && let Some(digest) = self.allowed_before(remote).await?
+            && let Some(digest) = self.previously_granted(remote).await?
         {
             return Ok(digest);
         }
         let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-        let (request, mut patience) =
-            (Request::Digest(remote.repository.clone(), name), Patience::new());
+        let request = Request::Digest(remote.repository.clone(), name);
+        let mut retries = RetryBudget::new();
         loop {
             let failure = match self.digest(&request).await {
                 Ok(digest) => {
-                    return match self.prove(remote, remote.digest.unwrap_or(digest)).await {
-                        // Beyond its limit, Docker Hub still says what a tag names.
-                        Err(failure) => self.copy(remote, &failure).await?.ok_or(failure),
-                        proved => proved,
+                    return match self.verify_access(remote, remote.digest.unwrap_or(digest)).await {
+                        // Docker Hub still resolves tags when its rate limit blocks pulls.
+                        Err(failure) => {
+                            self.fall_back_to_cache(remote, &failure).await?.ok_or(failure)
+                        }
+                        verified => verified,
                     };
                 }
                 Err(failure) => failure,
             };
             if failure.blame.is_refusal() && policy != Policy::Never {
-                // What was taken away stays so while the registry is down.
+                // Forget the grant, so that revoked access stays revoked during a registry outage.
                 let Source { reference, asker, .. } = &self.source;
                 let records = &self.source.images().records;
                 asker.names().for_each(|name| records.remove(&reference.to_string(), name));
-            } else if let Some(digest) = self.copy(remote, &failure).await? {
+            } else if let Some(digest) = self.fall_back_to_cache(remote, &failure).await? {
                 return Ok(digest);
             }
-            patience.after(failure).await?;
+            retries.wait_or_fail(failure).await?;
         }
     }
 
-    /// The node's copy, if there is one that will do after this failure.
-    async fn copy(&mut self, remote: &Remote, after: &Failure) -> Result<Option<Digest>, Failure> {
-        if (after.blame, self.source.asker.pull) != (Blame::Source, Policy::Missing) {
+    /// Falls back to the node's cached copy, if the failure and the pull policy allow that.
+    async fn fall_back_to_cache(
+        &mut self,
+        remote: &Remote,
+        failure: &Failure,
+    ) -> Result<Option<Digest>, Failure> {
+        if (failure.blame, self.source.asker.pull) != (Blame::Source, Policy::Missing) {
             return Ok(None);
         }
-        let found = self.allowed_before(remote).await?;
-        self.is_unconfirmed = found.is_some();
-        self.note = found.map(|_| format!("{}; using the node's copy", after.why));
-        Ok(found)
+        let cached = self.previously_granted(remote).await?;
+        self.is_unconfirmed = cached.is_some();
+        self.note = cached.map(|_| format!("{}; using the node's copy", failure.why));
+        Ok(cached)
     }
 
-    /// Has the registry say that the repository has all that an image names, once for each login. A
-    /// registry may take a manifest unchecked, which could name the private layers that nodes have.
-    async fn prove(&mut self, remote: &Remote, digest: Digest) -> Result<Digest, Failure> {
+    /// Verifies, once per login, that the repository grants access to every blob of an image. A
+    /// registry may accept a manifest unchecked, which could then name private layers that nodes
+    /// have cached.
+    async fn verify_access(&mut self, remote: &Remote, digest: Digest) -> Result<Digest, Failure> {
         if self.record().is_some_and(|record| record.image.digest == digest) {
             return Ok(digest);
         }
-        self.is_first = true;
-        let (below, config, layers) = self.manifest(digest).await?;
-        self.is_first = false;
-        let at = || remote.repository.clone();
+        self.bypass_peers = true;
+        let (nested, config, layers) = self.manifest(digest).await?;
+        self.bypass_peers = false;
+        let repository = || remote.repository.clone();
         let blobs = layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
-        let manifests = below.iter().map(|one| Request::Digest(at(), one.to_string()));
-        for request in manifests.chain([Request::Has(at(), digest.to_string(), blobs)]) {
-            let mut patience = Patience::new();
-            while let Err(failure) = self.text(&request).await {
-                patience.after(failure).await?;
+        let manifests = nested.iter().map(|child| Request::Digest(repository(), child.to_string()));
+        for request in manifests.chain([Request::Has(repository(), digest.to_string(), blobs)]) {
+            let mut retries = RetryBudget::new();
+            while let Err(failure) = self.request_text(&request).await {
+                retries.wait_or_fail(failure).await?;
             }
         }
         Ok(digest)
     }
 
-    /// What the registry has said last to this login, or to one that is everybody's.
-    async fn allowed_before(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
-        let (images, remote) = (Arc::clone(self.source.images()), remote.clone());
-        let own: Vec<String> = self.source.asker.names().cloned().collect();
+    /// The digest of a fully cached image that the registry last granted to this login, or to one
+    /// that all jobs may use.
+    async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
+        let images = Arc::clone(self.source.images());
+        let remote = remote.clone();
+        let login_names: Vec<String> = self.source.asker.names().cloned().collect();
         blocking(move || {
-            let is_it = |record: &&Record| {
-                let Ok(Reference::Registry(of)) = record.reference.parse() else { return false };
+            let is_granted = |record: &&Record| {
+                let Ok(Reference::Registry(recorded)) = record.reference.parse() else {
+                    return false;
+                };
                 let is_named = match remote.digest {
                     Some(digest) => record.image.digest == digest,
-                    None => of.digest.is_none() && of.tag == remote.tag,
+                    None => recorded.digest.is_none() && recorded.tag == remote.tag,
                 };
                 is_named
-                    && (&of.host, &of.repository) == (&remote.host, &remote.repository)
-                    && (own.contains(&record.allowed) || Pull::OF_ALL.contains(&&*record.allowed))
+                    && (&recorded.host, &recorded.repository) == (&remote.host, &remote.repository)
+                    && (login_names.contains(&record.allowed)
+                        || Pull::OF_ALL.contains(&&*record.allowed))
                     && record.image.keys().iter().all(|key| images.store.has(key))
             };
-            let all = images.records.all();
-            let found = all.iter().filter(is_it).max_by_key(|record| record.allowed == own[0]);
-            Ok(found.map(|record| record.image.digest))
+            let records = images.records.all();
+            let best = records
+                .iter()
+                .filter(is_granted)
+                .max_by_key(|record| record.allowed == login_names[0]);
+            Ok(best.map(|record| record.image.digest))
         })
         .await
     }
 
     async fn resolve_file(&mut self, file: &Local) -> Result<Digest, Failure> {
-        self.stamp = self.text(&Request::Stamp(file.path.clone())).await?;
+        self.stamp = self.request_text(&Request::Stamp(file.path.clone())).await?;
         if let Some(record) = self.record().filter(|record| record.stamp == self.stamp) {
             return Ok(record.image.digest);
         }
         match file.format {
             Format::Squashfs => {
-                // The tasks of an array come at the same time, and it is read once.
+                // The tasks of an array start concurrently, and the file is hashed only once.
                 let name = format!("{} {} {}", self.source.scope(), self.stamp, file.path);
                 let slot = self.source.images().slots.of(&name);
                 self.hashed = Some(Arc::clone(&slot));
@@ -287,28 +314,33 @@ impl<'a> Pull<'a> {
             Format::DockerArchive => Ok(self.saved(file).await?.config()?.digest),
             Format::Oci => {
                 let index = Request::File(file.path.clone(), Some("index.json".into()));
-                manifest::in_layout(self.text(&index).await?.as_bytes(), file.name.as_deref())
+                manifest::in_layout(
+                    self.request_text(&index).await?.as_bytes(),
+                    file.name.as_deref(),
+                )
             }
         }
     }
 
-    async fn saved(&self, file: &Local) -> Result<manifest::Saved, Failure> {
+    async fn saved(&self, file: &Local) -> Result<manifest::ArchiveImage, Failure> {
         let list = Request::File(file.path.clone(), Some("manifest.json".into()));
-        manifest::in_archive(self.text(&list).await?.as_bytes(), file.name.as_deref())
+        manifest::in_archive(self.request_text(&list).await?.as_bytes(), file.name.as_deref())
     }
 
-    /// Brings what the node lacks of an image that the asker may have.
+    /// Fetches the missing parts of an image that the requester is allowed to use.
     pub async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
         let before = self.record();
-        let known = before.clone().map(|record| record.image).filter(|it| it.digest == digest);
+        let known =
+            before.clone().map(|record| record.image).filter(|image| image.digest == digest);
         let image = match known {
             Some(image) if self.claim(image.keys()).await?.is_empty() => image,
-            _ => self.fetch_anew(digest).await?,
+            _ => self.fetch_missing(digest).await?,
         };
         let Source { reference, asker, .. } = &self.source;
-        let (reference, allowed) = (reference.to_string(), self.grantee(before.as_ref()));
+        let reference = reference.to_string();
+        let allowed = self.grantee(before.as_ref());
         let record = Record { reference, allowed, stamp: self.stamp.clone(), image: image.clone() };
-        // A node that has asked no registry knows no more than it did.
+        // Without contacting the registry, the node has learned no new grant to record.
         let has_asked = !self.source.is_remote() || asker.pull != Policy::Never;
         if before.as_ref() != Some(&record) && has_asked && !self.is_unconfirmed {
             let images = Arc::clone(self.source.images());
@@ -317,7 +349,7 @@ impl<'a> Pull<'a> {
         Ok(image)
     }
 
-    async fn fetch_anew(&mut self, digest: Digest) -> Result<Pulled, Failure> {
+    async fn fetch_missing(&mut self, digest: Digest) -> Result<Pulled, Failure> {
         self.documents.clear();
         let image = match self.source.reference.clone() {
             Reference::File(file) if file.format == Format::Squashfs => {
@@ -334,30 +366,33 @@ impl<'a> Pull<'a> {
                 self.layers(digest, &config, layers).await?
             }
         };
-        self.source.images().store.flush_apart(image.keys());
+        self.source.images().store.flush_in_background(image.keys());
         Ok(image)
     }
 
-    /// The documents on the way to the image for this machine, its configuration and its layers.
+    /// Follows indexes to the manifest for this node's platform. Returns the digests of the nested
+    /// documents on the way, the configuration and the layers.
     async fn manifest(
         &mut self,
         digest: Digest,
     ) -> Result<(Vec<Digest>, Blob, Vec<Blob>), Failure> {
-        let (mut next, mut below) = (Blob::of(digest), Vec::new());
+        let mut next = Blob::of(digest);
+        let mut nested = Vec::new();
         for _ in 0..=INDEXES_MAX {
             match manifest::document(&self.document(&next, Part::Manifest).await?, architecture())?
             {
                 Document::Index(chosen) => next = chosen,
-                Document::Manifest { config, layers } => return Ok((below, config, layers)),
+                Document::Manifest { config, layers } => return Ok((nested, config, layers)),
             }
-            below.push(next.digest);
+            nested.push(next.digest);
         }
         Err(Failure::of_job(format!("the image has more than {INDEXES_MAX} nested indexes")))
     }
 
-    /// Says that these entries are used. Returns those that are not there.
+    /// Marks cache entries as in use. Returns the keys of those that are missing.
     async fn claim(&self, keys: Vec<String>) -> Result<BTreeSet<String>, Failure> {
-        let (store, claims) = (self.source.images().store.clone(), self.claims.clone());
+        let store = self.source.images().store.clone();
+        let claims = self.claims.clone();
         lock(&self.held).extend(keys.iter().cloned());
         blocking(move || {
             if let Some(path) = claims {
@@ -365,27 +400,28 @@ impl<'a> Pull<'a> {
                     OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all((keys.join("\n") + "\n").as_bytes())?;
             }
-            Ok(keys.into_iter().filter(|key| !store.use_now(key)).collect())
+            Ok(keys.into_iter().filter(|key| !store.touch_if_complete(key)).collect())
         })
         .await
     }
 
-    /// A document, from the node's own if it is there.
+    /// Reads a document from the cache, or else fetches and caches it.
     async fn document(&mut self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
-        let (images, key) = (self.source.images(), self.source.key(part, blob.digest));
+        let images = self.source.images();
+        let key = self.source.key(part, blob.digest);
         self.documents.push(key.clone());
         let slot = images.slots.of(&key);
-        let _turn = slot.turn.lock().await;
+        let _fetch_guard = slot.fetch_lock.lock().await;
         self.claim(vec![key.clone()]).await?;
         if let Some(mut file) = images.store.blob(&key) {
             let mut bytes = Vec::new();
             return blocking(move || Ok(file.read_to_end(&mut bytes).map(|_| bytes)?)).await;
         }
-        let mut patience = Patience::new();
+        let mut retries = RetryBudget::new();
         let bytes = loop {
             match self.fetch_document(blob, part).await {
                 Ok(bytes) => break bytes,
-                Err(failure) => patience.after(failure).await?,
+                Err(failure) => retries.wait_or_fail(failure).await?,
             }
         };
         let store = images.store.clone();
@@ -399,9 +435,10 @@ impl<'a> Pull<'a> {
     }
 
     async fn fetch_document(&self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
-        let mut stream = match self.is_first {
-            true => self.source.open_alone(blob, part, 0).await?,
-            false => self.source.open(blob, part, 0).await?,
+        let mut stream = if self.bypass_peers {
+            self.source.open_direct(blob, part, 0).await?
+        } else {
+            self.source.open(blob, part, 0).await?
         };
         let mut bytes = Vec::new();
         while let Some(data) = self.source.next(&mut stream).await? {
@@ -420,7 +457,7 @@ impl<'a> Pull<'a> {
             return Ok(bytes);
         }
         let why = format!("the content of {} does not match its digest", blob.digest);
-        self.source.go_alone(&why);
+        self.source.disable_peers(&why);
         Err(Failure {
             blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
             why,
@@ -433,8 +470,9 @@ impl<'a> Pull<'a> {
         config: &[u8],
         mut blobs: Vec<Blob>,
     ) -> Result<Pulled, Failure> {
-        let (source, config) = (&self.source, manifest::config(config, architecture())?);
-        // overlayfs takes no directory twice; the upper one does all that the lower one did.
+        let source = &self.source;
+        let config = manifest::config(config, architecture())?;
+        // overlayfs rejects duplicate directories. Keep the highest copy, which covers the others.
         let mut seen = BTreeSet::new();
         blobs.reverse();
         blobs.retain(|blob| seen.insert(blob.digest));
@@ -444,56 +482,74 @@ impl<'a> Pull<'a> {
         let sized = blobs.iter().zip(&layers).rev().max_by_key(|(blob, _)| blob.size);
         let largest = sized.map(|(_, key)| key.clone()).unwrap_or_default();
         let missing = self.claim(layers.clone()).await?;
-        let bytes = |all: &[Blob]| all.iter().filter_map(|it| it.size).fold(0, u64::saturating_add);
+        let bytes =
+            |list: &[Blob]| list.iter().filter_map(|blob| blob.size).fold(0, u64::saturating_add);
         let total = bytes(&blobs);
         blobs.retain(|blob| missing.contains(&key(blob)));
-        // The largest first: nothing is done before it is.
+        // Start with the largest layer, which determines when the pull finishes.
         blobs.sort_by_key(|blob| std::cmp::Reverse(blob.size));
         let slot = |blob: &Blob| source.images().slots.of(&key(blob));
         let slots: Vec<_> = blobs.iter().map(slot).collect();
-        // An archive does not say how long its layers are, and is hardly longer than they.
-        let of_file = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
-        let there = total.saturating_sub(bytes(&blobs));
-        self.tally.begin(of_file.filter(|_| total == 0).unwrap_or(total), there, slots.clone());
-        let each = blobs.iter().zip(&slots).map(|(blob, slot)| layer::bring(source, blob, slot));
-        try_join_all(each).await?;
+        // An archive does not list the sizes of its layers, but its own size is a close estimate.
+        let file_size = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
+        let cached = total.saturating_sub(bytes(&blobs));
+        self.progress.begin(
+            file_size.filter(|_| total == 0).unwrap_or(total),
+            cached,
+            slots.clone(),
+        );
+        let fetches =
+            blobs.iter().zip(&slots).map(|(blob, slot)| layer::fetch_layer(source, blob, slot));
+        try_join_all(fetches).await?;
         self.claim(patch_keys(&layers)).await?;
-        let (store, keys) = (source.images().store.clone(), layers.clone());
+        let store = source.images().store.clone();
+        let keys = layers.clone();
         let stack = Some(blocking(move || patch_layers(&store, &keys)).await?);
         let documents = std::mem::take(&mut self.documents);
         Ok(Pulled { digest, layers, documents, config, is_squashed: false, largest, stack })
     }
 
-    /// Has a squashfs unpacked, by its user: no kernel and no root reads what a user has made.
+    /// Unpacks a squashfs as the job's user, so that neither the kernel nor root parses a user's
+    /// file.
     async fn unsquash(&self, file: &Local, digest: Digest) -> Result<Pulled, Failure> {
-        let (images, key) = (self.source.images(), self.source.key(Part::Layer, digest));
+        let images = self.source.images();
+        let key = self.source.key(Part::Layer, digest);
         let slot = images.slots.of(&key);
-        let _turn = slot.turn.lock().await;
+        let _fetch_guard = slot.fetch_lock.lock().await;
         self.claim(vec![key.clone()]).await?;
-        let (store, name) = (images.store.clone(), key.clone());
-        let owner = self.source.asker.identity.as_ref().map(|it| (it.uid, it.gid)).unzip();
-        let begin = move || {
-            // Only under its lock is an entry known to be missing: others may run in it.
+        let store = images.store.clone();
+        let name = key.clone();
+        let owner = self
+            .source
+            .asker
+            .identity
+            .as_ref()
+            .map(|identity| (identity.uid, identity.gid))
+            .unzip();
+        let prepare = move || {
+            // Check under the lock before clearing the entry: other jobs may be running in it.
             let entry = store.take(&name)?;
-            if entry.is_whole() {
+            if entry.is_complete() {
                 return Ok(None);
             }
             let part = entry.clear(false).and_then(|()| entry.part())?;
             std::os::unix::fs::chown(&part, owner.0, owner.1)?;
             Ok(Some((entry, part)))
         };
-        if let Some((entry, part)) = blocking(begin).await? {
+        if let Some((entry, part)) = blocking(prepare).await? {
             let unpacked = self.unsquash_into(file, &part).await;
-            let end = move || match unpacked {
+            let finish = move || match unpacked {
                 Ok(()) => Ok(entry.finish(Some(&part), false)?),
                 Err(failure) => {
                     entry.discard();
                     Err(failure)
                 }
             };
-            blocking(end).await?;
+            blocking(finish).await?;
         }
-        let (layers, documents, config) = (vec![key.clone()], Vec::new(), Config::default());
+        let layers = vec![key.clone()];
+        let documents = Vec::new();
+        let config = Config::default();
         Ok(Pulled {
             digest,
             layers,
@@ -506,18 +562,19 @@ impl<'a> Pull<'a> {
     }
 
     async fn unsquash_into(&self, file: &Local, part: &std::path::Path) -> Result<(), Failure> {
-        let (readers, request) =
-            (&self.source.images().readers, Request::Unsquash(file.path.clone()));
+        let readers = &self.source.images().readers;
+        let request = Request::Unsquash(file.path.clone());
         let mut answer = readers.ask_in(part, self.source.setup().await?, &request).await?;
         while answer.next().await?.is_some() {
             if disk::shortage(part).is_some() {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
         }
-        // Else it would be kept under the digest of another one.
-        match self.text(&Request::Stamp(file.path.clone())).await? == self.stamp {
-            true => Ok(()),
-            false => Err(Failure::of_source("the image file changed while it was being read")),
+        // A file that has changed would be cached under the wrong digest.
+        if self.request_text(&Request::Stamp(file.path.clone())).await? == self.stamp {
+            Ok(())
+        } else {
+            Err(Failure::of_source("the image file changed while it was being read"))
         }
     }
 }
@@ -540,7 +597,8 @@ mod tests {
 
     /// Stores all parts of the image, as if another node of the gang had sent them.
     fn receive(source: &Source<'_>) {
-        let (config, layer) = (Digest([2; 32]), Digest([3; 32]));
+        let config = Digest([2; 32]);
+        let layer = Digest([3; 32]);
         let named = |digest: Digest| json!({"digest": digest.to_string(), "size": 1});
         for (part, digest, content) in [
             (Part::Manifest, MANIFEST, json!({"config": named(config), "layers": [named(layer)]})),
@@ -556,11 +614,12 @@ mod tests {
     #[tokio::test]
     async fn an_image_that_another_node_has_resolved_is_granted_only_to_the_jobs_workspace() {
         let directory = tempfile::tempdir().unwrap();
-        let (paths, program) = (Paths::new(directory.path()), directory.path().join("absent"));
+        let paths = Paths::new(directory.path());
+        let program = directory.path().join("absent");
         let images = Images::new(&paths, program, Settings::default(), Support::none());
-        let mut of_gang = pull(&images, "vision", Policy::Missing);
-        receive(&of_gang.source);
-        of_gang.fetch(MANIFEST).await.unwrap();
+        let mut gang_pull = pull(&images, "vision", Policy::Missing);
+        receive(&gang_pull.source);
+        gang_pull.fetch(MANIFEST).await.unwrap();
         assert_eq!(pull(&images, "vision", Policy::Never).resolve().await.unwrap(), MANIFEST);
         let refused = pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
         assert!(refused.why.contains("image.pull is never"), "{}", refused.why);

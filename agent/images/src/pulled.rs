@@ -10,29 +10,29 @@ pub struct Pulled {
     /// The digest that identifies the image.
     #[n(0)]
     pub digest: Digest,
-    /// The entries of its layers, the lowest first.
+    /// The cache keys of its layers, the lowest first.
     #[n(1)]
     pub(crate) layers: Vec<String>,
-    /// Those of its documents.
+    /// The cache keys of its indexes, manifest and configuration.
     #[n(2)]
     pub(crate) documents: Vec<String>,
-    /// How its programs are run.
+    /// Its runtime configuration.
     #[n(3)]
     pub config: Config,
-    /// Whether it is a squashfs, whose files are those of the job's user.
+    /// Whether it is a squashfs, whose files belong to the job's user.
     #[n(4)]
     pub(crate) is_squashed: bool,
-    /// The entry that has most of its bytes.
+    /// The cache key of its largest layer.
     #[n(5)]
     pub largest: String,
-    /// The entries to mount, the lowest first: the visible layers and their patches. None:
-    /// `layers`.
+    /// The entries to mount, the lowest first: the visible layers and their patches. If `None`,
+    /// `layers` is mounted.
     #[n(6)]
     pub(crate) stack: Option<Vec<String>>,
 }
 
 impl Pulled {
-    /// All of its entries.
+    /// The keys of all its cache entries.
     pub fn keys(&self) -> Vec<String> {
         let patches = self.mounted().iter().filter(|key| !self.layers.contains(key));
         self.documents.iter().chain(&self.layers).chain(patches).cloned().collect()

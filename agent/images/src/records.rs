@@ -1,6 +1,6 @@
-//! What references have named on this node, and for whom: a file for each reference and login. By
-//! them an image that is here starts without a look at its documents, and also while its registry
-//! does not answer.
+//! Records of which image each reference resolved to on this node: one file per reference and
+//! login. With a record, a cached image starts without reading its documents, and even while its
+//! registry is unreachable.
 
 use crate::limits::IMAGE_RECORDS_MAX;
 use crate::pulled::Pulled;
@@ -12,20 +12,21 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::paths::Paths;
 use yard_runtime::digest::{Sha256, hex};
 
-/// All of them.
+/// The directory of records.
 #[derive(Clone, Debug)]
 pub(crate) struct Records(PathBuf);
 
-/// One reference, as one login has got it.
+/// The image that one reference resolved to, for one login.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Record {
-    /// In full.
+    /// The fully qualified reference.
     #[n(0)]
     pub(crate) reference: String,
-    /// The name of the login, or the account that has read the file. Never the login itself.
+    /// The name of the login, or of the account that read the file. Never the credentials
+    /// themselves.
     #[n(1)]
     pub(crate) allowed: String,
-    /// What changes with the file; empty: it is of a registry.
+    /// For an image file: its size, inode and timestamps. Empty for an image from a registry.
     #[n(2)]
     pub(crate) stamp: String,
     #[n(3)]
@@ -55,33 +56,34 @@ impl Records {
         fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path())
     }
 
-    /// Keeps one, in place of the oldest if there are too many.
+    /// Stores a record, and removes the oldest ones if there are too many.
     pub(crate) fn put(&self, record: &Record) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let body = minicbor::to_vec(record).map_err(io::Error::other)?;
         let path = self.path(&record.reference, &record.allowed);
-        // Two jobs may write the same at a time.
-        let new = path.with_extension(format!("{:08x}", rand::random::<u32>()));
-        fs::write(&new, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
-        fs::rename(new, path)?;
+        // Use a unique temporary file, since two jobs may write the same record concurrently.
+        let temporary = path.with_extension(format!("{:08x}", rand::random::<u32>()));
+        fs::write(&temporary, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
+        fs::rename(temporary, path)?;
         let dated = |path: PathBuf| Some((path.metadata().ok()?.modified().ok()?, path));
-        let mut all: Vec<_> = self.files().filter_map(dated).collect();
-        all.sort();
-        for (_, old) in all.iter().rev().skip(IMAGE_RECORDS_MAX) {
+        let mut by_age: Vec<_> = self.files().filter_map(dated).collect();
+        by_age.sort();
+        for (_, old) in by_age.iter().rev().skip(IMAGE_RECORDS_MAX) {
             let _ = fs::remove_file(old);
         }
         Ok(())
     }
 
     pub(crate) fn remove(&self, reference: &str, allowed: &str) {
-        // It may be gone already.
+        // The record may not exist.
         let _ = fs::remove_file(self.path(reference, allowed));
     }
 }
 
-/// It is not flushed: a loss of power may leave anything there.
+/// Reads a record and verifies its checksum. Records are not flushed, so a power loss may corrupt
+/// them.
 fn read(path: &Path) -> Option<Record> {
     let bytes = fs::read(path).ok()?;
-    let (sum, body) = bytes.split_first_chunk::<4>()?;
-    (u32::from_le_bytes(*sum) == crc32fast::hash(body)).then(|| minicbor::decode(body).ok())?
+    let (checksum, body) = bytes.split_first_chunk::<4>()?;
+    (u32::from_le_bytes(*checksum) == crc32fast::hash(body)).then(|| minicbor::decode(body).ok())?
 }

@@ -9,21 +9,22 @@ use yard_runtime::config::Section;
 
 /// Entries of a list.
 const LIST_MAX: usize = 64;
-/// Where Docker and podman are told which authorities a registry has, below its host.
+/// The directories in which Docker and podman keep a registry's CA certificates, in a subdirectory
+/// per host.
 const CERTIFICATES: [&str; 2] = ["/etc/docker/certs.d", "/etc/containers/certs.d"];
-/// Where the Container Device Interface has its files; the later goes over the earlier.
+/// The default directories of CDI specs. The later one takes precedence.
 const CDI: [&str; 2] = ["/etc/cdi", "/run/cdi"];
 
-/// How a node gets images, and their devices.
+/// How a node pulls images, and which devices containers get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Authorities that registries are trusted by, beside those of the machine.
+    /// CA certificates for registries, in addition to the system's.
     pub ca: Option<PathBuf>,
-    /// The proxy for registries; none: as the environment of the agent has it.
+    /// The proxy for registries. If `None`, the agent's environment applies.
     pub proxy: Option<String>,
-    /// Hosts that are reached without it, as in `NO_PROXY`.
+    /// The hosts that bypass the proxy, as in `NO_PROXY`.
     pub no_proxy: Option<String>,
-    /// Registries that are spoken to without TLS.
+    /// The registries that are accessed without TLS.
     pub plain_http: Vec<String>,
     /// Directories with files of the Container Device Interface.
     pub cdi_dirs: Vec<String>,
@@ -61,11 +62,11 @@ impl Settings {
         section.about("Registries to access over plain HTTP, without TLS");
         let plain = section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
         section.about("Directories with Container Device Interface (CDI) specs");
-        let usual = CDI.iter().filter_map(|at| at.parse().ok()).collect();
-        let cdi_dirs = section.list_or::<AbsPath>("cdi_dirs", usual, LIST_MAX, "\"/etc/cdi\"");
+        let defaults = CDI.iter().filter_map(|directory| directory.parse().ok()).collect();
+        let cdi_dirs = section.list_or::<AbsPath>("cdi_dirs", defaults, LIST_MAX, "\"/etc/cdi\"");
         section.about("Additional devices that containers get if the node has them");
-        let usual = Settings::default().devices;
-        let devices = section.list_or("devices", usual, LIST_MAX, "\"/dev/nvidia-fs*\"");
+        let defaults = Settings::default().devices;
+        let devices = section.list_or("devices", defaults, LIST_MAX, "\"/dev/nvidia-fs*\"");
         let helpers = section.named("helpers", LIST_MAX, Helper::read);
         let mut helpers: Vec<Helper> = helpers.into_iter().flatten().collect();
         for (name, value) in [("HTTPS_PROXY", &proxy), ("NO_PROXY", &no_proxy)] {
@@ -84,7 +85,8 @@ impl Settings {
         }
     }
 
-    /// The credential helper for an image and a workspace; without a workspace, one for all.
+    /// The credential helper for an image and a workspace; without a workspace, one that serves
+    /// all.
     #[must_use]
     pub fn helper(&self, image: &Remote, workspace: Option<&str>) -> Option<&Helper> {
         helpers::choose(&self.helpers, image, workspace)
@@ -102,11 +104,13 @@ impl Settings {
         devices::matching(&self.devices, Path::new("/dev"), has_gpus)
     }
 
-    /// The texts of the authorities that a registry is trusted by. Blocks.
+    /// The additional CA certificates for a registry, as PEM texts. Blocks.
     pub(crate) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
-        let listed = CERTIFICATES.iter().flat_map(|at| Path::new(at).join(host).read_dir());
+        let listed =
+            CERTIFICATES.iter().flat_map(|directory| Path::new(directory).join(host).read_dir());
         let files = listed.flatten().flatten().map(|entry| entry.path());
-        let files = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));
+        let files =
+            files.filter(|path| path.extension().is_some_and(|extension| extension == "crt"));
         let read = |path: PathBuf| {
             std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
         };
@@ -121,6 +125,6 @@ impl std::str::FromStr for Host {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Host, &'static str> {
-        registry_host(text.trim()).map(Host).map_err(|bad| bad.message)
+        registry_host(text.trim()).map(Host).map_err(|error| error.message)
     }
 }

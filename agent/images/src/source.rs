@@ -1,7 +1,7 @@
-//! Where the bytes of an image come from: another node of the gang, a registry, a file.
+//! The sources of an image's bytes: another node of the gang, a registry, or a file.
 
 use crate::manifest::Blob;
-use crate::reader::{Access, Answer, OnVolume, Request, Setup};
+use crate::reader::{Answer, OnVolume, RegistryAccess, Request, Setup};
 use crate::{Blame, Failure, Images, Login, blocking, store};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -20,30 +20,33 @@ use yard_runtime::backoff::Backoff;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::images::source";
 
-/// Whom a reader becomes that speaks to a registry: `nobody`, and no user of a job.
+/// The uid and gid of a registry reader: `nobody`, rather than any job's user.
 const NOBODY: u32 = 65_534;
-/// How long another node may say nothing; it says something each second.
-const NODE_SILENCE: Duration = Duration::from_secs(10);
-/// Tries in a row that may bring nothing, and the pauses between them in milliseconds. Later ones
-/// are those of the job's `retry`.
-const TRIES: (u32, u64, u64) = (5, 200, 3_000);
+/// How long to wait for a peer's next message. A peer sends at least one per second.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many consecutive tries may fail without progress. After that, the job's `retry` applies.
+const TRIES_MAX: u32 = 5;
+/// The shortest pause between tries.
+const BACKOFF_MIN_MS: u64 = 200;
+/// The longest pause between tries.
+const BACKOFF_MAX_MS: u64 = 3_000;
 
-/// Who wants an image.
+/// The requester of an image: its identity, credentials and pull policy.
 pub struct Asker<'a> {
-    /// Names the login, or the account, among the records of the node.
+    /// The name of the login or the account in the node's records.
     pub name: String,
-    /// Names the job's workspace among those records, if the job has no credentials of its own.
+    /// The name of the job's workspace in those records, if the job has no credentials of its own.
     /// Another node may then have used a credential helper, which serves only that workspace.
     pub workspace: Option<String>,
-    /// Gets the login. It is awaited only if the registry is asked.
+    /// Fetches the credentials. It is called only if the registry is contacted.
     pub login: Box<dyn Fn() -> BoxFuture<'a, Result<Option<Login>, Failure>> + Send + Sync + 'a>,
-    /// As whom files are read; none: as the agent.
+    /// The user who reads image files. If `None`, the agent's user.
     pub identity: Option<Identity>,
-    /// Where its file lies, if not on the node.
+    /// The volume that holds the image file, if the file is on one.
     pub volume: Option<OnVolume>,
     /// When the registry is contacted.
     pub pull: Pull,
-    /// The node that is asked before the registry.
+    /// The peer to download from before falling back to the registry.
     pub parent: Option<Parent>,
 }
 
@@ -81,46 +84,46 @@ pub type BlobStream =
 pub struct BlobPiece {
     /// The next bytes; empty in a keepalive.
     pub data: Bytes,
-    /// The size of the whole blob; 0: not known yet.
+    /// The size of the whole blob; 0 if it is not known yet.
     pub size_bytes: u64,
 }
 
-/// The source of one image, for one who wants it.
+/// The source of one image, for one requester.
 pub(crate) struct Source<'a> {
     images: &'a Arc<Images>,
     pub(crate) reference: Reference,
     pub(crate) asker: Asker<'a>,
     setup: OnceCell<Setup>,
-    /// Whether the parent has failed, and is asked no more.
-    is_alone: AtomicBool,
+    /// Whether peer downloads are off, because there is no parent or it has failed.
+    peers_disabled: AtomicBool,
 }
 
-/// What some bytes are to an image.
+/// The role of a blob in an image.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Or an index.
+    /// A manifest or an index.
     Manifest,
     Config,
     Layer,
 }
 
-/// Bytes that come.
+/// An open blob: from a peer, with its size once that is known, or from a reader process.
 pub(crate) enum Stream {
     Node(BlobStream, Option<u64>),
     Reader(Box<Answer>),
 }
 
-/// Counts tries that have brought nothing.
-pub(crate) struct Patience(Backoff);
+/// A limited number of retries, with backoff.
+pub(crate) struct RetryBudget(Backoff);
 
-impl Patience {
-    pub(crate) fn new() -> Patience {
-        Patience(Backoff::new(TRIES.1, TRIES.2))
+impl RetryBudget {
+    pub(crate) fn new() -> RetryBudget {
+        RetryBudget(Backoff::new(BACKOFF_MIN_MS, BACKOFF_MAX_MS))
     }
 
-    /// Waits for the next try, if there is one after this failure.
-    pub(crate) async fn after(&mut self, failure: Failure) -> Result<(), Failure> {
-        if failure.blame != Blame::Source || self.0.tries() + 1 >= TRIES.0 {
+    /// Waits before the next try. Returns the failure if it is permanent, or no tries remain.
+    pub(crate) async fn wait_or_fail(&mut self, failure: Failure) -> Result<(), Failure> {
+        if failure.blame != Blame::Source || self.0.tries() + 1 >= TRIES_MAX {
             return Err(failure);
         }
         sleep(self.0.next(rand::random())).await;
@@ -128,28 +131,28 @@ impl Patience {
     }
 }
 
-/// A reader of files as somebody.
+/// The setup of a reader that reads files as this user.
 pub(crate) fn as_user(identity: Option<&Identity>) -> Setup {
-    let identity = identity.map(|it| (it.uid, it.gid, it.groups.clone()));
+    let identity = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
     Setup { identity, registry: None, volume: None }
 }
 
 impl<'a> Source<'a> {
     pub(crate) fn new(images: &'a Arc<Images>, reference: Reference, asker: Asker<'a>) -> Self {
-        let is_alone = AtomicBool::new(asker.parent.is_none() || !is_remote(&reference));
-        Source { images, reference, asker, setup: OnceCell::new(), is_alone }
+        let peers_disabled = AtomicBool::new(asker.parent.is_none() || !is_remote(&reference));
+        Source { images, reference, asker, setup: OnceCell::new(), peers_disabled }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
         self.images
     }
 
-    /// Whether it is a registry.
+    /// Whether the source is a registry.
     pub(crate) fn is_remote(&self) -> bool {
         is_remote(&self.reference)
     }
 
-    /// Where it comes from: the registry, or the account that reads it.
+    /// The scope of its cache keys: the registry's host, or the account that reads the file.
     pub(crate) fn scope(&self) -> &str {
         match &self.reference {
             Reference::Registry(remote) => &remote.host,
@@ -157,8 +160,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The entry for some bytes of it. An image that calls a layer its configuration must not leave
-    /// that layer whole for others, without its files.
+    /// The cache key of a blob. Documents and layers have distinct keys: otherwise an image that
+    /// names a layer as its configuration would mark that layer complete, without its files.
     pub(crate) fn key(&self, part: Part, digest: Digest) -> String {
         match part {
             Part::Layer => store::key(self.scope(), digest),
@@ -166,7 +169,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Who its readers are.
+    /// The setup of this source's readers, computed on first use.
     pub(crate) async fn setup(&self) -> Result<&Setup, Failure> {
         let make = async || {
             let Reference::Registry(remote) = &self.reference else {
@@ -179,12 +182,13 @@ impl<'a> Source<'a> {
                 return Err(Failure::of_job(why));
             }
             let login = (self.asker.login)().await?;
-            let (settings, host) = (self.images().settings.clone(), remote.host.clone());
+            let settings = self.images().settings.clone();
+            let host = remote.host.clone();
             let access = move || {
                 let authorities = settings.authorities(&host).map_err(Failure::of_node)?;
-                let (is_plain, proxy) =
-                    (settings.plain_http.contains(&host), (settings.proxy, settings.no_proxy));
-                Ok(Access { host, login, authorities, proxy, is_plain })
+                let is_plain = settings.plain_http.contains(&host);
+                let proxy = (settings.proxy, settings.no_proxy);
+                Ok(RegistryAccess { host, login, authorities, proxy, is_plain })
             };
             let identity = nix::unistd::geteuid().is_root().then(|| (NOBODY, NOBODY, Vec::new()));
             Ok(Setup { identity, registry: Some(blocking(access).await?), volume: None })
@@ -192,12 +196,13 @@ impl<'a> Source<'a> {
         self.setup.get_or_try_init(make).await
     }
 
-    /// Asks a reader.
+    /// Sends a request to a reader.
     pub(crate) async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
         self.images().readers.ask(self.setup().await?, request).await
     }
 
-    /// A blob from an offset on, which is 0 for files and manifests.
+    /// Opens a blob at `offset`, from the parent if possible. The offset is 0 for files and
+    /// manifests.
     pub(crate) async fn open(
         &self,
         blob: &Blob,
@@ -207,14 +212,14 @@ impl<'a> Source<'a> {
         if let Some(parent) = self.parent() {
             match parent(self.key(part, blob.digest), offset).await {
                 Ok(pieces) => return Ok(Stream::Node(pieces, None)),
-                Err(why) => self.go_alone(&why),
+                Err(why) => self.disable_peers(&why),
             }
         }
-        self.open_alone(blob, part, offset).await
+        self.open_direct(blob, part, offset).await
     }
 
-    /// The same, from no other node.
-    pub(crate) async fn open_alone(
+    /// Like [`Source::open`], but never from another node.
+    pub(crate) async fn open_direct(
         &self,
         blob: &Blob,
         part: Part,
@@ -222,26 +227,29 @@ impl<'a> Source<'a> {
     ) -> Result<Stream, Failure> {
         let digest = blob.digest.to_string();
         let request = match &self.reference {
-            Reference::Registry(at) if part == Part::Manifest => {
-                Request::Manifest(at.repository.clone(), digest)
+            Reference::Registry(remote) if part == Part::Manifest => {
+                Request::Manifest(remote.repository.clone(), digest)
             }
-            Reference::Registry(at) => Request::Blob(at.repository.clone(), digest, offset),
+            Reference::Registry(remote) => Request::Blob(remote.repository.clone(), digest, offset),
             Reference::File(file) => {
-                let usual = || format!("blobs/sha256/{}", blob.digest.hex());
-                Request::File(file.path.clone(), Some(blob.member.clone().unwrap_or_else(usual)))
+                let layout_path = || format!("blobs/sha256/{}", blob.digest.hex());
+                Request::File(
+                    file.path.clone(),
+                    Some(blob.member.clone().unwrap_or_else(layout_path)),
+                )
             }
         };
         Ok(Stream::Reader(Box::new(self.ask(&request).await?)))
     }
 
-    /// The node that is asked first; none: there is none, or it has failed.
+    /// The peer to download from, unless there is none or it has failed.
     pub(crate) fn parent(&self) -> Option<&Parent> {
-        self.asker.parent.as_ref().filter(|_| !self.is_alone.load(Ordering::Relaxed))
+        self.asker.parent.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
     }
 
-    /// From now on all comes from the registry.
-    pub(crate) fn go_alone(&self, why: &str) {
-        if !self.is_alone.swap(true, Ordering::Relaxed) {
+    /// Disables peer downloads, so that all remaining blobs come from the registry.
+    pub(crate) fn disable_peers(&self, why: &str) {
+        if !self.peers_disabled.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 target: LOG_TARGET,
                 image = %self.reference,
@@ -251,16 +259,16 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The next bytes of a stream, which may be none at all; none: that was all.
+    /// The next bytes of a stream, which are empty for a keepalive. Returns `None` at its end.
     pub(crate) async fn next(&self, stream: &mut Stream) -> Result<Option<Bytes>, Failure> {
         match stream {
             Stream::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
             Stream::Node(pieces, size) => {
-                let piece = timeout(NODE_SILENCE, pieces.next()).await;
+                let piece = timeout(PEER_TIMEOUT, pieces.next()).await;
                 let piece =
                     piece.map_err(|_| "timed out waiting for data from the peer node".to_string());
                 let piece = piece.and_then(Option::transpose);
-                let piece = piece.inspect_err(|why| self.go_alone(why));
+                let piece = piece.inspect_err(|why| self.disable_peers(why));
                 Ok(piece.map_err(Failure::of_source)?.map(|piece| {
                     *size = Some(piece.size_bytes).filter(|bytes| *bytes > 0).or(*size);
                     piece.data
@@ -271,7 +279,7 @@ impl<'a> Source<'a> {
 }
 
 impl Stream {
-    /// The bytes of the whole, once the first have come, if they are told.
+    /// The total size, if the source has reported it. It arrives with the first bytes.
     pub(crate) fn size(&self) -> Option<u64> {
         match self {
             Stream::Node(_, size) => *size,

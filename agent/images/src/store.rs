@@ -1,17 +1,17 @@
-//! Layers and documents on the disk of the node: entries of `yard_agent_base::cache`, whose keeper
-//! removes those that were used longest ago.
+//! The on-disk store of layers and documents. Each is an entry of `yard_agent_base::cache`, which
+//! evicts the least recently used ones.
 //!
 //! ```text
-//! cache/images/0/<key>/   root's alone: layers have programs that are setuid
-//!   blob                  the bytes as they came; other nodes read them. In part: it goes on there
-//!   part-<random>/        what is being unpacked
-//!   root/                 a layer as overlayfs reads it
-//!   gaps                  what that layer needs from those below it, see `unpack`
-//!   whole                 made last; its time is that of the last use
+//! cache/images/0/<key>/   accessible only to root, since layers contain setuid programs
+//!   blob                  the downloaded bytes, served to other nodes; resumed if partial
+//!   part-<random>/        a layer that is being unpacked
+//!   root/                 the unpacked layer, in the format of overlayfs
+//!   gaps                  the layer's dependencies on lower layers, see `unpack`
+//!   whole                 the completion marker, written last; its mtime is the last use
 //! ```
 //!
-//! No job waits for a flush: `whole` names the boot until all is on the disk, and counts in no
-//! other one.
+//! No job waits for a flush. Until an entry is flushed, its marker contains the boot id, and is
+//! valid only during that boot.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
@@ -27,12 +27,12 @@ use yard_common::image::Digest;
 use yard_runtime::digest::{Sha256, hex};
 
 const BLOB: &str = "blob";
-/// The files of a layer, in its entry.
+/// The directory of the unpacked layer, within its entry.
 pub(crate) const ROOT: &str = "root";
-/// In `whole`, once a loss of power takes nothing.
+/// The contents of the marker once the entry would survive a power loss.
 const FLUSHED: &str = "flushed";
 
-/// All entries.
+/// The node's store of layers and documents.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     directory: PathBuf,
@@ -40,7 +40,7 @@ pub(crate) struct Store {
     marking: Arc<Mutex<()>>,
 }
 
-/// An entry that nobody else fills or removes while this lives.
+/// A locked entry, which no other thread or process can fill or remove.
 #[derive(Debug)]
 pub(crate) struct Entry {
     path: PathBuf,
@@ -48,7 +48,7 @@ pub(crate) struct Entry {
     lock: File,
 }
 
-/// The name of the entry for some bytes. `scope`: where they come from.
+/// The cache key of a blob. `scope` identifies its source.
 pub(crate) fn key(scope: &str, digest: Digest) -> String {
     let mut hash = Sha256::default();
     hash.update(&digest.0);
@@ -56,14 +56,14 @@ pub(crate) fn key(scope: &str, digest: Digest) -> String {
     hex(&hash.finish())
 }
 
-/// Where all entries are.
+/// The directory that contains all entries.
 pub(crate) fn directory(paths: &Paths) -> PathBuf {
     paths.cache().join(Kind::Images.name()).join("0")
 }
 
 impl Store {
     pub(crate) fn new(paths: &Paths) -> Store {
-        // An agent that cannot read it does not start.
+        // The fallback is unused in practice: an agent that cannot read the boot id does not start.
         let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
         Store { directory: directory(paths), boot, marking: Arc::default() }
     }
@@ -72,36 +72,38 @@ impl Store {
         self.directory.join(key)
     }
 
-    /// Whether an entry is whole.
+    /// Whether an entry is complete.
     pub(crate) fn has(&self, key: &str) -> bool {
-        whole(&self.path(key), &self.boot).is_some()
+        valid_marker(&self.path(key), &self.boot).is_some()
     }
 
-    /// The same for one that is used now. If an assignment has named it before, it stays.
-    pub(crate) fn use_now(&self, key: &str) -> bool {
+    /// Whether an entry is complete, and if so records its use. An entry that an assignment claimed
+    /// before this call is not evicted.
+    pub(crate) fn touch_if_complete(&self, key: &str) -> bool {
         let path = self.path(key);
-        // Whoever removes it holds the lock, and has looked who names it.
+        // Eviction holds this lock exclusively, and checks the claims while it does.
         let Ok(lock) = File::open(&path) else { return false };
-        let whole = lock.try_lock_shared().ok().and_then(|()| whole(&path, &self.boot));
-        whole.is_some_and(|whole| whole.set_modified(SystemTime::now()).is_ok())
+        let marker = lock.try_lock_shared().ok().and_then(|()| valid_marker(&path, &self.boot));
+        marker.is_some_and(|marker| marker.set_modified(SystemTime::now()).is_ok())
     }
 
-    /// When an entry was used last.
+    /// When an entry was last used.
     pub(crate) fn used(&self, key: &str) -> Option<SystemTime> {
         self.path(key).join(WHOLE).metadata().ok()?.modified().ok()
     }
 
-    /// The bytes of an entry that is whole, as they came.
+    /// Opens the downloaded blob of a complete entry.
     pub(crate) fn blob(&self, key: &str) -> Option<File> {
         self.has(key).then(|| File::open(self.path(key).join(BLOB)).ok())?
     }
 
-    /// Takes an entry, and makes it if it is not there. Waits for whoever has it.
+    /// Locks an entry, and creates it if necessary. Blocks while the entry is locked elsewhere.
     pub(crate) fn take(&self, key: &str) -> io::Result<Entry> {
-        let (path, mut builder) = (self.path(key), DirBuilder::new());
-        // Others pass through the cache, to what is theirs.
-        let above = self.directory.parent().unwrap_or(&self.directory);
-        builder.recursive(true).mode(0o711).create(above)?;
+        let path = self.path(key);
+        let mut builder = DirBuilder::new();
+        // Other users must be able to traverse the cache to reach their own entries.
+        let parent = self.directory.parent().unwrap_or(&self.directory);
+        builder.recursive(true).mode(0o711).create(parent)?;
         loop {
             builder.mode(0o700).create(&path)?;
             let lock = match File::open(&path) {
@@ -109,42 +111,43 @@ impl Store {
                 lock => lock?,
             };
             lock.lock()?;
-            // The keeper may have removed it while this waited.
-            let own = lock.metadata()?.ino();
-            if path.metadata().is_ok_and(|now| now.ino() == own) {
+            // The entry may have been evicted while this thread waited for the lock.
+            let locked_inode = lock.metadata()?.ino();
+            if path.metadata().is_ok_and(|current| current.ino() == locked_inode) {
                 return Ok(Entry { path, boot: self.boot.clone(), lock });
             }
         }
     }
 }
 
-/// The mark of an entry, if it counts.
-fn whole(entry: &Path, boot: &str) -> Option<File> {
-    let (mut file, mut text) = (File::open(entry.join(WHOLE)).ok()?, String::new());
+/// Opens the completion marker of an entry, if it is valid in this boot.
+fn valid_marker(entry: &Path, boot: &str) -> Option<File> {
+    let mut file = File::open(entry.join(WHOLE)).ok()?;
+    let mut text = String::new();
     file.read_to_string(&mut text).ok()?;
     (text == FLUSHED || text == boot).then_some(file)
 }
 
-/// Makes the mark of an entry, all at once.
-fn mark(entry: &Path, text: &str) -> io::Result<()> {
-    let new = entry.join(WHOLE).with_extension("new");
-    fs::write(&new, text)?;
-    fs::rename(new, entry.join(WHOLE))
+/// Writes the completion marker of an entry atomically.
+fn write_marker(entry: &Path, text: &str) -> io::Result<()> {
+    let temporary = entry.join(WHOLE).with_extension("new");
+    fs::write(&temporary, text)?;
+    fs::rename(temporary, entry.join(WHOLE))
 }
 
 impl Entry {
-    pub(crate) fn is_whole(&self) -> bool {
-        whole(&self.path, &self.boot).is_some()
+    pub(crate) fn is_complete(&self) -> bool {
+        valid_marker(&self.path, &self.boot).is_some()
     }
 
-    /// Removes what there is of it, but for the bytes that have come if these are to stay.
+    /// Removes the contents of the entry, except for the downloaded blob if `keeps_blob` is set.
     pub(crate) fn clear(&self, keeps_blob: bool) -> io::Result<()> {
-        // First: nothing is taken for whole that is not.
+        // Remove the marker first, so that a partly cleared entry never looks complete.
         let _ = fs::remove_file(self.path.join(WHOLE));
-        for found in fs::read_dir(&self.path)? {
-            let found = found?;
-            if !(keeps_blob && found.file_name() == BLOB)
-                && let Removed::Refused(why) = remove(&found.path(), &mut || true)
+        for child in fs::read_dir(&self.path)? {
+            let child = child?;
+            if !(keeps_blob && child.file_name() == BLOB)
+                && let Removed::Refused(why) = remove(&child.path(), &mut || true)
             {
                 return Err(io::Error::other(why));
             }
@@ -152,70 +155,75 @@ impl Entry {
         Ok(())
     }
 
-    /// Removes it, with its directory.
+    /// Removes the entry with its directory.
     pub(crate) fn discard(&self) {
-        // What stays goes with the keeper's next look for room.
+        // Any leftovers are removed by the cache's next eviction pass.
         let _ = self.clear(false).and_then(|()| fs::remove_dir(&self.path));
     }
 
-    /// Opens the bytes that have come.
+    /// Opens or creates the file for the downloaded blob.
     pub(crate) fn blob(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).mode(0o600).open(self.path.join(BLOB))
     }
 
-    /// Makes a directory to unpack into. What an agent has started that was killed may still write
-    /// into another one.
+    /// Creates a directory to unpack into. Its name is unique, because a child process of a killed
+    /// agent may still be writing to an earlier one.
     pub(crate) fn part(&self) -> io::Result<PathBuf> {
         let path = self.path.join(format!("part-{:016x}", rand::random::<u64>()));
         fs::create_dir(&path).map(|()| path)
     }
 
-    /// All of it is there: in this directory, if it is a layer.
+    /// Marks the entry complete and unlocks it. For a layer, `part` is the unpacked directory.
     pub(crate) fn finish(&self, part: Option<&Path>, keeps_blob: bool) -> io::Result<()> {
         part.map_or(Ok(()), |part| fs::rename(part, self.path.join(ROOT)))?;
         if !keeps_blob {
             let _ = fs::remove_file(self.path.join(BLOB));
         }
-        mark(&self.path, &self.boot)?;
+        write_marker(&self.path, &self.boot)?;
         self.lock.unlock()
     }
 }
 
 impl Store {
-    /// Keeps a flush from marking entries: one that it marks looks used, and would not be removed.
+    /// Blocks flushes from rewriting markers. An entry whose marker is being rewritten appears to
+    /// be in use, and would not be removed.
     pub(crate) fn marking(&self) -> MutexGuard<'_, ()> {
         self.marking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Flushes on a thread that nobody waits for, not even the end of the agent. What fails is
-    /// fetched again after a boot.
-    pub(crate) fn flush_apart(&self, keys: Vec<String>) {
+    /// Flushes entries on a detached thread, which does not delay the agent's exit. If the flush
+    /// fails, the entries are fetched again after a reboot.
+    pub(crate) fn flush_in_background(&self, keys: Vec<String>) {
         let store = self.clone();
         let _ = std::thread::Builder::new().spawn(move || store.flush(&keys));
     }
 
-    /// The names of all entries.
+    /// The keys of all entries.
     pub(crate) fn keys(&self) -> Vec<String> {
-        let all = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        all.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
-    /// Makes entries outlast a loss of power. Takes as long as the disk does.
+    /// Makes entries durable. Blocks until the whole file system is synced.
     fn flush(&self, keys: &[String]) -> io::Result<()> {
-        let is_due = |key: &&String| {
+        let is_unflushed = |key: &&String| {
             fs::read_to_string(self.path(key).join(WHOLE)).is_ok_and(|text| text == self.boot)
         };
-        let due = keys.iter().filter(is_due).map(|key| Ok((key, File::open(self.path(key))?)));
-        let due: Vec<(&String, File)> = due.collect::<io::Result<_>>()?;
-        let Some((_, first)) = due.first() else { return Ok(()) };
+        let unflushed =
+            keys.iter().filter(is_unflushed).map(|key| Ok((key, File::open(self.path(key))?)));
+        let unflushed: Vec<(&String, File)> = unflushed.collect::<io::Result<_>>()?;
+        let Some((_, first)) = unflushed.first() else { return Ok(()) };
         nix::unistd::syncfs(first)?;
         let _marking = self.marking();
-        for (key, entry) in due {
-            // One that was removed and made anew meanwhile is another one.
-            let (path, own) = (self.path(key), entry.metadata()?.ino());
-            if entry.try_lock_shared().is_ok() && path.metadata().is_ok_and(|it| it.ino() == own) {
-                mark(&path, FLUSHED)?;
+        for (key, entry) in unflushed {
+            // Skip an entry that was removed and re-created in the meantime.
+            let path = self.path(key);
+            let flushed_inode = entry.metadata()?.ino();
+            if entry.try_lock_shared().is_ok()
+                && path.metadata().is_ok_and(|metadata| metadata.ino() == flushed_inode)
+            {
+                write_marker(&path, FLUSHED)?;
             }
         }
         Ok(())
@@ -227,20 +235,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_flushed_counts_in_its_own_boot_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::new(&Paths::new(folder.path()));
+    fn an_unflushed_entry_is_valid_only_in_its_own_boot() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::new(&Paths::new(directory.path()));
         let later = Store { boot: "another".into(), ..store.clone() };
         let keys = [key("a", Digest([1; 32])), key("b", Digest([1; 32]))];
         for key in &keys {
             let entry = store.take(key).unwrap();
-            assert!(!entry.is_whole());
+            assert!(!entry.is_complete());
             entry.finish(Some(&entry.part().unwrap()), true).unwrap();
         }
         store.flush(&keys[..1]).unwrap();
-        assert!(store.use_now(&keys[0]) && store.use_now(&keys[1]));
-        assert!(later.use_now(&keys[0]) && !later.use_now(&keys[1]));
+        assert!(store.touch_if_complete(&keys[0]) && store.touch_if_complete(&keys[1]));
+        assert!(later.touch_if_complete(&keys[0]) && !later.touch_if_complete(&keys[1]));
         store.flush(&store.keys()).unwrap();
-        assert!(later.use_now(&keys[1]));
+        assert!(later.touch_if_complete(&keys[1]));
     }
 }

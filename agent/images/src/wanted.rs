@@ -1,5 +1,5 @@
-//! The images that the pool wants the node to have. They are written down, since the keeper of the
-//! cache begins before a new agent has heard of them.
+//! The images that the pool wants preloaded on the node. The list is saved to disk, because cache
+//! eviction starts before a restarted agent has received it again.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,29 +10,30 @@ use yard_common::image::Reference;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::images::wanted";
 
-/// Their references.
+/// The references of the images to preload.
 #[derive(Debug)]
 pub(crate) struct PreloadList {
     file: PathBuf,
-    /// What the agent before this one has heard.
-    before: Vec<String>,
-    /// None: this one has heard nothing yet.
-    heard: watch::Sender<Option<Vec<String>>>,
+    /// The list that the previous agent saved.
+    saved: Vec<String>,
+    /// The list that this agent has received, if any.
+    received: watch::Sender<Option<Vec<String>>>,
 }
 
 impl PreloadList {
     pub(crate) fn new(paths: &Paths) -> PreloadList {
         let file = paths.images().join("wanted");
         let text = fs::read_to_string(&file).unwrap_or_default();
-        let before = text.lines().map(String::from).collect();
-        PreloadList { file, before, heard: watch::Sender::default() }
+        let saved = text.lines().map(String::from).collect();
+        PreloadList { file, saved, received: watch::Sender::default() }
     }
 
-    /// These, and no others.
+    /// Replaces the list.
     pub(crate) fn set(&self, references: Vec<String>) {
-        if self.now() != references {
-            let made = self.file.parent().map_or(Ok(()), fs::create_dir_all);
-            if let Err(error) = made.and_then(|()| fs::write(&self.file, references.join("\n"))) {
+        if self.current() != references {
+            let created = self.file.parent().map_or(Ok(()), fs::create_dir_all);
+            if let Err(error) = created.and_then(|()| fs::write(&self.file, references.join("\n")))
+            {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %error,
@@ -41,21 +42,21 @@ impl PreloadList {
             }
         }
         let references = Some(references);
-        self.heard.send_if_modified(|known| std::mem::replace(known, references) != *known);
+        self.received.send_if_modified(|known| std::mem::replace(known, references) != *known);
     }
 
-    /// Follows what is heard.
+    /// Subscribes to the received list.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
-        self.heard.subscribe()
+        self.received.subscribe()
     }
 
-    fn now(&self) -> Vec<String> {
-        self.heard.borrow().as_ref().unwrap_or(&self.before).clone()
+    fn current(&self) -> Vec<String> {
+        self.received.borrow().as_ref().unwrap_or(&self.saved).clone()
     }
 
-    /// In full, as records have them.
+    /// The fully qualified references, in the form that records use.
     pub(crate) fn references(&self) -> Vec<String> {
         let full = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
-        self.now().into_iter().filter_map(full).collect()
+        self.current().into_iter().filter_map(full).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Advice for a registry whose TLS certificate is rejected.
 
-/// What is wrong with a certificate, and the fix. `cause` is the message of rustls: `oci-client`
-/// keeps no more of the error, and accepts no other verifier.
+/// Explains why a certificate was rejected, and the fix. `cause` is the message of rustls:
+/// `oci-client` keeps nothing else of the error, and accepts no other verifier.
 pub(super) fn advice(host: &str, cause: &str) -> String {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let kind = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
@@ -38,17 +38,18 @@ mod tests {
 
     #[test]
     fn images_ca_is_suggested_only_where_it_helps() {
-        let of =
+        let advice_for =
             |error| advice("r.example:5000", &rustls::Error::InvalidCertificate(error).to_string());
-        assert!(of(CertificateError::UnknownIssuer).contains("add its CA"));
-        let (time, expected) = (UnixTime::now(), ServerName::try_from("r.example").unwrap());
+        assert!(advice_for(CertificateError::UnknownIssuer).contains("add its CA"));
+        let time = UnixTime::now();
+        let expected = ServerName::try_from("r.example").unwrap();
         let presented = Vec::new();
         for (error, fix) in [
             (CertificateError::ExpiredContext { time, not_after: time }, "clock"),
             (CertificateError::NotValidYetContext { time, not_before: time }, "clock"),
             (CertificateError::NotValidForNameContext { expected, presented }, "subjectAltName"),
         ] {
-            let advice = of(error);
+            let advice = advice_for(error);
             assert!(advice.contains(fix) && !advice.contains("images.ca"), "{advice}");
         }
     }

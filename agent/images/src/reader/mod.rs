@@ -1,12 +1,12 @@
-//! Readers: processes that speak to one registry as one login, or read files as one account.
+//! Readers: helper processes that access one registry with one login, or read files as one account.
 //!
-//! Whoever submits a job chooses the registry, and so what comes from there. A reader has no
-//! rights, little memory, and is kept from the addresses that jobs are kept from; if it hangs or
-//! dies, the agent goes on. One that has done its work is kept for a moment, with its connection
-//! and its token.
+//! The user who submits a job chooses the registry, and so controls its responses. A reader
+//! therefore has no privileges and little memory, and cannot reach the addresses that are blocked
+//! for jobs. If it hangs or dies, the agent keeps running. An idle reader is kept briefly, so that
+//! its connection and token can be reused.
 //!
-//! The agent sends a [`Setup`], then one [`Request`] after the other. Each is answered with a
-//! stream of bytes.
+//! The agent sends a [`Setup`], and then one [`Request`] at a time. Each is answered with a stream
+//! of bytes.
 
 mod certificates;
 mod files;
@@ -33,18 +33,20 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::cgroup::{GroupLimits, Support};
 use yard_agent_base::wire::frame;
 
-/// The control group of all readers.
-const GROUP: &str = "images";
-/// How long one may say nothing.
-const SILENCE: Duration = Duration::from_secs(60);
-/// How long one is kept that has nothing to do, and how many of them.
-const IDLE: (Duration, usize) = (Duration::from_secs(20), 8);
-/// Bytes of a stream in one message.
+/// The cgroup of all readers.
+const CGROUP: &str = "images";
+/// How long the agent waits for a reader's next message.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an idle reader is kept.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How many idle readers are kept.
+const IDLE_READERS_MAX: usize = 8;
+/// The number of stream bytes in one message.
 const PIECE_BYTES: usize = 256 * 1024;
-/// Bytes of a message: a piece, or the authorities of a machine.
+/// The size limit of a message, which holds one piece or the node's CA certificates.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// What a reader gets of the agent's environment: its proxies and its authorities.
-const VARIABLES: [&str; 8] = [
+/// The agent's variables that a registry reader inherits: proxies and CA certificates.
+const INHERITED_VARIABLES: [&str; 8] = [
     "HTTPS_PROXY",
     "https_proxy",
     "HTTP_PROXY",
@@ -55,102 +57,103 @@ const VARIABLES: [&str; 8] = [
     "SSL_CERT_DIR",
 ];
 
-/// Who a reader is.
+/// The identity and the source of a reader.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Setup {
-    /// User, group and all groups; none: it stays who the agent is.
+    /// The uid, gid and all groups to switch to. If `None`, the reader keeps the agent's identity.
     #[n(0)]
     pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
-    /// None: it reads files.
+    /// The registry to access. If `None`, the reader reads files.
     #[n(1)]
-    pub(crate) registry: Option<Access>,
-    /// None: its files are the node's own.
+    pub(crate) registry: Option<RegistryAccess>,
+    /// The volume that holds the files. If `None`, they are on the node's own file system.
     #[n(2)]
     pub(crate) volume: Option<OnVolume>,
 }
 
-/// A volume that a job finds its file on. The node has it elsewhere.
+/// The volume that holds a job's image file. The node mounts it at another path than the job sees.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OnVolume {
-    /// Where the job finds it.
+    /// The path at which the job sees the volume.
     #[n(0)]
     pub target: String,
-    /// Where it is mounted, which the user need have no way to; none: it is a directory of the
-    /// node.
+    /// The mount point on the node, which the user may be unable to reach by its path. `None` if
+    /// the volume is a directory of the node.
     #[n(1)]
     pub mount: Option<String>,
-    /// What is at the target: below the mount, or on the node.
+    /// The path that corresponds to `target`: below `mount`, or else on the node.
     #[n(2)]
     pub path: String,
 }
 
-/// The way to a registry.
+/// The settings for connecting to a registry.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Access {
+pub(crate) struct RegistryAccess {
     #[n(0)]
     pub(crate) host: String,
     #[n(1)]
     pub(crate) login: Option<Login>,
-    /// Texts with certificates.
+    /// Additional CA certificates, as PEM texts.
     #[n(2)]
     pub(crate) authorities: Vec<String>,
-    /// A proxy, and the hosts that it is not for.
+    /// The proxy, and the hosts that bypass it.
     #[n(3)]
     pub(crate) proxy: (Option<String>, Option<String>),
-    /// Whether it has no TLS.
+    /// Whether to use plain HTTP.
     #[n(4)]
     pub(crate) is_plain: bool,
 }
 
-/// What a reader is asked for.
+/// A request to a reader.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Request {
-    /// The digest that a tag or a digest of a repository names, as text.
+    /// Resolves a repository's tag or digest. The answer is the digest, as text.
     #[n(0)]
     Digest(#[n(0)] String, #[n(1)] String),
-    /// A manifest or an index of a repository, by its digest.
+    /// Reads a repository's manifest or index, by its digest.
     #[n(1)]
     Manifest(#[n(0)] String, #[n(1)] String),
-    /// A blob of a repository, by its digest, from an offset on.
+    /// Reads a repository's blob, by its digest, starting at an offset.
     #[n(2)]
     Blob(#[n(0)] String, #[n(1)] String, #[n(2)] u64),
-    /// A file; with a name, that one in a directory or an archive.
+    /// Reads a file or, if a name is given, that member of a directory or an archive.
     #[n(3)]
     File(#[n(0)] String, #[n(1)] Option<String>),
-    /// The size of a file, a space, and what changes with it, as text.
+    /// Returns a file's size, a space, and its inode and timestamps, as text.
     #[n(4)]
     Stamp(#[n(0)] String),
-    /// The digest of a file, as text.
+    /// Returns a file's digest, as text.
     #[n(5)]
     Hash(#[n(0)] String),
-    /// Nothing: the files of a squashfs are made where the reader has started.
+    /// Unpacks a squashfs into the reader's working directory. The answer is empty.
     #[n(6)]
     Unsquash(#[n(0)] String),
-    /// Nothing, if a repository has, for the image with this digest, all blobs with these.
+    /// Checks that a repository has blobs. The fields are the repository, the image's digest and
+    /// the blobs' digests. The answer is empty.
     #[n(7)]
     Has(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
-    /// Nothing, unless an image file or layout is known to be missing.
+    /// Fails if an image file or layout is known to be missing. The answer is empty.
     #[n(8)]
     Exists(#[n(0)] String),
 }
 
-/// A part of an answer.
+/// One message of an answer.
 #[derive(Debug, Encode, Decode)]
 enum Reply {
-    /// The bytes of the whole, if they are known before.
+    /// The total size, sent first if it is known.
     #[n(0)]
     Size(#[n(0)] u64),
-    /// The next bytes; none: it still works.
+    /// The next bytes; empty in a keepalive.
     #[n(1)]
     Data(#[n(0)] ByteVec),
     #[n(2)]
     End,
-    /// In place of the end.
+    /// Replaces `End` if the request failed.
     #[n(3)]
     Failed(#[n(0)] Failure),
 }
 
-/// The readers of a node.
+/// Starts reader processes, and keeps a pool of idle ones.
 #[derive(Clone)]
 pub(crate) struct Readers {
     program: PathBuf,
@@ -164,7 +167,7 @@ impl fmt::Debug for Readers {
     }
 }
 
-/// One of them. It ends with this, and so does what it has started.
+/// A reader process. Dropping it kills the process and its children.
 struct Reader {
     setup: Setup,
     socket: UnixStream,
@@ -173,23 +176,23 @@ struct Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // Nobody has waited for it, so the number is still its own.
+        // The process has not been reaped, so its pid cannot have been reused.
         if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 }
 
-/// An answer that comes.
+/// A reader's streaming answer to one request.
 pub(crate) struct Answer {
     reader: Option<Reader>,
-    /// Who keeps the reader afterwards; none: nobody.
-    keeper: Option<Readers>,
-    /// The bytes of the whole, once the first have come, if the reader knows.
+    /// The pool that the reader returns to afterwards. If `None`, the reader is killed.
+    pool: Option<Readers>,
+    /// The total size, if the reader has sent it. It arrives before the first bytes.
     pub(crate) size: Option<u64>,
 }
 
-fn broken(error: io::Error) -> Failure {
+fn connection_lost(error: io::Error) -> Failure {
     Failure::of_source(format!("lost the connection to the image reader process: {error}"))
 }
 
@@ -198,24 +201,25 @@ impl Readers {
         Readers { program, cgroups, idle: Arc::default() }
     }
 
-    /// Asks for something.
+    /// Sends a request to an idle reader with the same setup, or to a new one.
     pub(crate) async fn ask(&self, setup: &Setup, request: &Request) -> Result<Answer, Failure> {
         let kept = {
             let mut idle = lock(&self.idle);
-            let at = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
-            at.map(|at| idle.remove(at).1)
+            let position = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
+            position.map(|position| idle.remove(position).1)
         };
         if let Some(mut reader) = kept
             && reader.socket.write_all(&frame(request)).await.is_ok()
         {
-            return Ok(Answer { reader: Some(reader), keeper: Some(self.clone()), size: None });
+            return Ok(Answer { reader: Some(reader), pool: Some(self.clone()), size: None });
         }
         let answer = self.ask_in(Path::new("/"), setup, request).await?;
-        // One that is kept would keep its volume mounted.
-        Ok(Answer { keeper: setup.volume.is_none().then(|| self.clone()), ..answer })
+        // Do not pool a reader with a volume, since it would keep the volume mounted.
+        Ok(Answer { pool: setup.volume.is_none().then(|| self.clone()), ..answer })
     }
 
-    /// Asks a new reader, which starts in a directory that it need have no way to.
+    /// Sends a request to a new reader that starts in `directory`, which its user may be unable to
+    /// reach by its path.
     pub(crate) async fn ask_in(
         &self,
         directory: &Path,
@@ -223,17 +227,20 @@ impl Readers {
         request: &Request,
     ) -> Result<Answer, Failure> {
         let started = self.start(directory, setup);
-        let mut reader = started
-            .map_err(|e| Failure::of_node(format!("cannot start the image reader process: {e}")))?;
-        let both = [frame(setup), frame(request)].concat();
-        reader.socket.write_all(&both).await.map_err(broken)?;
-        Ok(Answer { reader: Some(reader), keeper: None, size: None })
+        let mut reader = started.map_err(|error| {
+            Failure::of_node(format!("cannot start the image reader process: {error}"))
+        })?;
+        let messages = [frame(setup), frame(request)].concat();
+        reader.socket.write_all(&messages).await.map_err(connection_lost)?;
+        Ok(Answer { reader: Some(reader), pool: None, size: None })
     }
 
     fn start(&self, directory: &Path, setup: &Setup) -> io::Result<Reader> {
-        let group = self.cgroups.group(GROUP, &GroupLimits::default()).map_err(io::Error::other)?;
+        let group =
+            self.cgroups.group(CGROUP, &GroupLimits::default()).map_err(io::Error::other)?;
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        let variables = VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let variables =
+            INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut command = Command::new(&self.program);
         command.arg("image-reader").args(group.v2()).current_dir(directory).env_clear();
         if setup.registry.is_some() {
@@ -245,35 +252,39 @@ impl Readers {
         Ok(Reader { setup: setup.clone(), socket, child: command.spawn()? })
     }
 
-    fn keep(self, reader: Reader) {
+    fn return_to_pool(self, reader: Reader) {
         let mut idle = lock(&self.idle);
-        idle.push((Instant::now() + IDLE.0, reader));
-        if idle.len() > IDLE.1 {
+        idle.push((Instant::now() + IDLE_TIMEOUT, reader));
+        if idle.len() > IDLE_READERS_MAX {
             idle.remove(0);
         }
         let idle = Arc::downgrade(&self.idle);
         tokio::spawn(async move {
-            sleep(IDLE.0).await;
+            sleep(IDLE_TIMEOUT).await;
             if let Some(idle) = idle.upgrade() {
-                lock(&idle).retain(|(until, _)| *until > Instant::now());
+                lock(&idle).retain(|(expires_at, _)| *expires_at > Instant::now());
             }
         });
     }
 }
 
 impl Answer {
-    /// The next bytes, which may be none at all; none: that was all.
+    /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the answer.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         while let Some(reader) = &mut self.reader {
-            let seconds = SILENCE.as_secs();
-            let silent = |_| Failure::of_source(format!("no data received for {seconds} s"));
-            match timeout(SILENCE, reader.reply()).await.map_err(silent)?.map_err(broken)? {
+            let seconds = READ_TIMEOUT.as_secs();
+            let timed_out = |_| Failure::of_source(format!("no data received for {seconds} s"));
+            match timeout(READ_TIMEOUT, reader.reply())
+                .await
+                .map_err(timed_out)?
+                .map_err(connection_lost)?
+            {
                 Reply::Size(size) => self.size = Some(size),
                 Reply::Data(data) => return Ok(Some(data.into())),
                 Reply::Failed(failure) => return Err(failure),
                 Reply::End => {
-                    if let (Some(reader), Some(keeper)) = (self.reader.take(), self.keeper.take()) {
-                        keeper.keep(reader);
+                    if let (Some(reader), Some(pool)) = (self.reader.take(), self.pool.take()) {
+                        pool.return_to_pool(reader);
                     }
                 }
             }
@@ -281,18 +292,18 @@ impl Answer {
         Ok(None)
     }
 
-    /// All of it, if it has at most so many bytes.
-    pub(crate) async fn whole(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
-        let mut all = Vec::new();
+    /// Reads the whole answer, and fails if it exceeds `bytes_max`.
+    pub(crate) async fn read_to_end(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+        let mut bytes = Vec::new();
         while let Some(data) = self.next().await? {
-            all.extend(data);
-            if all.len() > bytes_max {
+            bytes.extend(data);
+            if bytes.len() > bytes_max {
                 return Err(Failure::of_job(format!(
                     "the image metadata exceeds {bytes_max} bytes"
                 )));
             }
         }
-        Ok(all)
+        Ok(bytes)
     }
 }
 

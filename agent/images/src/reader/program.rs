@@ -1,4 +1,4 @@
-//! The process of a reader: `yard image-reader GROUP`, with the agent on its standard input.
+//! The reader process, `yard image-reader GROUP`. Its standard input is a socket to the agent.
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, Reply, Request, Setup, files};
@@ -12,42 +12,44 @@ use yard_agent_base::{cgroup, wire};
 use yard_agent_sys as sys;
 use yard_agent_sys::Identity;
 
-/// Memory of one that speaks to a registry. The library reads documents whole, however long.
+/// The memory limit of a registry reader. `oci-client` reads whole documents, of any size.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 
-/// Where an answer goes.
-pub(super) struct Out(UnixStream);
+/// The socket to the agent, on which replies are sent.
+pub(super) struct ReplyWriter(UnixStream);
 
-impl Out {
+impl ReplyWriter {
     fn send(&mut self, reply: &Reply) -> Result<(), Failure> {
-        // Nobody hears this one.
+        // This failure never reaches the agent; it only stops the request.
         self.0
             .write_all(&wire::frame(reply))
             .map_err(|_| Failure::of_node("lost the connection to the agent"))
     }
 
-    /// Another way to the same place.
-    pub(super) fn again(&self) -> io::Result<Out> {
-        self.0.try_clone().map(Out)
+    /// Duplicates the socket.
+    pub(super) fn try_clone(&self) -> io::Result<ReplyWriter> {
+        self.0.try_clone().map(ReplyWriter)
     }
 
-    /// Tells the bytes of the whole.
+    /// Sends the total size.
     pub(super) fn size(&mut self, bytes: u64) -> Result<(), Failure> {
         self.send(&Reply::Size(bytes))
     }
 
-    /// Gives the next bytes.
+    /// Sends the next bytes.
     pub(super) fn data(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        bytes.chunks(PIECE_BYTES).try_for_each(|one| self.send(&Reply::Data(one.to_vec().into())))
+        bytes
+            .chunks(PIECE_BYTES)
+            .try_for_each(|piece| self.send(&Reply::Data(piece.to_vec().into())))
     }
 
-    /// Says that it still works.
-    pub(super) fn alive(&mut self) -> Result<(), Failure> {
+    /// Sends a keepalive.
+    pub(super) fn keepalive(&mut self) -> Result<(), Failure> {
         self.send(&Reply::Data(Vec::new().into()))
     }
 }
 
-/// Answers until the agent has no more to ask. The arguments are control groups to run in.
+/// Serves requests until the agent closes the socket. The arguments are the cgroups to join.
 #[must_use]
 pub fn main(groups: impl Iterator<Item = String>) -> ExitCode {
     match serve(groups) {
@@ -60,10 +62,10 @@ pub fn main(groups: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
-    let mut out = Out(sys::take_stdin()?.into());
+    let mut out = ReplyWriter(sys::take_stdin()?.into());
     let Setup { identity, registry, volume } = wire::read(&mut out.0, MESSAGE_BYTES_MAX)?;
-    groups.try_for_each(|at| cgroup::enter(Path::new(&at))).map_err(io::Error::other)?;
-    // The agent is the last to be killed for memory; this is not.
+    groups.try_for_each(|group| cgroup::enter(Path::new(&group))).map_err(io::Error::other)?;
+    // Do not inherit the agent's protection from the OOM killer.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     if registry.is_some() {
         setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
@@ -72,7 +74,7 @@ fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
     if let Some((uid, gid, groups)) = identity {
         sys::become_user(&Identity { uid, gid, groups })?;
     }
-    // Others of its account must not read the login.
+    // Prevent other processes of this account from reading the credentials.
     nix::sys::prctl::set_dumpable(false)?;
     let mut registry = registry.map(Registry::new);
     loop {

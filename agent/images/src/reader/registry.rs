@@ -1,7 +1,8 @@
-//! What a reader asks of a registry, by `oci-client`; and whose fault it is if that fails.
+//! The reader's side of registry requests, made with `oci-client`, and the classification of their
+//! errors.
 
-use super::program::Out;
-use super::{Access, PIECE_BYTES, Request, certificates};
+use super::program::ReplyWriter;
+use super::{PIECE_BYTES, RegistryAccess, Request, certificates};
 use crate::Failure;
 use futures_util::{StreamExt, stream};
 use oci_client::client::{
@@ -20,30 +21,33 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
-/// How long a connection may take, and then each read.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(30));
-const MANIFESTS: [&str; 4] = [
+/// The timeout for connecting to a registry.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of each read.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const MANIFEST_MEDIA_TYPES: [&str; 4] = [
     IMAGE_MANIFEST_MEDIA_TYPE,
     IMAGE_MANIFEST_LIST_MEDIA_TYPE,
     OCI_IMAGE_MEDIA_TYPE,
     OCI_IMAGE_INDEX_MEDIA_TYPE,
 ];
-/// Blobs that a registry is asked about at a time.
-const QUESTIONS_AT_ONCE: usize = 8;
-/// What rustls says of a server that answers in plain HTTP.
+/// How many blobs are checked concurrently.
+const CONCURRENT_BLOB_CHECKS: usize = 8;
+/// The rustls error for a server that answers in plain HTTP.
 const NO_TLS: &str = "InvalidContentType";
 
-/// One registry, as one login.
+/// A client for one registry, with one login.
 pub(super) struct Registry {
     runtime: Arc<Runtime>,
-    access: Access,
+    access: RegistryAccess,
     client: Client,
-    /// The repository that it has logged in for.
-    entered: Option<String>,
+    /// The repository for which the client has authenticated.
+    authenticated_for: Option<String>,
 }
 
-fn client(access: &Access) -> Result<Client, Failure> {
-    let of_node = |why| Failure::of_node(format!("invalid [images] settings in agent.toml: {why}"));
+fn client(access: &RegistryAccess) -> Result<Client, Failure> {
+    let invalid_settings =
+        |why| Failure::of_node(format!("invalid [images] settings in agent.toml: {why}"));
     let texts = access.authorities.iter();
     let authorities = texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
     let authorities = authorities.map(|der| {
@@ -53,27 +57,32 @@ fn client(access: &Access) -> Result<Client, Failure> {
     let (proxy, no_proxy) = access.proxy.clone();
     let config = ClientConfig {
         protocol: if access.is_plain { ClientProtocol::Http } else { ClientProtocol::Https },
-        extra_root_certificates: authorities.map_err(|error| of_node(error.to_string()))?,
-        connect_timeout: Some(PATIENCE.0),
-        read_timeout: Some(PATIENCE.1),
+        extra_root_certificates: authorities
+            .map_err(|error| invalid_settings(error.to_string()))?,
+        connect_timeout: Some(CONNECT_TIMEOUT),
+        read_timeout: Some(READ_TIMEOUT),
         user_agent: concat!("trainyard/", env!("CARGO_PKG_VERSION")),
         http_proxy: proxy.clone(),
         https_proxy: proxy,
         no_proxy,
         ..ClientConfig::default()
     };
-    Client::try_from(config).map_err(|error| of_node(cause(&error)))
+    Client::try_from(config).map_err(|error| invalid_settings(cause(&error)))
 }
 
 impl Registry {
-    pub(super) fn new(access: Access) -> Result<Registry, Failure> {
-        // The library brings no cryptography, and takes that of the process.
+    pub(super) fn new(access: RegistryAccess) -> Result<Registry, Failure> {
+        // The library includes no crypto provider, and uses the default one of the process.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
-        Ok(Registry { runtime, client: client(&access)?, access, entered: None })
+        Ok(Registry { runtime, client: client(&access)?, access, authenticated_for: None })
     }
 
-    pub(super) fn answer(&mut self, request: &Request, out: &mut Out) -> Result<(), Failure> {
+    pub(super) fn answer(
+        &mut self,
+        request: &Request,
+        out: &mut ReplyWriter,
+    ) -> Result<(), Failure> {
         let (Request::Digest(repository, name)
         | Request::Manifest(repository, name)
         | Request::Has(repository, name, _)
@@ -81,17 +90,20 @@ impl Registry {
         else {
             return Err(Failure::of_node("internal error: file request sent to a registry reader"));
         };
-        let (host, path) = (self.access.host.clone(), repository.clone());
-        let image = match name.contains(':') {
-            true => Reference::with_digest(host, path, name.clone()),
-            false => Reference::with_tag(host, path, name.clone()),
+        let host = self.access.host.clone();
+        let path = repository.clone();
+        let image = if name.contains(':') {
+            Reference::with_digest(host, path, name.clone())
+        } else {
+            Reference::with_tag(host, path, name.clone())
         };
         Arc::clone(&self.runtime).block_on(async {
-            let is_token_old = self.entered.as_ref() == Some(repository);
+            let is_token_old = self.authenticated_for.as_ref() == Some(repository);
             match self.ask(&image, request, out).await {
-                // The library goes on as nobody if it gets no new one.
+                // The library falls back to anonymous access if it cannot renew a token, so
+                // authenticate again.
                 Err(failure) if is_token_old && failure.blame.is_refusal() => {
-                    self.entered = None;
+                    self.authenticated_for = None;
                     self.ask(&image, request, out).await
                 }
                 answered => answered,
@@ -103,27 +115,29 @@ impl Registry {
         &mut self,
         image: &Reference,
         request: &Request,
-        out: &mut Out,
+        out: &mut ReplyWriter,
     ) -> Result<(), Failure> {
-        self.enter(image).await?;
-        let (login, failed) = (self.login(), |error| failure(&self.access, &error));
+        self.authenticate(image).await?;
+        let login = self.login();
+        let failed = |error| failure(&self.access, &error);
         match request {
             Request::Blob(_, digest, offset) => self.blob(image, digest, *offset, out).await,
             Request::Has(_, _, digests) => {
-                let each = stream::iter(digests).map(|digest| self.has(image, digest));
-                let mut each = each.buffer_unordered(QUESTIONS_AT_ONCE);
-                while let Some(found) = each.next().await {
-                    found.map_err(failed).and_then(|()| out.alive())?;
+                let checks = stream::iter(digests).map(|digest| self.has(image, digest));
+                let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS);
+                while let Some(checked) = checks.next().await {
+                    checked.map_err(failed).and_then(|()| out.keepalive())?;
                 }
                 Ok(())
             }
             Request::Manifest(..) => {
-                let asked = self.client.pull_manifest_raw(image, &login, &MANIFESTS).await;
-                out.data(&asked.map_err(failed)?.0)
+                let response =
+                    self.client.pull_manifest_raw(image, &login, &MANIFEST_MEDIA_TYPES).await;
+                out.data(&response.map_err(failed)?.0)
             }
             _ => {
-                let asked = self.client.fetch_manifest_digest(image, &login).await;
-                out.data(asked.map_err(failed)?.as_bytes())
+                let response = self.client.fetch_manifest_digest(image, &login).await;
+                out.data(response.map_err(failed)?.as_bytes())
             }
         }
     }
@@ -132,23 +146,27 @@ impl Registry {
         if matches!(self.client.blob_exists(image, digest).await, Ok(true)) {
             return Ok(());
         }
-        // The storage behind a registry may take no HEAD; and this says why not.
+        // The storage behind a registry may not support HEAD. A GET also reports the cause.
         self.client.pull_blob_stream_partial(image, digest, 0, Some(1)).await.map(drop)
     }
 
     fn login(&self) -> RegistryAuth {
         let login = self.access.login.clone();
-        login.map_or(RegistryAuth::Anonymous, |it| RegistryAuth::Basic(it.user, it.password))
+        login.map_or(RegistryAuth::Anonymous, |login| {
+            RegistryAuth::Basic(login.user, login.password)
+        })
     }
 
-    /// Logs in. The library would do so by itself, and take a service of tokens that is away for a
-    /// refusal.
-    async fn enter(&mut self, image: &Reference) -> Result<(), Failure> {
-        while self.entered.as_deref() != Some(image.repository()) {
+    /// Authenticates for the image's repository. The library would do so automatically, but would
+    /// mistake an unavailable token service for a refusal.
+    async fn authenticate(&mut self, image: &Reference) -> Result<(), Failure> {
+        while self.authenticated_for.as_deref() != Some(image.repository()) {
             match self.client.auth(image, &self.login(), RegistryOperation::Pull).await {
-                Ok(_) => self.entered = Some(image.repository().into()),
-                // As Docker does: nobody else is on the way to this very machine.
-                Err(error) if cause(&error).contains(NO_TLS) && is_here(&self.access) => {
+                Ok(_) => self.authenticated_for = Some(image.repository().into()),
+                // Fall back to plain HTTP, as Docker does: loopback traffic cannot be intercepted.
+                Err(error)
+                    if cause(&error).contains(NO_TLS) && may_use_plain_http(&self.access) =>
+                {
                     self.access.is_plain = true;
                     self.client = client(&self.access)?;
                 }
@@ -163,21 +181,23 @@ impl Registry {
         image: &Reference,
         digest: &str,
         offset: u64,
-        out: &mut Out,
+        out: &mut ReplyWriter,
     ) -> Result<(), Failure> {
-        let asked = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
-        let (mut pieces, mut skip) = match asked.map_err(|error| failure(&self.access, &error))? {
-            BlobResponse::Partial(rest) => (rest, 0),
-            BlobResponse::Full(all) => (all, offset),
-        };
-        let mut gathered = Vec::with_capacity(2 * PIECE_BYTES);
-        let mut since = std::time::Instant::now();
+        let response = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
+        let (mut pieces, mut skip) =
+            match response.map_err(|error| failure(&self.access, &error))? {
+                BlobResponse::Partial(rest) => (rest, 0),
+                BlobResponse::Full(body) => (body, offset),
+            };
+        let mut buffer = Vec::with_capacity(2 * PIECE_BYTES);
+        let mut last_sent_at = std::time::Instant::now();
         while let Some(piece) = pieces.next().await {
             let piece = match piece {
                 Ok(piece) => piece,
                 Err(error) => {
-                    out.data(&gathered)?;
-                    let (host, why) = (&self.access.host, cause(&error));
+                    out.data(&buffer)?;
+                    let host = &self.access.host;
+                    let why = cause(&error);
                     return Err(Failure::of_source(format!(
                         "the download from {host} was interrupted: {why}"
                     )));
@@ -185,26 +205,26 @@ impl Registry {
             };
             let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(piece.len());
             skip -= skipped as u64;
-            gathered.extend_from_slice(&piece[skipped..]);
-            // TLS gives 16 KiB at a time, and each message wakes three threads.
-            if gathered.len() >= PIECE_BYTES || since.elapsed().as_millis() >= 100 {
-                if gathered.is_empty() { out.alive() } else { out.data(&gathered) }?;
-                gathered.clear();
-                since = std::time::Instant::now();
+            buffer.extend_from_slice(&piece[skipped..]);
+            // Batch the data: TLS delivers 16 KiB at a time, and each message wakes three threads.
+            if buffer.len() >= PIECE_BYTES || last_sent_at.elapsed().as_millis() >= 100 {
+                if buffer.is_empty() { out.keepalive() } else { out.data(&buffer) }?;
+                buffer.clear();
+                last_sent_at = std::time::Instant::now();
             }
         }
-        out.data(&gathered)
+        out.data(&buffer)
     }
 }
 
-/// Whether a registry is on this machine, and was not tried without TLS yet.
-fn is_here(access: &Access) -> bool {
+/// Whether a registry is on the loopback interface, and was not yet tried without TLS.
+fn may_use_plain_http(access: &RegistryAccess) -> bool {
     let name = access.host.split(':').next().unwrap_or_default();
-    let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|it| it.is_loopback());
+    let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.is_loopback());
     !access.is_plain && (name == "localhost" || is_loopback)
 }
 
-/// What is behind all that an error says. The rest has URLs, which may be signed.
+/// The root cause of an error. The outer errors contain URLs, which may be signed.
 fn cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -212,8 +232,8 @@ fn cause(mut error: &dyn std::error::Error) -> String {
     error.to_string().chars().filter(|c| !c.is_control()).take(160).collect()
 }
 
-/// Whether this is a service of tokens that says no, and not one that is away. The library keeps
-/// no status.
+/// Whether a token service's response is a refusal rather than an outage. The library does not keep
+/// the HTTP status.
 fn is_refusal(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let has = |signs: &[&str]| signs.iter().any(|sign| text.contains(sign));
@@ -221,8 +241,8 @@ fn is_refusal(text: &str) -> bool {
         && !has(&["unavailable", "gateway", "toomanyrequests", "too many", "internal", "timeout"])
 }
 
-/// What to tell of an error. Nothing that the server has written is part of it.
-fn failure(access: &Access, error: &Error) -> Failure {
+/// Converts an error into a failure for the user. It includes no text from the server.
+fn failure(access: &RegistryAccess, error: &Error) -> Failure {
     let host = &access.host;
     let refused = || {
         Failure::of_credentials(match access.login {
@@ -273,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_of_tokens_that_is_away_refuses_nobody() {
+    fn a_token_service_outage_is_not_a_refusal() {
         for refusal in [
             r#"{"details":"incorrect username or password"}"#,
             r#"{"errors":[{"code":"DENIED","message":"denied"}]}"#,

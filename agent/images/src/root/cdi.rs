@@ -1,5 +1,5 @@
-//! The Container Device Interface: files in which the maker of a device says what a container needs
-//! of the node to use it (CDI 1.0, `SPEC.md`).
+//! The Container Device Interface: spec files in which a device's vendor lists the files, variables
+//! and hooks that a container needs to use it (CDI 1.0, `SPEC.md`).
 
 use super::tree::Bind;
 use super::{Failure, step};
@@ -10,14 +10,14 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The devices that are looked for.
+/// The CDI kind of the devices that are supported.
 const KIND: &str = "nvidia.com/gpu";
-/// The hooks that run while the root of a container is still below that of the node.
+/// The hook stages that run before `pivot_root`.
 const BEFORE_PIVOT: [&str; 3] = ["prestart", "createRuntime", "createContainer"];
-/// Hooks that are not run. The first does not ask whether the model of a GPU can do it; `gpus`
-/// decides that. The second fails without `/proc`, which hooks do not get, and keeps the driver's
-/// libraries from making devices, which ranks cannot.
-const LEFT_OUT: [&str; 2] = ["enable-cuda-compat", "disable-device-node-modification"];
+/// Hooks that are skipped. The first does not check whether the GPU model supports forward
+/// compatibility; `gpus` decides that. The second fails without `/proc`, which hooks do not get,
+/// and only keeps the driver's libraries from creating devices, which ranks cannot do anyway.
+const SKIPPED_HOOKS: [&str; 2] = ["enable-cuda-compat", "disable-device-node-modification"];
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -25,19 +25,19 @@ pub(super) struct Spec {
     kind: String,
     devices: Vec<Device>,
     #[serde(default)]
-    container_edits: Listed,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Device {
     name: String,
-    container_edits: Listed,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Listed {
+struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
     mounts: Vec<Mount>,
@@ -60,7 +60,7 @@ struct Mount {
     options: Vec<String>,
 }
 
-/// A program of the node that finishes a container.
+/// A program on the node that completes the setup of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Hook {
     #[serde(rename = "hookName")]
@@ -72,25 +72,26 @@ pub(super) struct Hook {
     env: Vec<String>,
 }
 
-/// What a container gets.
+/// The files, variables and hooks to add to a container.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Edits {
-    /// Where the node has each, where the container finds it, and whether it may only be read.
+    /// The path on the node, the path in the container, and whether the mount is read-only.
     pub(super) files: Vec<(PathBuf, PathBuf, bool)>,
     pub(super) env: Vec<(String, String)>,
     pub(super) hooks: Vec<Hook>,
 }
 
-/// The files about GPUs in some directories; those of later directories first.
+/// Reads the GPU specs in these directories. Specs of later directories come first.
 pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>)> {
-    let files = directories.iter().rev().flat_map(|at| {
-        let entries = fs::read_dir(at).into_iter().flatten().flatten();
+    let files = directories.iter().rev().flat_map(|directory| {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         paths.sort();
         paths
     });
-    let is_spec =
-        |path: &PathBuf| path.extension().is_some_and(|end| end == "json" || end == "yaml");
+    let is_spec = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| extension == "json" || extension == "yaml")
+    };
     let texts =
         files.filter(is_spec).filter_map(|path| Some((fs::read_to_string(&path).ok()?, path)));
     let specs =
@@ -98,25 +99,26 @@ pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>
     specs.filter(|(_, spec)| !spec.as_ref().is_ok_and(|spec| spec.kind != KIND)).collect()
 }
 
-/// JSON is a part of YAML. All that is needed of it is text, so each value is taken as one.
+/// Parses a spec as YAML, which includes JSON. Only strings are needed, so every scalar is read as
+/// one.
 fn parse(text: &str) -> Result<Spec, String> {
-    // What is open, and for a mapping the key that waits for its value.
-    let mut open: Vec<(Value, Option<String>)> = vec![(json!([]), None)];
+    // The stack of open collections. A mapping also has the key that awaits its value.
+    let mut stack: Vec<(Value, Option<String>)> = vec![(json!([]), None)];
     for event in Parser::new_from_str(text) {
         let value = match event.map_err(|error| error.to_string())?.0 {
             Event::Scalar(text, ..) => Value::String(text.into_owned()),
             Event::SequenceStart(..) => {
-                open.push((json!([]), None));
+                stack.push((json!([]), None));
                 continue;
             }
             Event::MappingStart(..) => {
-                open.push((json!({}), None));
+                stack.push((json!({}), None));
                 continue;
             }
-            Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or_default().0,
+            Event::SequenceEnd | Event::MappingEnd => stack.pop().unwrap_or_default().0,
             _ => continue,
         };
-        match open.last_mut() {
+        match stack.last_mut() {
             Some((Value::Array(items), _)) => items.push(value),
             Some((Value::Object(fields), key)) => match key.take() {
                 Some(_) if value == "null" => {}
@@ -126,19 +128,20 @@ fn parse(text: &str) -> Result<Spec, String> {
             _ => {}
         }
     }
-    let first = open.pop().unwrap_or_default().0.get_mut(0).map(Value::take);
+    let first = stack.pop().unwrap_or_default().0.get_mut(0).map(Value::take);
     serde_json::from_value(first.unwrap_or_default()).map_err(|error| error.to_string())
 }
 
 impl Spec {
-    /// What it takes to use exactly these GPUs; none: it does not know all. Each is known by its
-    /// UUID, or by the minor of its device file: numbers as names change with the order of the bus.
+    /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. A GPU is matched
+    /// by its UUID or by the minor number of its device file, since index names change with the bus
+    /// order.
     pub(super) fn edits(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
         let find = |(uuid, minor): &(&str, Option<u32>)| {
             let by_name = self.devices.iter().find(|device| device.name == *uuid);
             by_name.or_else(|| {
-                let own = PathBuf::from(format!("/dev/nvidia{}", (*minor)?));
-                self.devices.iter().find(|device| device.is_alone(&own))
+                let gpu_file = PathBuf::from(format!("/dev/nvidia{}", (*minor)?));
+                self.devices.iter().find(|device| device.is_whole_gpu(&gpu_file))
             })
         };
         let devices = gpus.iter().map(find).collect::<Option<Vec<_>>>()?;
@@ -150,59 +153,60 @@ impl Spec {
 }
 
 impl Device {
-    /// Whether it is the whole GPU of this device file, and no other.
-    fn is_alone(&self, own: &Path) -> bool {
+    /// Whether this entry is exactly the whole GPU with the device file `gpu_file`.
+    fn is_whole_gpu(&self, gpu_file: &Path) -> bool {
         let paths = self.container_edits.device_nodes.iter().map(|node| &*node.path);
-        let of_gpus = paths.filter(|path| path.to_string_lossy().starts_with("/dev/nvidia"));
-        of_gpus.eq([own])
+        let gpu_paths = paths.filter(|path| path.to_string_lossy().starts_with("/dev/nvidia"));
+        gpu_paths.eq([gpu_file])
     }
 }
 
 impl Edits {
-    fn add(&mut self, listed: &Listed) {
+    fn add(&mut self, listed: &ContainerEdits) {
         let devices = listed.device_nodes.iter().map(|DeviceNode { path, host_path }| {
             (host_path.as_ref().unwrap_or(path).clone(), path.clone(), false)
         });
         let mounts = listed.mounts.iter().map(|Mount { host_path, container_path, options }| {
-            (host_path.clone(), container_path.clone(), options.iter().any(|one| one == "ro"))
+            (host_path.clone(), container_path.clone(), options.iter().any(|option| option == "ro"))
         });
         for file in devices.chain(mounts) {
             if self.files.iter().all(|known| known.1 != file.1) {
                 self.files.push(file);
             }
         }
-        let env = listed.env.iter().filter_map(|one| one.split_once('='));
+        let env = listed.env.iter().filter_map(|variable| variable.split_once('='));
         self.env.extend(env.map(|(name, value)| (name.into(), value.into())));
-        let runs = |hook: &&Hook| {
+        let should_run = |hook: &&Hook| {
             BEFORE_PIVOT.contains(&&*hook.name)
-                && hook.args.iter().all(|word| !LEFT_OUT.contains(&&**word))
+                && hook.args.iter().all(|argument| !SKIPPED_HOOKS.contains(&&**argument))
         };
-        self.hooks.extend(listed.hooks.iter().filter(runs).cloned());
+        self.hooks.extend(listed.hooks.iter().filter(should_run).cloned());
     }
 
-    /// Its files, ready to be mounted.
+    /// Opens the files as binds that are ready to be mounted.
     pub(super) fn binds(&self) -> Result<Vec<Bind>, Failure> {
         let bind = |(source, target, is_read_only): &(PathBuf, PathBuf, bool)| {
-            let what = format!(
+            let action = format!(
                 "open {} (after a driver upgrade, run `nvidia-ctk cdi generate`)",
                 source.display()
             );
-            Bind::of(source, target, *is_read_only).map_err(step(&what))
+            Bind::of(source, target, *is_read_only).map_err(step(&action))
         };
         self.files.iter().map(bind).collect()
     }
 }
 
 impl Hook {
-    /// Runs it for the container at `root`. It gets the variables that its own file names and no
-    /// others, and starts outside of the image: `LD_PRELOAD` of an image would run as root
+    /// Runs the hook for the container at `root`. It gets only the variables from its spec, and
+    /// starts outside the image: otherwise an image's `LD_PRELOAD` would run as root
     /// (CVE-2025-23266).
     pub(super) fn run(&self, bundle: &Path, root: &Path) -> Result<(), Failure> {
-        let what = format!("run the CDI hook {}", self.path);
+        let action = format!("run the CDI hook {}", self.path);
         let version = "1.0.2";
         let config =
             json!({"ociVersion": version, "root": {"path": root}, "process": {"cwd": "/"}});
-        let (id, pid) = (bundle.to_string_lossy(), std::process::id());
+        let id = bundle.to_string_lossy();
+        let pid = std::process::id();
         let state = json!({
             "ociVersion": version, "id": id, "status": "creating", "pid": pid, "bundle": bundle,
         });
@@ -210,14 +214,14 @@ impl Hook {
             .and_then(|()| fs::write(bundle.join("state.json"), state.to_string()))
             .and_then(|()| File::open(bundle.join("state.json")));
         let mut command = Command::new(&self.path);
-        if let Some((name, words)) = self.args.split_first() {
-            std::os::unix::process::CommandExt::arg0(&mut command, name).args(words);
+        if let Some((name, arguments)) = self.args.split_first() {
+            std::os::unix::process::CommandExt::arg0(&mut command, name).args(arguments);
         }
-        command.env_clear().envs(self.env.iter().filter_map(|one| one.split_once('=')));
-        command.current_dir("/").stdin(input.map_err(step(&what))?).stdout(Stdio::null());
-        match command.status().map_err(step(&what))? {
+        command.env_clear().envs(self.env.iter().filter_map(|variable| variable.split_once('=')));
+        command.current_dir("/").stdin(input.map_err(step(&action))?).stdout(Stdio::null());
+        match command.status().map_err(step(&action))? {
             status if status.success() => Ok(()),
-            status => Err(Failure::of_node(format!("the node cannot {what}: {status}"))),
+            status => Err(Failure::of_node(format!("the node cannot {action}: {status}"))),
         }
     }
 }

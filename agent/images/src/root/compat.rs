@@ -10,7 +10,7 @@ use yard_agent_base::elf;
 
 /// Where images have a newer `libcuda`, for nodes with older drivers.
 const DIRECTORIES: [&str; 2] = ["/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real"];
-/// Models that cannot use it: CUDA fails there with error 804.
+/// GPU models without forward compatibility: CUDA fails on them with error 804.
 const CONSUMER: [&str; 4] = ["GeForce", "TITAN", "Quadro", "RTX"];
 /// The section in which the library lists the driver branches that it supports.
 const NOTE: &str = ".note.cuda.fwd_compatibility";
@@ -21,7 +21,7 @@ pub(super) struct Library {
     directory: &'static str,
     /// The driver branch that it is from, such as 575.
     branch: u32,
-    /// The branches on which it works; none: it is from before the note was introduced.
+    /// The driver branches that it supports; `None` if the library predates the note.
     drivers: Option<Vec<u32>>,
 }
 
@@ -43,7 +43,7 @@ struct Note {
 }
 
 impl Library {
-    /// The newest one in an image.
+    /// Finds the newest compatibility library in an image.
     pub(super) fn find(tree: &Tree) -> Option<Library> {
         let files = DIRECTORIES.into_iter().rev().flat_map(|directory| {
             tree.list(directory).into_iter().map(move |name| (directory, name))
@@ -57,7 +57,8 @@ impl Library {
         Some(Library { directory, branch, drivers: note.and_then(|note| drivers(&note)) })
     }
 
-    /// `driver` is the text of `/proc/driver/nvidia/version`, and `models` are the job's GPUs.
+    /// Selects the `libcuda` to use. `driver` is the text of `/proc/driver/nvidia/version`, and
+    /// `models` are those of the job's GPUs.
     pub(super) fn choose(&self, driver: &str, models: &[&str]) -> Choice {
         let driver = driver.split_whitespace().find_map(branch);
         let Some(driver) = driver.filter(|driver| *driver < self.branch) else {

@@ -25,9 +25,10 @@ pub(super) struct HostPaths {
 
 /// The job's working directory on the node.
 pub(super) enum Workdir {
-    /// It is among the binds.
+    /// The directory is among the binds.
     Mounted,
-    /// It is not mounted, because it would hide a part of the image or show the home directory.
+    /// The directory is not mounted, because it would hide a part of the image or expose the home
+    /// directory.
     Skipped,
     /// The node lacks it, or has it in a private directory of another account.
     Absent(io::Error),
@@ -36,7 +37,7 @@ pub(super) enum Workdir {
 }
 
 impl HostPaths {
-    /// Opens them in the mount namespace of the calling thread.
+    /// Opens the paths in the mount namespace of the calling thread.
     pub(super) fn open(order: &Order) -> Result<HostPaths, SetupError> {
         let mut binds = Vec::new();
         for path in order.shown.iter().map(Path::new) {
@@ -53,18 +54,18 @@ impl HostPaths {
         let path = Path::new(&order.workdir);
         // A home is mounted only on request, or as the directory in which ranks start.
         let starts_elsewhere = matches!(order.unnamed, Some(Unnamed(Some(_))));
-        let is_skipped =
-            is_of_image(path) || starts_elsewhere && Path::new(&order.user.home).starts_with(path);
+        let is_skipped = belongs_to_image(path)
+            || starts_elsewhere && Path::new(&order.user.home).starts_with(path);
         let workdir = match (!is_skipped).then(|| Bind::as_user(path, order.user.ids)) {
             None => Workdir::Skipped,
-            Some(Err(error)) => Workdir::unopened(path, order.user.ids, error),
-            Some(Ok(own)) => {
-                binds.extend(own);
+            Some(Err(error)) => Workdir::from_open_error(path, order.user.ids, error),
+            Some(Ok(workdir_binds)) => {
+                binds.extend(workdir_binds);
                 Workdir::Mounted
             }
         };
         binds.retain(|bind| !is_shared(&bind.target));
-        binds.sort_by(|a, b| a.target.cmp(&b.target));
+        binds.sort_by(|first, second| first.target.cmp(&second.target));
         // A directory includes everything below it.
         binds.dedup_by(|below, above| below.target.starts_with(&above.target));
         Ok(HostPaths { binds, workdir })
@@ -72,9 +73,10 @@ impl HostPaths {
 }
 
 impl Workdir {
-    /// Classifies the error with which `user` has failed to open it. A job may be submitted from a
-    /// directory that no node has, or name one of its image, such as one in root's home.
-    fn unopened(path: &Path, user: (u32, u32), error: io::Error) -> Workdir {
+    /// Classifies the error that `user` got when opening the working directory. A job may be
+    /// submitted from a directory that no node has, or name one of its image, such as one in root's
+    /// home.
+    fn from_open_error(path: &Path, user: (u32, u32), error: io::Error) -> Workdir {
         match Errno::from_io_error(&error) {
             Some(Errno::NOENT) => Workdir::Absent(error),
             Some(Errno::ACCESS) if is_private(path, user) => Workdir::Absent(error),
@@ -94,11 +96,11 @@ impl Workdir {
         let workdir = &order.workdir;
         let is_mount_point = |bind: &Bind| bind.target.starts_with(workdir);
         match (&order.unnamed, self) {
-            (Some(Unnamed(Some(own))), _) => {
-                tree.make_directory(Path::new(own))?;
+            (Some(Unnamed(Some(image_workdir))), _) => {
+                tree.make_directory(Path::new(image_workdir))?;
                 match self {
                     Workdir::Mounted if !order.shown.contains(workdir) => notes.push(format!(
-                        "image: ranks start in {own}, the image's WORKDIR; to start in \
+                        "image: ranks start in {image_workdir}, the image's WORKDIR; to start in \
                          {workdir}, pass `--workdir .`"
                     )),
                     Workdir::Broken(error) => notes.push(format!(
@@ -106,11 +108,13 @@ impl Workdir {
                     )),
                     Workdir::Mounted | Workdir::Skipped | Workdir::Absent(_) => {}
                 }
-                Ok(own.clone())
+                Ok(image_workdir.clone())
             }
             (_, Workdir::Mounted) => {
                 let home = accounts::home(order);
-                if Path::new(home).starts_with(workdir) && order.shown.iter().all(|it| it != home) {
+                if Path::new(home).starts_with(workdir)
+                    && order.shown.iter().all(|shown_path| shown_path != home)
+                {
                     let note = "image: ranks start in your home directory, so it is mounted: \
                                 packages in ~/.local override those in the image";
                     notes.push(note.into());
@@ -152,13 +156,15 @@ impl Workdir {
 /// Assigns the blame for a path that cannot be opened.
 fn unusable_path(order: &Order, path: &Path, error: &io::Error) -> SetupError {
     let why = cannot_mount(path, error);
-    match is_missing(error) {
+    // The job does not choose its home: if that is missing, the account is not set up on this node.
+    let lacks_home = is_missing(error) && path == Path::new(&order.user.home);
+    if is_missing(error) && Path::new(&order.workdir).starts_with(path) {
         // The coordinator checks whether other nodes have the working directory.
-        true if Path::new(&order.workdir).starts_with(path) => SetupError::Workdir(why),
-        // The job does not choose this path, so the account is not set up on this node.
-        true if path == Path::new(&order.user.home) => Failure::of_node(why).into(),
-        false if is_node_fault(error) => Failure::of_node(why).into(),
-        true | false => Failure::of_job(why).into(),
+        SetupError::Workdir(why)
+    } else if lacks_home || is_node_fault(error) {
+        Failure::of_node(why).into()
+    } else {
+        Failure::of_job(why).into()
     }
 }
 
@@ -173,7 +179,7 @@ fn is_private(path: &Path, user: (u32, u32)) -> bool {
     // In the user namespace of a non-root agent, owners are not those of the node.
     let is_own = |uid: u32| disguise.is_some() && uid == user.0;
     let last_reached = path.ancestors().find_map(|directory| directory.metadata().ok());
-    last_reached.is_some_and(|found| !is_own(found.uid()) && found.mode() & 0o101 == 0o100)
+    last_reached.is_some_and(|metadata| !is_own(metadata.uid()) && metadata.mode() & 0o101 == 0o100)
 }
 
 fn is_missing(error: &io::Error) -> bool {
@@ -182,11 +188,12 @@ fn is_missing(error: &io::Error) -> bool {
 
 /// Whether an error comes from the file system and not from the path, as `ESTALE` and `EIO` do.
 fn is_node_fault(error: &io::Error) -> bool {
-    let of_path = [Errno::ACCESS, Errno::PERM, Errno::LOOP, Errno::NAMETOOLONG];
-    !is_missing(error) && !Errno::from_io_error(error).is_some_and(|errno| of_path.contains(&errno))
+    let path_errors = [Errno::ACCESS, Errno::PERM, Errno::LOOP, Errno::NAMETOOLONG];
+    !is_missing(error)
+        && !Errno::from_io_error(error).is_some_and(|errno| path_errors.contains(&errno))
 }
 
-fn is_of_image(path: &Path) -> bool {
+fn belongs_to_image(path: &Path) -> bool {
     SYSTEM.iter().any(|system| path.starts_with(system)) || is_shared(path)
 }
 
@@ -206,17 +213,18 @@ mod tests {
     fn a_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let directory = tempfile::tempdir_in("/tmp").unwrap();
-        let at = |name: &str| directory.path().join(name);
+        let path_of = |name: &str| directory.path().join(name);
         for (name, mode) in [("", 0o755), ("private", 0o700), ("unmounted", 0)] {
-            fs::create_dir_all(at(name)).unwrap();
-            fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
+            fs::create_dir_all(path_of(name)).unwrap();
+            fs::set_permissions(path_of(name), Permissions::from_mode(mode)).unwrap();
         }
-        symlink("loop", at("loop")).unwrap();
-        fs::write(at("file"), "").unwrap();
+        symlink("loop", path_of("loop")).unwrap();
+        fs::write(path_of("file"), "").unwrap();
         let is_broken = |name: &str| {
-            let (path, user) = (at(name).join("project"), (60_001, 60_001));
+            let path = path_of(name).join("project");
+            let user = (60_001, 60_001);
             let error = Bind::as_user(&path, user).err().unwrap();
-            matches!(Workdir::unopened(&path, user, error), Workdir::Broken(_))
+            matches!(Workdir::from_open_error(&path, user, error), Workdir::Broken(_))
         };
         assert_eq!(["missing", "private"].map(is_broken), [false; 2]);
         assert_eq!(["unmounted", "loop", "file"].map(is_broken), [true; 3]);

@@ -1,16 +1,18 @@
-//! The root file system of an attempt: `yard image-root ORDER` makes a mount namespace of the
-//! layers, hands it to the shim on its standard input, and ends. Whatever becomes a rank enters
-//! that namespace; the shim never does. It goes with its last process, and leaves no mount behind.
+//! The root file system of an attempt. `yard image-root ORDER` builds a mount namespace from the
+//! layers, passes it to the shim over the socket on its standard input, and exits. Every rank
+//! enters that namespace; the shim never does. The namespace disappears with its last process, and
+//! leaves no mount behind.
 //!
-//! `tree` mounts, `owners` decides which files of the image the job owns, and `host_paths` opens
-//! the node's paths that it sees. `accounts` writes what programs read in `/etc`, `gpus` and `cdi`
-//! add devices and their drivers, and `probe` checks whether a node can do all this.
+//! `tree` creates the mounts, `owners` decides which files of the image the job owns, and
+//! `host_paths` opens the node's paths that the job sees. `accounts` writes the files in `/etc`,
+//! `gpus` and `cdi` add devices and their drivers, and `probe` checks whether a node supports all
+//! this.
 //!
 //! **Invariants.** Files of the node (the order, layers, accounts, CDI files and hooks) are opened
 //! in the node's mount namespace. Paths that a job names are opened as its user in the job's
-//! namespace, and mounted as they were opened. Paths of the image are looked up by descriptor, with
-//! the image as their root. All that is made there is made before anything of the node is mounted
-//! there, so no link of an image leads a write outside.
+//! namespace, and mounted through those descriptors. Paths of the image are resolved by descriptor,
+//! with the image as their root. All files in the image are created before any of the node's paths
+//! is mounted there, so no symlink of an image can redirect a write outside.
 
 mod accounts;
 mod cdi;
@@ -42,83 +44,85 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys as sys;
 use yard_agent_sys::JobMounts;
 
-/// Bytes of what is handed to the shim.
-const MADE_BYTES_MAX: usize = 128 * 1024;
+/// The size limit of the [`RootInfo`] message to the shim.
+const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
 /// The directories of the image that the job's own temporary directory replaces.
 const TEMPORARY: [&str; 2] = ["/var/tmp", "/tmp"];
-/// Hidden files that a note names.
+/// How many hidden files a note lists.
 const HIDDEN_NAMES_MAX: usize = 4;
 /// The exit code of `image-root` if the job's working directory is missing or cannot be entered.
 pub const EXIT_NO_WORKDIR: u8 = 66;
 
-/// What a stage has brought for the shim.
+/// The result of staging an image, which the agent passes to the shim.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct StagedImage {
     /// The image.
     #[n(0)]
     pub image: Pulled,
-    /// For people.
+    /// A note for the user about the pull.
     #[n(1)]
     pub note: Option<String>,
     /// Directories with files of the Container Device Interface.
     #[n(2)]
     pub cdi_dirs: Vec<String>,
-    /// The additional devices that the node has for it.
+    /// The node's additional devices that the container gets.
     #[n(3)]
     #[cbor(default)]
     pub devices: Vec<String>,
 }
 
-/// What is to be made.
+/// The request to `yard image-root`: the root file system to build.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Order {
-    /// The directory that all layers are in.
+    /// The directory that contains all layers.
     #[n(0)]
     pub store: String,
-    /// Their directories below that, the lowest first.
+    /// The layers' directories, relative to `store`, the lowest first.
     #[n(1)]
     pub layers: Vec<String>,
-    /// Whether they are the user's own files, and have their variables in `/etc/environment`.
+    /// Whether the image is a squashfs: its files belong to the user, and its variables are in
+    /// `/etc/environment`.
     #[n(2)]
     pub is_squashed: bool,
-    /// A directory that is not there yet, for what ranks write.
+    /// The directory to create for the writable layer.
     #[n(3)]
     pub top: String,
     /// The user that ranks run as.
     #[n(4)]
     pub user: User,
-    /// Whether the user is root inside.
+    /// Whether the user is root in the container.
     #[n(5)]
     pub as_root: bool,
-    /// The directory that is `/tmp` inside.
+    /// The node's directory that becomes the container's `/tmp`.
     #[n(6)]
     pub tmp: String,
-    /// Bytes of `/dev/shm`; none: as the kernel has it.
+    /// The size of `/dev/shm`. If `None`, the kernel's default applies.
     #[n(7)]
     pub shm_bytes: Option<u64>,
-    /// Files and directories of the node that are at the same paths inside.
+    /// Files and directories of the node to mount at the same paths in the container.
     #[n(8)]
     pub shown: Vec<String>,
-    /// The working directory of the job: that of the node if there is one, else that of the image.
+    /// The job's working directory: the node's directory if it exists, otherwise the image's.
     #[n(9)]
     pub workdir: String,
-    /// Present if the job has not named it. Where ranks start instead, if the image says so.
+    /// Present if the job did not set its working directory explicitly. Holds the image's
+    /// `WORKDIR`, in which ranks then start.
     #[n(10)]
     pub unnamed: Option<Unnamed>,
-    /// None: it has none.
+    /// The GPUs of the assignment, if it has any.
     #[n(11)]
     pub gpus: Option<Gpus>,
-    /// Whether it gets the devices of InfiniBand.
+    /// Whether the container gets the InfiniBand devices.
     #[n(12)]
     pub rdma: bool,
     /// Whether the job has a mount namespace, in which `shown` and `workdir` are resolved.
     #[n(13)]
     pub has_job_mounts: bool,
-    /// Additional devices of the node, at the same paths inside.
+    /// Additional devices of the node, mounted at the same paths in the container.
     #[n(14)]
     #[cbor(default)]
     pub devices: Vec<String>,
-    /// The image's `USER`; empty: it has none.
+    /// The image's `USER`; empty if it is unset.
     #[n(15)]
     pub image_user: String,
 }
@@ -136,7 +140,7 @@ pub struct User {
     /// The home directory.
     #[n(1)]
     pub home: String,
-    /// User and main group.
+    /// The uid and the primary gid.
     #[n(2)]
     pub ids: (u32, u32),
     /// The ids of the user's groups.
@@ -144,22 +148,22 @@ pub struct User {
     pub groups: Vec<u32>,
 }
 
-/// What ranks have to know of what was made.
+/// The facts about a finished root file system that are needed to start ranks in it.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct RootInfo {
-    /// Where they start.
+    /// The directory in which ranks start.
     #[n(0)]
     pub directory: String,
-    /// The best shell that the image has.
+    /// `/bin/bash` if the image has it, otherwise `/bin/sh`.
     #[n(1)]
     pub shell: String,
-    /// Variables that go over those of the image.
+    /// Variables that override those of the image.
     #[n(2)]
     pub env: Vec<(String, String)>,
-    /// A directory whose libraries come before all others.
+    /// A directory to put first in the library search path.
     #[n(3)]
     pub libraries: Option<String>,
-    /// For people.
+    /// Notes for the user.
     #[n(4)]
     pub notes: Vec<String>,
 }
@@ -167,17 +171,17 @@ pub struct RootInfo {
 /// The namespaces of an attempt, as the shim holds them.
 #[derive(Debug)]
 pub struct Root {
-    /// What the mounting process reported.
+    /// The information that `yard image-root` reported.
     pub made: RootInfo,
-    /// Its root directory.
+    /// The container's root directory.
     pub directory: OwnedFd,
     /// The mount namespace.
     pub mounts: OwnedFd,
-    /// None: its users are those of the node.
+    /// The user namespace; `None` if ranks use the node's.
     pub users: Option<OwnedFd>,
 }
 
-/// Why there is no root file system.
+/// Why the root file system could not be built.
 #[derive(Debug)]
 enum SetupError {
     /// The working directory cannot be used on this node. Other nodes may have it.
@@ -192,7 +196,7 @@ impl From<Failure> for SetupError {
 }
 
 impl Order {
-    /// One for an image of the node's store, of which no more is said.
+    /// An order for an image in the node's store, with defaults for all other fields.
     pub fn of(paths: &Paths, image: &Pulled) -> Order {
         Order {
             store: store::directory(paths).to_string_lossy().into(),
@@ -205,35 +209,39 @@ impl Order {
 }
 
 impl Root {
-    /// Takes what the process has handed over, once it has ended.
+    /// Receives the namespaces from `yard image-root`, after that process has exited.
     pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
-        let mut bytes = vec![0; MADE_BYTES_MAX];
+        let mut bytes = vec![0; ROOT_INFO_BYTES_MAX];
         let (len, files) = sys::receive_files(socket, &mut bytes)?;
         let made = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
         let mut files = files.into_iter();
-        let both = files.next().zip(files.next()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Root { made, directory: both.0, mounts: both.1, users: files.next() })
+        let (directory, mounts) =
+            files.next().zip(files.next()).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(Root { made, directory, mounts, users: files.next() })
     }
 
     fn send(&self) -> io::Result<()> {
         let bytes = minicbor::to_vec(&self.made).map_err(io::Error::other)?;
         let files = [&self.directory, &self.mounts].into_iter().chain(&self.users);
         let files: Vec<_> = files.map(AsRawFd::as_raw_fd).collect();
-        let (parts, files) = ([IoSlice::new(&bytes)], [ControlMessage::ScmRights(&files)]);
+        let parts = [IoSlice::new(&bytes)];
+        let files = [ControlMessage::ScmRights(&files)];
         sendmsg::<()>(io::stdin().as_raw_fd(), &parts, &files, MsgFlags::MSG_DONTWAIT, None)?;
         Ok(())
     }
 }
 
-/// Runs it. The argument is the file with its order.
+/// Runs `yard image-root`. The argument is the file with the [`Order`]. Without it, the process
+/// only holds a user namespace open for its parent.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(path) = arguments.next() else { return namespaces::hold_users() };
-    // The job's own holds for what its ranks make.
+    let Some(path) = arguments.next() else { return namespaces::hold_user_namespace() };
+    // The job's own umask applies only to the files that its ranks create.
     umask(Mode::from_bits_truncate(0o022));
-    let order = std::fs::read(path).and_then(|it| minicbor::decode(&it).map_err(io::Error::other));
+    let order =
+        std::fs::read(path).and_then(|bytes| minicbor::decode(&bytes).map_err(io::Error::other));
     let run = || -> Result<(), SetupError> {
-        let root = make(&order.map_err(step("read the container configuration"))?)?;
+        let root = build_root(&order.map_err(step("read the container configuration"))?)?;
         Ok(root.send().map_err(step("send the container root to the shim"))?)
     };
     let (code, why) = match run() {
@@ -246,9 +254,9 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// What the node could not do.
-fn step<E: Into<io::Error>>(what: &str) -> impl Fn(E) -> Failure {
-    move |error| Failure::of_node(format!("the node cannot {what}: {}", error.into()))
+/// Returns a function that converts an error into the node's failure to perform `action`.
+fn step<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> Failure {
+    move |error| Failure::of_node(format!("the node cannot {action}: {}", error.into()))
 }
 
 /// The note about the files that the image has in a temporary directory; none if it has none.
@@ -256,56 +264,61 @@ fn hidden_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     names.sort_unstable();
     let shown = names.iter().take(HIDDEN_NAMES_MAX).map(|name| name.escape_debug().to_string());
     let shown = shown.reduce(|list, name| format!("{list}, {name}"))?;
-    let more = if names.len() > HIDDEN_NAMES_MAX { ", ..." } else { "" };
+    let ellipsis = if names.len() > HIDDEN_NAMES_MAX { ", ..." } else { "" };
     Some(format!(
         "image: the job has its own empty {directory}, which hides the image's files there \
-         ({shown}{more}); if the job needs them, move them to another directory of the image"
+         ({shown}{ellipsis}); if the job needs them, move them to another directory of the image"
     ))
 }
 
-fn make(order: &Order) -> Result<Root, SetupError> {
+fn build_root(order: &Order) -> Result<Root, SetupError> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
         let groups: Vec<Gid> = order.user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(step("set the user's supplementary groups"))?;
     }
-    let of_job = order.has_job_mounts.then(JobMounts::take).transpose();
-    let of_job = of_job.map_err(step("open the job's mount namespace"))?;
+    let job_mounts = order.has_job_mounts.then(JobMounts::take).transpose();
+    let job_mounts = job_mounts.map_err(step("open the job's mount namespace"))?;
     let image_user = ImageUser::of(order);
     let (mounts, users) = namespaces::enter(order)?;
-    // Before anything is mounted: it would be within what is shown.
+    // Open these before mounting anything, or their recursive binds would include the new mounts.
     let open = || HostPaths::open(order);
-    let HostPaths { binds: of_job, workdir } = match of_job {
-        Some(of_job) => of_job.within(open).map_err(step("enter the job's mount namespace"))??,
+    let HostPaths { binds: job_binds, workdir } = match job_mounts {
+        Some(job_mounts) => {
+            job_mounts.within(open).map_err(step("enter the job's mount namespace"))??
+        }
         None => open()?,
     };
-    let mut made = RootInfo::default();
-    let tree = owners::mount(order, image_user.as_ref(), is_rootless, &mut made.notes)?;
-    accounts::write(&tree, order, &mut made)?;
+    let mut info = RootInfo::default();
+    let tree = owners::mount(order, image_user.as_ref(), is_rootless, &mut info.notes)?;
+    accounts::write(&tree, order, &mut info)?;
     // The job's own directories are about to cover these.
-    made.notes.extend(TEMPORARY.iter().filter_map(|path| hidden_note(path, tree.list(path))));
-    let of_system = tree.mount_own(order)?;
-    made.directory = workdir.choose(&tree, order, &of_job, &mut made.notes)?;
-    // Now, for it may be in `/tmp`. Some accounts have one that cannot be, such as `/dev/null`.
+    info.notes.extend(TEMPORARY.iter().filter_map(|path| hidden_note(path, tree.list(path))));
+    let system_binds = tree.mount_private(order)?;
+    info.directory = workdir.choose(&tree, order, &job_binds, &mut info.notes)?;
+    // The home may be in `/tmp`, which is only now mounted. Ignore errors: some accounts have a
+    // home that cannot be created, such as `/dev/null`.
     let _ = tree.make_home(Path::new(accounts::home(order)));
-    let edits = order.gpus.as_ref().map(|gpus| gpus.edits(&tree, &mut made)).transpose()?;
+    let edits = order.gpus.as_ref().map(|gpus| gpus.edits(&tree, &mut info)).transpose()?;
     let mut edits = edits.unwrap_or_default();
     gpus::add_devices(&mut edits, &order.devices);
-    let (of_gpus, hooks) = (edits.binds()?, edits.hooks);
-    made.env.extend(edits.env);
-    let (of_system, of_job) = (tree.places(of_system)?, tree.places(of_job)?);
-    let of_gpus = tree.places(of_gpus)?;
-    let (processes, of_system) =
-        of_system.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
-    tree::attach(of_system)?;
-    tree::attach(of_gpus)?;
+    let gpu_binds = edits.binds()?;
+    let hooks = edits.hooks;
+    info.env.extend(edits.env);
+    let system_binds = tree.create_mount_points(system_binds)?;
+    let job_binds = tree.create_mount_points(job_binds)?;
+    let gpu_binds = tree.create_mount_points(gpu_binds)?;
+    let (proc_bind, system_binds) =
+        system_binds.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
+    tree::attach(system_binds)?;
+    tree::attach(gpu_binds)?;
     if is_rootless && !hooks.is_empty() {
         namespaces::pass_capabilities_on().map_err(step("pass capabilities to the CDI hooks"))?;
     }
-    // They are root's, and follow links of the image: through `/proc`, these would lead to the
-    // node.
+    // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
+    // through it would lead to the node.
     hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.top), tree.path()))?;
-    tree::attach(processes)?;
-    tree::attach(of_job)?;
-    Ok(Root { made, directory: tree.become_root()?, mounts, users })
+    tree::attach(proc_bind)?;
+    tree::attach(job_binds)?;
+    Ok(Root { made: info, directory: tree.become_root()?, mounts, users })
 }

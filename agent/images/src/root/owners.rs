@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The account that an image's `USER` names, if that is not root.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ImageUser {
-    /// User and primary group.
+    /// The uid and the primary gid.
     ids: (u32, u32),
     home: Option<PathBuf>,
 }
@@ -41,45 +41,46 @@ impl ImageUser {
     }
 }
 
-/// Mounts the image with the owners that the job is to see.
+/// Mounts the image with the file ownership that the job should see.
 pub(super) fn mount(
     order: &Order,
     user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
 ) -> Result<Tree, Failure> {
-    let own = order.user.ids;
-    let plain = || Tree::mount(order, None, is_rootless);
-    let owning = |ids: (u32, u32)| -> Result<Tree, Failure> {
-        let map = namespaces::swapped(ids, own).map_err(step("create a user namespace"))?;
+    let job_ids = order.user.ids;
+    let mount_unmapped = || Tree::mount(order, None, is_rootless);
+    let mount_swapped = |ids: (u32, u32)| -> Result<Tree, Failure> {
+        let map = namespaces::swapped(ids, job_ids).map_err(step("create a user namespace"))?;
         Tree::mount(order, Some(&map), is_rootless)
     };
     let mut note = |detail: &str| {
-        let (user, name) = (named_user(order).unwrap_or_default(), &order.user.name);
+        let user = named_user(order).unwrap_or_default();
+        let name = &order.user.name;
         notes.push(format!("image: USER {user} is ignored; ranks run as {name}{detail}"));
     };
-    let is_other = named_user(order).is_some_and(|name| name != order.user.name);
+    let names_other_user = named_user(order).is_some_and(|name| name != order.user.name);
     let (tree, detail) = match user {
-        // The job's user has unpacked these layers, and owns all files.
-        _ if is_rootless || order.is_squashed => (plain()?, ""),
+        // The job's user unpacked these layers, and owns all files.
+        _ if is_rootless || order.is_squashed => (mount_unmapped()?, ""),
         _ if order.as_root => {
-            let tree = if own.0 == 0 { plain()? } else { owning((0, 0))? };
+            let tree = if job_ids.0 == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
             if let Some(user) = user {
-                let shown_uid = if user.ids.0 == own.0 { 0 } else { user.ids.0 };
+                let shown_uid = if user.ids.0 == job_ids.0 { 0 } else { user.ids.0 };
                 take_over_directories(&tree, order, user, shown_uid)?;
             }
             (tree, "")
         }
-        Some(user) if user.ids != own => match owning(user.ids) {
+        Some(user) if user.ids != job_ids => match mount_swapped(user.ids) {
             Ok(tree) => {
-                if own.0 == 0 {
+                if job_ids.0 == 0 {
                     take_over_directories(&tree, order, user, user.ids.0)?;
                 }
                 (tree, " and own that user's files in the image")
             }
-            // Most images run without that access.
+            // Continue without the ID map: most images work without access to that user's files.
             Err(Failure { why, .. }) => {
-                let tree = plain()?;
+                let tree = mount_unmapped()?;
                 note(&format!(
                     " and cannot access that user's private files, which requires Linux 5.19 \
                      ({why})"
@@ -87,16 +88,17 @@ pub(super) fn mount(
                 return Ok(tree);
             }
         },
-        Some(_) | None => (plain()?, ""),
+        Some(_) | None => (mount_unmapped()?, ""),
     };
-    if is_other {
+    if names_other_user {
         note(detail);
     }
     Ok(tree)
 }
 
 /// A job with UID 0 expects the access of both root and `USER`, but an ID map can give it the files
-/// of only one. It also gets the other's home and working directories, which show `uid` as owner.
+/// of only one. So it is also given the other's home and working directories, whose owner appears
+/// as `uid`.
 fn take_over_directories(
     tree: &Tree,
     order: &Order,
@@ -104,7 +106,7 @@ fn take_over_directories(
     uid: u32,
 ) -> Result<(), Failure> {
     let workdir = match &order.unnamed {
-        Some(Unnamed(Some(of_image))) => of_image,
+        Some(Unnamed(Some(image_workdir))) => image_workdir,
         Some(Unnamed(None)) | None => &order.workdir,
     };
     let homes = tree.list("/home").into_iter().map(|name| Path::new("/home").join(name));
@@ -124,7 +126,7 @@ fn id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id != u32::MAX)
 }
 
-/// The fields of the line of `passwd` or `group` with this number or name; empty: there is none.
+/// The fields of the `passwd` or `group` entry with this id or name; empty if there is none.
 fn entry<'a>(list: &'a str, key: &str) -> Vec<&'a str> {
     let column = if id(key).is_some() { 2 } else { 0 };
     let mut lines = list.lines().map(|line| line.split(':').collect::<Vec<_>>());

@@ -1,5 +1,5 @@
-//! The mounts of an image: an overlay of its layers, what each Linux has, and what is shown of the
-//! node.
+//! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
+//! and bind mounts from the node.
 
 use super::{Failure, Order, TEMPORARY, step};
 use crate::unpack::open_in;
@@ -21,89 +21,89 @@ use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
 use yard_agent_sys::Disguise;
 
-const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
-const DIRECTORY: OFlags = PLACE.union(OFlags::DIRECTORY);
-/// The devices that all programs count on.
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = PATH_ONLY.union(OFlags::DIRECTORY);
+/// The standard devices that programs rely on.
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
-/// Links in `/dev`, and where they lead.
+/// The symlinks in `/dev`, and their targets.
 const LINKS: [(&str, &str); 4] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
 ];
-/// What root could change in `/proc` without any capability.
-const SETTINGS: [&str; 5] =
+/// The parts of `/proc` that root could change without any capability.
+const KERNEL_SETTINGS: [&str; 5] =
     ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"];
 const PTS: &str = "/dev/pts";
 const RDMA: &str = "/dev/infiniband";
-/// Links on the way to a directory that is to be made.
+/// How many symlinks are followed when a directory is created.
 const LINKS_MAX: u32 = 8;
-/// Bytes of a file of the image that is read.
+/// How many bytes are read from a text file of the image.
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
-/// Names that are read from a directory of the image.
+/// How many names are read from a directory of the image.
 const NAMES_MAX: usize = 4_096;
 
-/// An image that is mounted.
+/// A mounted image.
 pub(super) struct Tree {
     path: PathBuf,
     root: OwnedFd,
-    /// Whose is what is made in it; none: ours, as it is.
+    /// The owner of the files that are created in the image. If `None`, this process owns them.
     owner: Option<(u32, u32)>,
 }
 
-/// Something of the node that is ready to be mounted in an image.
+/// A detached bind mount of a node's path, and its target in the container.
 pub(super) struct Bind {
     mount: OwnedFd,
     pub(super) target: PathBuf,
 }
 
 impl Bind {
-    /// Something that is the node's own, at a path of the image.
+    /// Binds a trusted path of the node to `target`.
     pub(super) fn of(source: &Path, target: &Path, is_read_only: bool) -> io::Result<Bind> {
-        let mount = clone(&open(source, PLACE, Mode::empty())?)?;
+        let mount = clone_mount(&open(source, PATH_ONLY, Mode::empty())?)?;
         if is_read_only {
             sys::make_read_only(mount.as_fd())?;
         }
         Ok(Bind { mount, target: target.into() })
     }
 
-    /// Something that a job names, as its user finds it: at that path, and where links on the way
-    /// lead.
+    /// Binds a path that a job names, opened as its user. If symlinks lead elsewhere, the resolved
+    /// path gets a second bind.
     pub(super) fn as_user(path: &Path, user: (u32, u32)) -> io::Result<Vec<Bind>> {
         let disguise = Disguise::of(user);
-        // Root would get through the links of `/proc` to where others work.
+        // Root could follow the magic links in `/proc` into other users' directories.
         let open = |flags| openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
-        // Only who asks for a directory has it mounted by the automounter.
-        let source = open(DIRECTORY).or_else(|_| open(PLACE))?;
+        // Only `O_DIRECTORY` triggers the automounter.
+        let source = open(DIRECTORY).or_else(|_| open(PATH_ONLY))?;
         drop(disguise);
         let real = fs::read_link(path_of(&source))?;
         let targets = std::iter::once(path.into()).chain(Some(real).filter(|real| real != path));
-        targets.map(|target| Ok(Bind { mount: clone(&source)?, target })).collect()
+        targets.map(|target| Ok(Bind { mount: clone_mount(&source)?, target })).collect()
     }
 }
 
-/// A copy of the mounts at a place, which is mounted nowhere yet.
-fn clone(source: &OwnedFd) -> io::Result<OwnedFd> {
+/// Creates a detached, recursive copy of the mounts at `source`.
+fn clone_mount(source: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     Ok(open_tree(source, "", flags | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?)
 }
 
-/// The only path that leads to what is open, whatever somebody does to its name.
-fn path_of(open: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", open.as_raw_fd())
+/// A path that refers to an open file, even if the file is renamed or replaced.
+fn path_of(file: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Mounts each at its place.
-pub(super) fn attach(placed: Vec<(Bind, OwnedFd)>) -> Result<(), Failure> {
+/// Attaches each bind to its open mount point.
+pub(super) fn attach(binds: Vec<(Bind, OwnedFd)>) -> Result<(), Failure> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    placed.iter().try_for_each(|(Bind { mount, target }, place)| {
-        move_mount(mount, "", place, "", flags).map_err(misfit(target))
+    binds.iter().try_for_each(|(Bind { mount, target }, mount_point)| {
+        move_mount(mount, "", mount_point, "", flags).map_err(create_failure(target))
     })
 }
 
-/// What to tell if the image has no place for something.
-fn misfit(path: &Path) -> impl Fn(Errno) -> Failure {
+/// Converts an error in creating `path`. A conflicting file in the image is the job's fault.
+fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
     move |errno| match errno {
         Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::EXIST | Errno::INVAL => {
             Failure::of_job(format!(
@@ -115,17 +115,18 @@ fn misfit(path: &Path) -> impl Fn(Errno) -> Failure {
     }
 }
 
-/// The layers, the highest first. `users`: the ID map for their owners.
+/// Opens the layers, the highest first. `users` is the user namespace for an ID-mapped mount.
 fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, Failure> {
     let mut store =
         open(&order.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
     if let Some(users) = users {
         let failed = step("create an ID-mapped mount of the image (requires Linux 5.19)");
-        store = clone(&store).map_err(&failed)?;
+        store = clone_mount(&store).map_err(&failed)?;
         sys::map_ids(store.as_fd(), users.as_fd()).map_err(&failed)?;
-        // overlayfs takes what is mounted somewhere.
-        let at = Path::new(&order.top).join("layers");
-        let moved = move_mount(&store, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+        // overlayfs accepts only mounts that are attached.
+        let mount_point = Path::new(&order.top).join("layers");
+        let moved =
+            move_mount(&store, "", CWD, mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
         moved.map_err(|errno| failed(errno.into()))?;
     }
     let open = |layer: &String| openat(&store, layer, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
@@ -145,10 +146,10 @@ impl Tree {
         Tree { path: path.into(), root: open(path, DIRECTORY, Mode::empty()).unwrap(), owner: None }
     }
 
-    /// Mounts the layers, with an empty one on top.
+    /// Mounts the layers, with an empty writable layer on top.
     ///
-    /// `users`: as whom their files appear. `is_rootless`: this process is in a user namespace
-    /// where there is nobody else.
+    /// `users` is the user namespace that maps the owners of their files. `is_rootless` is whether
+    /// this process is in a user namespace with a single user.
     pub(super) fn mount(
         order: &Order,
         users: Option<&OwnedFd>,
@@ -158,12 +159,12 @@ impl Tree {
         // A failed mount leaves a mark in `work` that would fail the next one.
         let _ = fs::remove_dir_all(top.join("work"));
         let mut builder = DirBuilder::new();
-        let made = builder.recursive(true).mode(0o700).create(top).and_then(|()| {
+        let created = builder.recursive(true).mode(0o700).create(top).and_then(|()| {
             ["upper", "work", "root", "layers"]
                 .iter()
-                .try_for_each(|it| fs::create_dir_all(top.join(it)))
+                .try_for_each(|name| fs::create_dir_all(top.join(name)))
         });
-        made.map_err(step("create the writable layer"))?;
+        created.map_err(step("create the writable layer"))?;
         let owner = Some(order.user.ids).filter(|_| !is_rootless);
         if order.as_root || order.is_squashed {
             let (uid, gid) = owner.unzip();
@@ -172,119 +173,136 @@ impl Tree {
         }
         let layers = open_layers(order, users)?;
         let open = |name: &str| open(top.join(name), DIRECTORY, Mode::empty());
-        let own = open("upper").and_then(|upper| Ok([upper, open("work")?]));
-        let own = own.map_err(step("open the writable layer"))?;
-        // The options have one page, and no way to quote: so directories are named by numbers.
+        let writable = open("upper").and_then(|upper| Ok([upper, open("work")?]));
+        let writable = writable.map_err(step("open the writable layer"))?;
+        // Mount options are limited to one page and have no quoting, so directories are named by
+        // their descriptor numbers.
         std::env::set_current_dir("/proc/self/fd").map_err(step("enter /proc"))?;
-        let lower: Vec<String> = layers.iter().map(|it| it.as_raw_fd().to_string()).collect();
-        let (lower, [upper, work]) = (lower.join(":"), own.each_ref().map(AsRawFd::as_raw_fd));
-        // Without `volatile`, the end of each attempt would flush the whole disk of the node.
+        let lower: Vec<String> = layers.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
+        let lower = lower.join(":");
+        let [upper, work] = writable.each_ref().map(AsRawFd::as_raw_fd);
+        // Without `volatile`, unmounting after each attempt would flush the node's whole disk.
         let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},volatile");
         options.push_str(if is_rootless { ",userxattr" } else { ",index=off" });
-        let (path, flags) = (top.join("root"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
+        let path = top.join("root");
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("overlay"), &path, Some("overlay"), flags, Some(&*options)).map_err(step(
             "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
         ))?;
         Ok(Tree { root: open("root").map_err(step("open the overlay"))?, path, owner })
     }
 
-    /// Where it is, until it is the root.
+    /// The mount point of the image, until it becomes the root.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the image has something.
+    /// Whether a path exists in the image.
     pub(super) fn has(&self, path: &str) -> bool {
-        open_in(&self.root, Path::new(path), PLACE).is_ok()
+        open_in(&self.root, Path::new(path), PATH_ONLY).is_ok()
     }
 
-    /// A file of the image; empty if it has none.
+    /// Reads a text file of the image; empty if it does not exist.
     pub(super) fn read(&self, path: &str) -> String {
         let mut bytes = Vec::new();
-        // It may be a pipe.
+        // Do not block if it is a FIFO.
         let file = open_in(&self.root, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
         let _ = file.map(|file| File::from(file).take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// A regular file of the image, for reading.
+    /// Opens a regular file of the image for reading.
     pub(super) fn open_file(&self, path: &str) -> Option<File> {
-        // It may be a pipe.
+        // Do not block if it is a FIFO.
         let file = open_in(&self.root, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
-        file.ok().map(File::from).filter(|file| file.metadata().is_ok_and(|it| it.is_file()))
+        file.ok()
+            .map(File::from)
+            .filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()))
     }
 
     /// The names in a directory of the image.
     pub(super) fn list(&self, path: &str) -> Vec<String> {
-        let Ok(at) = open_in(&self.root, Path::new(path), DIRECTORY) else { return Vec::new() };
-        let entries = fs::read_dir(path_of(&at)).into_iter().flatten().flatten();
+        let Ok(directory) = open_in(&self.root, Path::new(path), DIRECTORY) else {
+            return Vec::new();
+        };
+        let entries = fs::read_dir(path_of(&directory)).into_iter().flatten().flatten();
         entries.take(NAMES_MAX).filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
-    /// Puts a file in the place of whatever the image has there.
+    /// Writes a file, replacing any file or symlink that the image has at that path.
     pub(super) fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-        let above = self.make_directory(path.parent().unwrap_or(path))?;
+        let parent = self.make_directory(path.parent().unwrap_or(path))?;
         let name = path.file_name().unwrap_or_default();
-        let _ = unlinkat(&above, name, AtFlags::empty());
+        let _ = unlinkat(&parent, name, AtFlags::empty());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = openat(&above, name, flags, Mode::from_raw_mode(0o644)).map_err(misfit(path))?;
-        self.give(&above, name).map_err(misfit(path))?;
+        let file = openat(&parent, name, flags, Mode::from_raw_mode(0o644))
+            .map_err(create_failure(path))?;
+        self.chown_to_user(&parent, name).map_err(create_failure(path))?;
         File::from(file).write_all(bytes).map_err(step("write a file in the container"))
     }
 
-    fn give(&self, above: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
+    fn chown_to_user(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
         let Some((uid, gid)) = self.owner else { return Ok(()) };
-        let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
-        chownat(above, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
+        let uid = Some(Uid::from_raw(uid));
+        let gid = Some(Gid::from_raw(gid));
+        chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// Opens a directory, and makes what there is not of it, as the user's.
+    /// Opens a directory, and creates its missing components, owned by the user.
     pub(super) fn make_directory(&self, path: &Path) -> Result<OwnedFd, Failure> {
-        self.make_behind(path, LINKS_MAX).map_err(misfit(path))
+        self.create_directory_all(path, LINKS_MAX).map_err(create_failure(path))
     }
 
-    /// The same for the home. One that the image has for another number becomes the user's.
+    /// Creates the home directory. An existing one in `/home` is given to the user, whatever its
+    /// uid.
     pub(super) fn make_home(&self, path: &Path) -> Result<(), Failure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
-            self.give(&home, OsStr::new(".")).map_err(misfit(path))?;
+            self.chown_to_user(&home, OsStr::new(".")).map_err(create_failure(path))?;
         }
-        self.open_way(path)
+        self.allow_traversal(path)
     }
 
     /// Gives a directory of the image to the user, if it exists and has this owner.
     pub(super) fn take_over(&self, path: &Path, owner: u32) -> Result<(), Failure> {
-        let Ok(at) = open_in(&self.root, path, DIRECTORY) else { return Ok(()) };
-        if fstat(&at).map_err(misfit(path))?.st_uid != owner {
+        let Ok(directory) = open_in(&self.root, path, DIRECTORY) else { return Ok(()) };
+        if fstat(&directory).map_err(create_failure(path))?.st_uid != owner {
             return Ok(());
         }
-        self.give(&at, OsStr::new(".")).map_err(misfit(path))
+        self.chown_to_user(&directory, OsStr::new(".")).map_err(create_failure(path))
     }
 
-    /// Lets the user pass the directories above a path: the home that Ubuntu brings is for one
-    /// number alone.
-    fn open_way(&self, path: &Path) -> Result<(), Failure> {
+    /// Lets the user traverse the ancestors of a path. For example, the home directory in Ubuntu's
+    /// image is accessible to only one uid.
+    fn allow_traversal(&self, path: &Path) -> Result<(), Failure> {
         let Some((uid, _)) = self.owner else { return Ok(()) };
-        path.ancestors().skip(1).try_for_each(|above| {
-            let at = open_in(&self.root, above, DIRECTORY).map_err(misfit(above))?;
-            let found = fstat(&at).map_err(misfit(above))?;
-            if found.st_uid == uid || found.st_mode & 0o011 == 0o011 {
+        path.ancestors().skip(1).try_for_each(|ancestor| {
+            let directory =
+                open_in(&self.root, ancestor, DIRECTORY).map_err(create_failure(ancestor))?;
+            let stat = fstat(&directory).map_err(create_failure(ancestor))?;
+            if stat.st_uid == uid || stat.st_mode & 0o011 == 0o011 {
                 return Ok(());
             }
-            chmod(path_of(&at), Mode::from_raw_mode(found.st_mode | 0o011)).map_err(misfit(above))
+            chmod(path_of(&directory), Mode::from_raw_mode(stat.st_mode | 0o011))
+                .map_err(create_failure(ancestor))
         })
     }
 
-    fn make_behind(&self, path: &Path, links: u32) -> Result<OwnedFd, Errno> {
+    /// Creates a directory and its parents. Follows at most `links` dangling symlinks, and creates
+    /// their targets.
+    fn create_directory_all(&self, path: &Path, links: u32) -> Result<OwnedFd, Errno> {
         let opened = open_in(&self.root, path, DIRECTORY);
-        let (Err(Errno::NOENT), Some(above)) = (&opened, path.parent()) else { return opened };
-        let at = self.make_behind(above, links)?;
-        match path.file_name().map(|name| (name, mkdirat(&at, name, Mode::from_raw_mode(0o755)))) {
-            Some((name, Ok(()))) => self.give(&at, name)?,
+        let (Err(Errno::NOENT), Some(parent)) = (&opened, path.parent()) else { return opened };
+        let parent_fd = self.create_directory_all(parent, links)?;
+        match path
+            .file_name()
+            .map(|name| (name, mkdirat(&parent_fd, name, Mode::from_raw_mode(0o755))))
+        {
+            Some((name, Ok(()))) => self.chown_to_user(&parent_fd, name)?,
             Some((name, Err(Errno::EXIST))) => {
-                let target = readlinkat(&at, name, Vec::new())?;
-                let target = above.join(OsStr::from_bytes(target.as_bytes()));
-                self.make_behind(&target, links.checked_sub(1).ok_or(Errno::LOOP)?)?;
+                let target = readlinkat(&parent_fd, name, Vec::new())?;
+                let target = parent.join(OsStr::from_bytes(target.as_bytes()));
+                self.create_directory_all(&target, links.checked_sub(1).ok_or(Errno::LOOP)?)?;
             }
             Some((_, Err(errno))) => return Err(errno),
             None => {}
@@ -292,80 +310,95 @@ impl Tree {
         open_in(&self.root, path, DIRECTORY)
     }
 
-    /// Makes a place for each, and opens it.
-    pub(super) fn places(&self, binds: Vec<Bind>) -> Result<Vec<(Bind, OwnedFd)>, Failure> {
-        let place = |bind: Bind| {
-            let (path, found) =
-                (&*bind.target, fstat(&bind.mount).map_err(step("stat a mount source"))?);
-            let place = if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
+    /// Creates and opens a mount point for each bind.
+    pub(super) fn create_mount_points(
+        &self,
+        binds: Vec<Bind>,
+    ) -> Result<Vec<(Bind, OwnedFd)>, Failure> {
+        let with_mount_point = |bind: Bind| {
+            let path = &*bind.target;
+            let stat = fstat(&bind.mount).map_err(step("stat a mount source"))?;
+            let mount_point = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 self.make_directory(path)?
             } else {
-                // Not where a link leads: that may be another version of the same library.
+                // Replace a symlink rather than follow it: its target may be another version of the
+                // same library.
                 self.write(path, b"")?;
-                open_in(&self.root, path, PLACE | OFlags::NOFOLLOW).map_err(misfit(path))?
+                open_in(&self.root, path, PATH_ONLY | OFlags::NOFOLLOW)
+                    .map_err(create_failure(path))?
             };
-            self.open_way(path)?;
-            Ok((bind, place))
+            self.allow_traversal(path)?;
+            Ok((bind, mount_point))
         };
-        binds.into_iter().map(place).collect()
+        binds.into_iter().map(with_mount_point).collect()
     }
 
-    /// Mounts what the attempt has for itself. Returns what each Linux has of its machine.
-    pub(super) fn mount_own(&self, order: &Order) -> Result<Vec<Bind>, Failure> {
+    /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
+    /// for the node's standard devices, `/proc` and `/sys`.
+    pub(super) fn mount_private(&self, order: &Order) -> Result<Vec<Bind>, Failure> {
         let shm = order.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
-        let (plain, without_devices) = (MsFlags::MS_NOSUID, MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
+        let with_devices = MsFlags::MS_NOSUID;
+        let without_devices = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         for (path, kind, flags, options) in [
-            ("/dev", "tmpfs", plain, "mode=755,size=1m"),
+            ("/dev", "tmpfs", with_devices, "mode=755,size=1m"),
             ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm}")),
         ] {
-            let at = self.make_directory(Path::new(path))?;
-            let mounted = mount(Some(kind), &*path_of(&at), Some(kind), flags, Some(options));
+            let mount_point = self.make_directory(Path::new(path))?;
+            let mounted =
+                mount(Some(kind), &*path_of(&mount_point), Some(kind), flags, Some(options));
             mounted.map_err(step(&format!("mount {path}")))?;
         }
         let dev = self.make_directory(Path::new("/dev"))?;
-        let link = |(name, to): &(&str, &str)| symlinkat(*to, &dev, *name);
+        let link = |(name, target): &(&str, &str)| symlinkat(*target, &dev, *name);
         LINKS.iter().try_for_each(link).map_err(step("create symlinks in /dev"))?;
         let terminals = self.terminals(&dev)?;
         let failed = step("mount devices and kernel file systems in the container");
-        // The directory above it is the user's, who could have replaced it with a symlink.
+        // The parent directory belongs to the user, who could have replaced this one with a
+        // symlink.
         let tmp = open(&order.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
         let tmp = tmp.map_err(step("open the job's /tmp"))?;
-        let own = |path: &str| Ok(Bind { mount: clone(&tmp)?, target: path.into() });
-        let tmp = TEMPORARY.into_iter().map(own).collect::<io::Result<_>>();
-        attach(self.places(tmp.map_err(&failed)?)?)?;
-        let mut paths: Vec<PathBuf> = DEVICES.iter().map(|it| Path::new("/dev").join(it)).collect();
+        let bind_tmp = |path: &str| Ok(Bind { mount: clone_mount(&tmp)?, target: path.into() });
+        let tmp = TEMPORARY.into_iter().map(bind_tmp).collect::<io::Result<_>>();
+        attach(self.create_mount_points(tmp.map_err(&failed)?)?)?;
+        let mut paths: Vec<PathBuf> =
+            DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
         let others = ["/proc", "/sys"].into_iter().chain(order.rdma.then_some(RDMA));
         paths.extend(others.chain(terminals).map(Into::into));
         paths.retain(|path| path.exists());
-        let same = |path: PathBuf| Bind::of(&path, &path, path == Path::new("/sys"));
-        paths.into_iter().map(same).collect::<io::Result<_>>().map_err(failed)
+        let bind_in_place = |path: PathBuf| Bind::of(&path, &path, path == Path::new("/sys"));
+        paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(failed)
     }
 
-    /// Lets programs open terminals. Returns the directory of the node's, if those are to be shown:
-    /// that of `yard exec` has its name there.
+    /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if it is to be mounted, so that the
+    /// terminal of `yard exec` has a name in the container.
     fn terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, Failure> {
-        let (mode, failed) = (Mode::from_raw_mode(0o666), step("set up /dev/ptmx"));
+        let mode = Mode::from_raw_mode(0o666);
+        let failed = step("set up /dev/ptmx");
         if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(5, 2)).is_ok() {
             return chmodat(dev, "ptmx", mode, AtFlags::empty())
                 .map(|()| Some(PTS))
                 .map_err(failed);
         }
-        // Who is not root makes no device, and the node's own does not work at another place.
+        // An unprivileged process cannot create devices, and the node's `ptmx` does not work at
+        // another path.
         symlinkat("pts/ptmx", dev, "ptmx").map_err(failed)?;
-        let at = self.make_directory(Path::new(PTS))?;
-        let (kind, options) = (Some("devpts"), Some("newinstance,ptmxmode=0666,mode=0620"));
-        let mounted = mount(kind, &*path_of(&at), kind, MsFlags::MS_NOSUID, options);
+        let mount_point = self.make_directory(Path::new(PTS))?;
+        let kind = Some("devpts");
+        let options = Some("newinstance,ptmxmode=0666,mode=0620");
+        let mounted = mount(kind, &*path_of(&mount_point), kind, MsFlags::MS_NOSUID, options);
         mounted.map(|()| None).map_err(step("mount /dev/pts"))
     }
 
-    /// Makes it the root of the namespace, in which nothing else is left. Returns it.
+    /// Makes the image the root of the mount namespace, and detaches the old root. Returns the new
+    /// one.
     pub(super) fn become_root(self) -> Result<OwnedFd, Failure> {
-        for path in SETTINGS.map(Path::new) {
-            let Ok(place) = open_in(&self.root, path, PLACE) else { continue };
-            let mount = clone(&place).and_then(|it| sys::make_read_only(it.as_fd()).map(|()| it));
+        for path in KERNEL_SETTINGS.map(Path::new) {
+            let Ok(mount_point) = open_in(&self.root, path, PATH_ONLY) else { continue };
+            let mount = clone_mount(&mount_point)
+                .and_then(|copy| sys::make_read_only(copy.as_fd()).map(|()| copy));
             let mount =
                 mount.map_err(step("make the kernel settings read-only in the container"))?;
-            attach(vec![(Bind { mount, target: path.into() }, place)])?;
+            attach(vec![(Bind { mount, target: path.into() }, mount_point)])?;
         }
         let changed = fchdir(&self.root)
             .and_then(|()| pivot_root(".", "."))

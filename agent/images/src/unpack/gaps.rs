@@ -12,7 +12,7 @@ use std::{fs, io};
 /// Holds three NUL-terminated fields per record: its kind, a path, and a link target.
 const FILE: &str = "gaps";
 
-/// All paths are relative to the layer's root.
+/// The gaps of one layer. All paths are relative to the layer's root.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Gaps {
     /// Directories that have no entry in the archive, and exist only as parents of other entries.
@@ -28,7 +28,7 @@ impl Gaps {
         self.implicit.is_empty() && self.with_whiteouts.is_empty() && self.links.is_empty()
     }
 
-    /// Stores them for the layer in this directory.
+    /// Stores the gaps next to the directory `layer`.
     pub(super) fn save(&self, layer: &Path) -> io::Result<()> {
         if self.is_empty() {
             return Ok(());
@@ -46,7 +46,7 @@ impl Gaps {
         fs::write(layer.with_file_name(FILE), bytes)
     }
 
-    /// Reads those of the layer in this directory.
+    /// Loads the gaps of the layer in the directory `layer`.
     pub(super) fn load(layer: &Path) -> io::Result<Gaps> {
         let mut gaps = Gaps::default();
         let bytes = match fs::read(layer.with_file_name(FILE)) {

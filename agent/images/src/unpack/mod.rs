@@ -36,14 +36,15 @@ use tar::EntryType;
 use yard_agent_base::disk;
 use yard_agent_base::tree::{self, Removed};
 
-/// A file whose name begins so removes the rest of its name from the layers below.
+/// A file with this prefix deletes the rest of its name from the lower layers.
 const WHITEOUT: &[u8] = b".wh.";
-/// A directory with this file hides what the layers below have in it.
+/// A file with this name hides the contents of its directory in the lower layers.
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// Written at a time.
-const PIECE_BYTES: usize = 256 * 1024;
-/// Between two looks at the free space; a file counts as a block at least.
-const LOOK_BYTES: u64 = 4 << 20;
+/// The size of the buffer for writing files.
+const BUFFER_BYTES: usize = 256 * 1024;
+/// How many bytes are written between two checks of the free disk space.
+const DISK_CHECK_BYTES: u64 = 4 << 20;
+/// The disk space that each entry counts as, in addition to its contents.
 const BLOCK_BYTES: u64 = 4_096;
 /// Memory for the paths that are remembered until the end of a layer: about a million directories.
 const REMEMBERED_BYTES_MAX: usize = 256 << 20;
@@ -51,7 +52,7 @@ const REMEMBERED_BYTES_MAX: usize = 256 << 20;
 const PATH_OVERHEAD_BYTES: usize = 128;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// What an entry says of its file.
+/// The file attributes of an archive entry.
 struct Attributes {
     mode: u32,
     owner: (u32, u32),
@@ -59,84 +60,85 @@ struct Attributes {
     extended: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A layer that is being made.
+/// A layer that is being unpacked.
 struct Layer<'a> {
     path: &'a Path,
     root: OwnedFd,
-    /// Whether files get their owners. If not, all are ours, and we can read all.
+    /// Whether the agent is root, so that files get their owners. Otherwise the agent owns all
+    /// files, and keeps them readable.
     is_root: bool,
     /// The parent of the last entry, as the archive names it. The next entry is usually there too.
-    last: Option<(PathBuf, Parent)>,
+    last_parent: Option<(PathBuf, Parent)>,
     /// Modes and times of directories, which are set after their contents.
     directories: BTreeMap<PathBuf, (u32, i64)>,
     gaps: Gaps,
     remembered_bytes: usize,
-    unlooked_bytes: u64,
-    piece: Vec<u8>,
+    unchecked_bytes: u64,
+    buffer: Vec<u8>,
 }
 
 /// An open directory of the layer.
 struct Parent {
     /// Its path without symlinks.
     path: PathBuf,
-    at: OwnedFd,
+    dir_fd: OwnedFd,
 }
 
-/// Why an entry was not made.
-enum Fault {
+/// Why an archive entry could not be extracted.
+enum ExtractError {
     /// The archive cannot be read.
     Read(io::Error),
     Write(io::Error),
 }
 
-impl From<Errno> for Fault {
-    fn from(errno: Errno) -> Fault {
-        Fault::Write(errno.into())
+impl From<Errno> for ExtractError {
+    fn from(errno: Errno) -> ExtractError {
+        ExtractError::Write(errno.into())
     }
 }
 
-impl From<io::Error> for Fault {
-    fn from(error: io::Error) -> Fault {
-        Fault::Write(error)
+impl From<io::Error> for ExtractError {
+    fn from(error: io::Error) -> ExtractError {
+        ExtractError::Write(error)
     }
 }
 
-/// Gives so many bytes, and no more: the library keeps names of any length in memory.
-struct Bounded<'a, R>(R, &'a Cell<u64>);
+/// A reader that fails after a byte limit, because the tar library buffers names of any length.
+struct LimitedReader<'a, R>(R, &'a Cell<u64>);
 
-impl<R: Read> Read for Bounded<'_, R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(into)?;
-        let left = self.1.get().checked_sub(count as u64);
-        self.1.set(left.ok_or_else(|| io::Error::other("a tar header is too long"))?);
+impl<R: Read> Read for LimitedReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        let remaining = self.1.get().checked_sub(count as u64);
+        self.1.set(remaining.ok_or_else(|| io::Error::other("a tar header is too long"))?);
         Ok(count)
     }
 }
 
 /// Unpacks an archive into an empty directory, and stores its `Gaps` next to that directory.
-pub(crate) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
+pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failure> {
     let damaged =
         |error| Failure::of_job(format!("a layer is corrupt ({error}); rebuild the image"));
     let mut layer = Layer {
-        path: into,
-        root: open(into, DIRECTORY, Mode::empty()).map_err(io::Error::from)?,
+        path: destination,
+        root: open(destination, DIRECTORY, Mode::empty()).map_err(io::Error::from)?,
         is_root: rustix::process::geteuid().is_root(),
-        last: None,
+        last_parent: None,
         directories: BTreeMap::from([(PathBuf::new(), (0o755, 0))]),
         gaps: Gaps::default(),
         remembered_bytes: 0,
-        unlooked_bytes: 0,
-        piece: vec![0; PIECE_BYTES],
+        unchecked_bytes: 0,
+        buffer: vec![0; BUFFER_BYTES],
     };
-    let left = Cell::new(IMAGE_HEADER_BYTES_MAX);
-    let mut archive = tar::Archive::new(Bounded(archive, &left));
+    let read_limit = Cell::new(IMAGE_HEADER_BYTES_MAX);
+    let mut archive = tar::Archive::new(LimitedReader(archive, &read_limit));
     for entry in archive.entries().map_err(damaged)? {
         let mut entry = entry.map_err(damaged)?;
-        left.set(u64::MAX);
-        let path = within(OsStr::from_bytes(&entry.path_bytes()).as_ref());
+        read_limit.set(u64::MAX);
+        let path = confine(OsStr::from_bytes(&entry.path_bytes()).as_ref());
         layer.add(&path, &mut entry).map_err(|fault| match fault {
-            Fault::Read(error) => damaged(error),
-            Fault::Write(error) => failure(&path, error),
+            ExtractError::Read(error) => damaged(error),
+            ExtractError::Write(error) => failure(&path, error),
         })?;
         if layer.remembered_bytes > REMEMBERED_BYTES_MAX {
             return Err(Failure::of_job(format!(
@@ -145,25 +147,26 @@ pub(crate) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
             )));
         }
         io::copy(&mut entry, &mut io::sink()).map_err(damaged)?;
-        left.set(IMAGE_HEADER_BYTES_MAX);
+        read_limit.set(IMAGE_HEADER_BYTES_MAX);
     }
     Ok(layer.finish()?)
 }
 
-/// Whose fault it is that a file was not made.
+/// Converts an error in extracting `path` into a failure of the image or of the node.
 fn failure(path: &Path, error: io::Error) -> Failure {
-    let of_archive = [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::LOOP, Errno::EXIST];
-    let of_names = [Errno::NAMETOOLONG, Errno::INVAL, Errno::NOTEMPTY, Errno::PERM];
+    let structure_errors = [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::LOOP, Errno::EXIST];
+    let name_errors = [Errno::NAMETOOLONG, Errno::INVAL, Errno::NOTEMPTY, Errno::PERM];
     let errno = Errno::from_io_error(&error);
-    if !errno.is_some_and(|errno| of_archive.contains(&errno) || of_names.contains(&errno)) {
+    if !errno.is_some_and(|errno| structure_errors.contains(&errno) || name_errors.contains(&errno))
+    {
         return error.into();
     }
     let path: String = path.to_string_lossy().chars().take(200).collect();
     Failure::of_job(format!("cannot extract {path:?} from a layer: {error}; rebuild the image"))
 }
 
-/// A name of an archive, below its root.
-pub(crate) fn within(name: &Path) -> PathBuf {
+/// Normalizes a name from an archive into a relative path that cannot escape its root.
+pub(crate) fn confine(name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
     for part in name.components() {
         match part {
@@ -175,11 +178,11 @@ pub(crate) fn within(name: &Path) -> PathBuf {
     path
 }
 
-/// Opens a path as somebody does whose root is this directory.
+/// Opens a path with `root` as the root directory, as after `chroot`.
 pub(crate) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    // The kernel gives up on `..` if anything was renamed or mounted meanwhile, anywhere.
+    // The kernel fails `..` with `EAGAIN` if any rename or mount happened concurrently.
     let open = |_| openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve);
     let mut tries = (0..1_000).map(open);
     tries.find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
@@ -189,7 +192,7 @@ fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> 
     let header = entry.header();
     let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok());
     let id = |read| id(read).filter(|id| *id != u32::MAX).unwrap_or(0);
-    let mut found = Attributes {
+    let mut parsed = Attributes {
         mode: header.mode().unwrap_or(0o755) & 0o7777,
         owner: (id(header.uid()), id(header.gid())),
         modified_s: header.mtime().ok().and_then(|time| time.try_into().ok()).unwrap_or(0),
@@ -198,16 +201,16 @@ fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> 
     for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
         let Some(name) = record.key_bytes().strip_prefix(b"SCHILY.xattr.") else { continue };
         if is_kept_attribute(name) {
-            found.extended.push((name.into(), record.value_bytes().into()));
+            parsed.extended.push((name.into(), record.value_bytes().into()));
         }
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 /// Whether an extended attribute belongs to the file. Others could instruct overlayfs.
 fn is_kept_attribute(name: &[u8]) -> bool {
-    let is_users = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
-    is_users || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
+    let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+    is_user_attribute || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
 }
 
 fn times(modified_s: i64) -> Timestamps {
@@ -216,46 +219,52 @@ fn times(modified_s: i64) -> Timestamps {
 }
 
 impl Layer<'_> {
-    fn add<R: Read>(&mut self, path: &Path, entry: &mut tar::Entry<'_, R>) -> Result<(), Fault> {
+    fn add<R: Read>(
+        &mut self,
+        path: &Path,
+        entry: &mut tar::Entry<'_, R>,
+    ) -> Result<(), ExtractError> {
         let kind = entry.header().entry_type();
         let is_device = matches!(kind, EntryType::Char | EntryType::Block);
-        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        let (Some(parent_path), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(());
+        };
         // Containers get their own `/dev`.
         if (is_device && path.starts_with("dev")) || kind == EntryType::XGlobalHeader {
             return Ok(());
         }
-        let attributes = attributes(entry).map_err(Fault::Read)?;
-        self.count(BLOCK_BYTES)?;
-        let parent = match self.last.take() {
-            Some((last, parent)) if last == above => parent,
-            _ => self.directory(above)?,
+        let attributes = attributes(entry).map_err(ExtractError::Read)?;
+        self.count_written(BLOCK_BYTES)?;
+        let parent = match self.last_parent.take() {
+            Some((last_path, parent)) if last_path == parent_path => parent,
+            _ => self.directory(parent_path)?,
         };
-        let at = &parent.at;
+        let dir_fd = &parent.dir_fd;
         if !self.gaps.links.is_empty() {
             self.gaps.links.remove(&parent.path.join(name));
         }
         let target = entry.link_name_bytes().unwrap_or_default().into_owned();
         let is_directory = kind == EntryType::Directory || entry.path_bytes().ends_with(b"/");
         match kind {
-            _ if name.as_bytes().starts_with(WHITEOUT) => self.remove(&parent, name)?,
+            _ if name.as_bytes().starts_with(WHITEOUT) => self.apply_whiteout(&parent, name)?,
             _ if is_directory => self.make_directory(&parent, name, &attributes)?,
             // The device is not created, but still replaces the file of a lower layer.
             _ if is_device => self.make_whiteout(&parent, name)?,
             EntryType::Link => {
-                self.make_link(&parent, name, &within(OsStr::from_bytes(&target).as_ref()))?;
+                self.make_link(&parent, name, &confine(OsStr::from_bytes(&target).as_ref()))?;
             }
             EntryType::Symlink => {
-                replace(at, name, || symlinkat(&*target, at, name))?;
-                self.set_by_name(at, name, &attributes)?;
+                replace(dir_fd, name, || symlinkat(&*target, dir_fd, name))?;
+                self.set_by_name(dir_fd, name, &attributes)?;
             }
             EntryType::Fifo => {
-                replace(at, name, || mknodat(at, name, FileType::Fifo, Mode::RUSR, 0))?;
-                self.set_by_name(at, name, &attributes)?;
-                chmodat(at, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+                replace(dir_fd, name, || mknodat(dir_fd, name, FileType::Fifo, Mode::RUSR, 0))?;
+                self.set_by_name(dir_fd, name, &attributes)?;
+                chmodat(dir_fd, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
             }
-            _ => self.make_file(at, name, entry, &attributes)?,
+            _ => self.make_file(dir_fd, name, entry, &attributes)?,
         }
-        self.last = Some((above.into(), parent));
+        self.last_parent = Some((parent_path.into(), parent));
         Ok(())
     }
 
@@ -282,104 +291,128 @@ impl Layer<'_> {
 
     /// Opens a directory, and creates the missing parts of its path.
     fn directory(&mut self, path: &Path) -> io::Result<Parent> {
-        if let Ok(at) = self.open_real(path) {
-            return Ok(Parent { path: path.into(), at });
+        if let Ok(dir_fd) = self.open_real(path) {
+            return Ok(Parent { path: path.into(), dir_fd });
         }
-        let mut parent = Parent { path: PathBuf::new(), at: self.root.try_clone()? };
+        let mut parent = Parent { path: PathBuf::new(), dir_fd: self.root.try_clone()? };
         for name in &self.real_path(path)? {
             parent.path.push(name);
-            parent.at = match kind_of(&parent.at, name)? {
+            parent.dir_fd = match kind_of(&parent.dir_fd, name)? {
                 None => {
                     let path = self.remember(&parent.path);
                     self.gaps.implicit.insert(path);
-                    new_directory(&parent.at, name)?
+                    new_directory(&parent.dir_fd, name)?
                 }
-                Some(FileType::CharacterDevice) => new_directory(&parent.at, name)?,
-                Some(_) => openat(&parent.at, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?,
+                Some(FileType::CharacterDevice) => new_directory(&parent.dir_fd, name)?,
+                Some(_) => {
+                    openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
+                }
             };
         }
         Ok(parent)
     }
 
-    fn make_directory(&mut self, parent: &Parent, name: &OsStr, of: &Attributes) -> io::Result<()> {
-        let opened = openat(&parent.at, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-        let directory = opened.or_else(|_| new_directory(&parent.at, name))?;
-        self.set_owner(&directory, of)?;
+    fn make_directory(
+        &mut self,
+        parent: &Parent,
+        name: &OsStr,
+        attributes: &Attributes,
+    ) -> io::Result<()> {
+        let opened = openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        let directory = opened.or_else(|_| new_directory(&parent.dir_fd, name))?;
+        self.set_owner(&directory, attributes)?;
         let path = self.remember(&parent.path.join(name));
         self.gaps.implicit.remove(&path);
-        self.directories.insert(path, (of.mode, of.modified_s));
+        self.directories.insert(path, (attributes.mode, attributes.modified_s));
         Ok(())
     }
 
     /// Creates a hard link, or records it if only a lower layer can have its target.
     fn make_link(&mut self, parent: &Parent, name: &OsStr, target: &Path) -> io::Result<()> {
-        let (above, old) = target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
-        let (above, from) = match self.open_real(above) {
-            Ok(from) => (above.to_path_buf(), Some(from)),
-            Err(_) => {
-                self.real_path(above).map(|real| (real.clone(), self.open_real(&real).ok()))?
-            }
+        let (target_parent, target_name) =
+            target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
+        let (target_parent, target_dir) = match self.open_real(target_parent) {
+            Ok(target_dir) => (target_parent.to_path_buf(), Some(target_dir)),
+            Err(_) => self
+                .real_path(target_parent)
+                .map(|real| (real.clone(), self.open_real(&real).ok()))?,
         };
-        let target = above.join(old);
-        if let Some(from) = from
-            && kind_of(&from, old)?.is_some_and(|kind| kind != FileType::CharacterDevice)
+        let target = target_parent.join(target_name);
+        if let Some(target_dir) = target_dir
+            && kind_of(&target_dir, target_name)?
+                .is_some_and(|kind| kind != FileType::CharacterDevice)
         {
-            let at = &parent.at;
-            return replace(at, name, || linkat(&from, old, at, name, AtFlags::empty()));
+            let dir_fd = &parent.dir_fd;
+            return replace(dir_fd, name, || {
+                linkat(&target_dir, target_name, dir_fd, name, AtFlags::empty())
+            });
         }
         let target = self.gaps.links.get(&target).cloned().unwrap_or(target);
-        let (path, target) = (self.remember(&parent.path.join(name)), self.remember(&target));
+        let path = self.remember(&parent.path.join(name));
+        let target = self.remember(&target);
         self.gaps.links.insert(path, target);
         Ok(())
     }
 
     fn make_file(
         &mut self,
-        at: &OwnedFd,
+        dir_fd: &OwnedFd,
         name: &OsStr,
         content: &mut impl Read,
-        of: &Attributes,
-    ) -> Result<(), Fault> {
+        attributes: &Attributes,
+    ) -> Result<(), ExtractError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(replace(at, name, || openat(at, name, flags, Mode::RWXU))?);
+        let mut file =
+            File::from(replace(dir_fd, name, || openat(dir_fd, name, flags, Mode::RWXU))?);
         loop {
-            let count = content.read(&mut self.piece).map_err(Fault::Read)?;
+            let count = content.read(&mut self.buffer).map_err(ExtractError::Read)?;
             if count == 0 {
                 break;
             }
-            file.write_all(&self.piece[..count]).map_err(Fault::Write)?;
-            self.count(count as u64)?;
+            file.write_all(&self.buffer[..count]).map_err(ExtractError::Write)?;
+            self.count_written(count as u64)?;
         }
-        // The owner first: a new one takes the bits of setuid away.
-        self.set_owner(&file, of)?;
-        fchmod(&file, Mode::from_raw_mode(of.mode | if self.is_root { 0 } else { 0o400 }))?;
-        Ok(futimens(&file, &times(of.modified_s))?)
+        // Set the owner first, since `chown` clears the setuid bits.
+        self.set_owner(&file, attributes)?;
+        fchmod(&file, Mode::from_raw_mode(attributes.mode | if self.is_root { 0 } else { 0o400 }))?;
+        Ok(futimens(&file, &times(attributes.modified_s))?)
     }
 
-    fn set_owner(&self, file: impl AsFd, of: &Attributes) -> Result<(), Errno> {
+    fn set_owner(&self, file: impl AsFd, attributes: &Attributes) -> Result<(), Errno> {
         if self.is_root {
-            fchown(&file, Some(Uid::from_raw(of.owner.0)), Some(Gid::from_raw(of.owner.1)))?;
+            fchown(
+                &file,
+                Some(Uid::from_raw(attributes.owner.0)),
+                Some(Gid::from_raw(attributes.owner.1)),
+            )?;
         }
-        for (name, value) in &of.extended {
-            // Not each file system has them, and not everybody may set all.
+        for (name, value) in &attributes.extended {
+            // Ignore errors: not every file system supports extended attributes, and some need
+            // root.
             let _ = fsetxattr(&file, &**name, value, XattrFlags::empty());
         }
         Ok(())
     }
 
-    /// Owner and time of what cannot be opened.
-    fn set_by_name(&self, at: &OwnedFd, name: &OsStr, of: &Attributes) -> Result<(), Errno> {
+    /// Sets the owner and the time of a symlink or FIFO, which cannot be opened.
+    fn set_by_name(
+        &self,
+        dir_fd: &OwnedFd,
+        name: &OsStr,
+        attributes: &Attributes,
+    ) -> Result<(), Errno> {
         if self.is_root {
-            let (uid, gid) = (Uid::from_raw(of.owner.0), Gid::from_raw(of.owner.1));
-            chownat(at, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+            let uid = Uid::from_raw(attributes.owner.0);
+            let gid = Gid::from_raw(attributes.owner.1);
+            chownat(dir_fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         }
-        utimensat(at, name, &times(of.modified_s), AtFlags::SYMLINK_NOFOLLOW)
+        utimensat(dir_fd, name, &times(attributes.modified_s), AtFlags::SYMLINK_NOFOLLOW)
     }
 
     /// Applies a whiteout entry.
-    fn remove(&mut self, parent: &Parent, mark: &OsStr) -> Result<(), Errno> {
+    fn apply_whiteout(&mut self, parent: &Parent, mark: &OsStr) -> Result<(), Errno> {
         if mark.as_bytes() == OPAQUE {
-            return make_opaque(&parent.at);
+            return make_opaque(&parent.dir_fd);
         }
         let name = OsStr::from_bytes(&mark.as_bytes()[WHITEOUT.len()..]);
         if matches!(name.as_bytes(), b"" | b"." | b"..") {
@@ -390,34 +423,36 @@ impl Layer<'_> {
 
     /// Hides a name of the lower layers. The layer's own file of that name stays.
     fn make_whiteout(&mut self, parent: &Parent, name: &OsStr) -> Result<(), Errno> {
-        match mknodat(&parent.at, name, FileType::CharacterDevice, Mode::empty(), 0) {
+        match mknodat(&parent.dir_fd, name, FileType::CharacterDevice, Mode::empty(), 0) {
             Err(Errno::EXIST) => {
                 self.gaps.implicit.remove(&parent.path.join(name));
-                let own = openat(&parent.at, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-                own.map_or(Ok(()), make_opaque)
+                let existing =
+                    openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+                existing.map_or(Ok(()), make_opaque)
             }
             Ok(()) if !self.gaps.with_whiteouts.contains(&parent.path) => {
                 let path = self.remember(&parent.path);
                 self.gaps.with_whiteouts.insert(path);
                 Ok(())
             }
-            made => made,
+            result => result,
         }
     }
 
-    /// Leaves the rest of the disk to the jobs that run: a small archive can hold any amount.
-    fn count(&mut self, bytes: u64) -> Result<(), Errno> {
-        self.unlooked_bytes += bytes;
-        if self.unlooked_bytes < LOOK_BYTES {
+    /// Counts written bytes, and fails if the disk is nearly full. The remaining space is reserved
+    /// for running jobs, and a small archive can expand to any size.
+    fn count_written(&mut self, bytes: u64) -> Result<(), Errno> {
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes < DISK_CHECK_BYTES {
             return Ok(());
         }
-        self.unlooked_bytes = 0;
+        self.unchecked_bytes = 0;
         disk::shortage(self.path).map_or(Ok(()), |_| Err(Errno::NOSPC))
     }
 
     fn finish(self) -> io::Result<()> {
         for (path, (mode, modified_s)) in &self.directories {
-            // A later entry may have taken its place.
+            // A later entry may have replaced the directory.
             let Ok(directory) = self.open_real(path) else { continue };
             let mode = Mode::from_raw_mode(mode | if self.is_root { 0 } else { 0o700 });
             let _ = fchmod(&directory, mode).and(futimens(&directory, &times(*modified_s)));
@@ -426,38 +461,44 @@ impl Layer<'_> {
     }
 }
 
-/// The type of a directory entry; none: it does not exist.
-fn kind_of(at: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
-    match statat(at, name, AtFlags::SYMLINK_NOFOLLOW) {
+/// The type of a directory entry, or `None` if it does not exist.
+fn kind_of(dir_fd: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
+    match statat(dir_fd, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => Ok(None),
-        found => Ok(Some(FileType::from_raw_mode(found?.st_mode))),
+        stat => Ok(Some(FileType::from_raw_mode(stat?.st_mode))),
     }
 }
 
 /// Creates a directory. If it replaces a file or a whiteout, it too hides the lower layers.
-fn new_directory(at: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
-    let is_new = mkdirat(at, name, Mode::RWXU).is_ok();
+fn new_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+    let is_new = mkdirat(dir_fd, name, Mode::RWXU).is_ok();
     if !is_new {
-        replace(at, name, || mkdirat(at, name, Mode::RWXU))?;
+        replace(dir_fd, name, || mkdirat(dir_fd, name, Mode::RWXU))?;
     }
-    let made = openat(at, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
-    fchmod(&made, Mode::from_raw_mode(0o755))?;
+    let directory = openat(dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
+    fchmod(&directory, Mode::from_raw_mode(0o755))?;
     if !is_new {
-        make_opaque(&made)?;
+        make_opaque(&directory)?;
     }
-    Ok(made)
+    Ok(directory)
 }
 
-/// Creates a file, in place of what an earlier entry has created under that name.
-fn replace<T>(at: &OwnedFd, name: &OsStr, make: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
+/// Creates a file with `make`, replacing any earlier entry of that name.
+fn replace<T>(
+    dir_fd: &OwnedFd,
+    name: &OsStr,
+    make: impl Fn() -> Result<T, Errno>,
+) -> io::Result<T> {
     match make() {
         Err(Errno::EXIST) => {
-            if unlinkat(at, name, AtFlags::empty()).is_err() {
-                remove_tree(&Path::new(&format!("/proc/self/fd/{}", at.as_raw_fd())).join(name))?;
+            if unlinkat(dir_fd, name, AtFlags::empty()).is_err() {
+                remove_tree(
+                    &Path::new(&format!("/proc/self/fd/{}", dir_fd.as_raw_fd())).join(name),
+                )?;
             }
             Ok(make()?)
         }
-        made => Ok(made?),
+        result => Ok(result?),
     }
 }
 

@@ -8,7 +8,7 @@
 //! parents a real directory, so no symlink of an image leads a write outside.
 
 use super::gaps::Gaps;
-use super::stack::{Found, Stack, is_opaque, make_opaque};
+use super::stack::{Stack, VisibleFile, is_opaque, make_opaque};
 use super::{failure, is_kept_attribute, remove_tree, times};
 use crate::Failure;
 use crate::store::{self, ROOT, Store};
@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 use yard_common::image::Digest;
 use yard_runtime::digest::Sha256;
 
-/// The lower directories that overlayfs accepts.
+/// The number of lower directories that overlayfs accepts.
 const STACK_LAYERS_MAX: usize = 500;
 /// The longest value of an extended attribute, and the longest list of their names, in Linux.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
-/// For each of these layers, the lowest first, the key that its patch has if it needs one.
+/// The cache key of each layer's patch, should it need one. `layers` lists the lowest first.
 pub(crate) fn patch_keys(layers: &[String]) -> Vec<String> {
     let mut chain = String::new();
     let next = |layer: &String| {
@@ -57,7 +57,7 @@ pub(crate) fn patch_layers(store: &Store, layers: &[String]) -> Result<Vec<Strin
             continue;
         }
         let entry = store.take(&patch_key)?;
-        if !entry.is_whole() {
+        if !entry.is_complete() {
             let part = entry.clear(false).and_then(|()| entry.part())?;
             let filled = fill(&lower, &layer, &gaps, &part).inspect_err(|_| entry.discard());
             if !filled? {
@@ -121,13 +121,13 @@ impl Patch<'_> {
     /// to a directory. Returns whether it was a symlink.
     fn inherit(&mut self, path: &Path) -> io::Result<bool> {
         let Some(lower) = self.lower.find(path)? else { return Ok(false) };
-        let own = Stack(vec![self.layer.into()]).find(path)?;
-        let Some(own) = own.filter(|own| own.metadata.is_dir()) else { return Ok(false) };
+        let upper = Stack(vec![self.layer.into()]).find(path)?;
+        let Some(upper) = upper.filter(|upper| upper.metadata.is_dir()) else { return Ok(false) };
         if path.ancestors().skip(1).any(|parent| is_opaque(&self.layer.join(parent))) {
             return Ok(false);
         }
         if lower.metadata.is_dir() {
-            if !has_same_attributes(&own, &lower) {
+            if !has_same_attributes(&upper, &lower) {
                 self.directory(path)?;
                 self.directories.insert(path.into(), Some(lower.path));
             }
@@ -140,12 +140,13 @@ impl Patch<'_> {
         self.link(&lower.path, path).map(|()| true)
     }
 
-    /// Puts the contents of an implicit directory where the restored symlink leads.
+    /// Moves the contents of an implicit directory to the target of the restored symlink, by hard
+    /// links.
     fn redirect(&mut self, path: &Path) -> io::Result<()> {
         let mut remaining = vec![(path.to_path_buf(), path.to_path_buf())];
         while let Some((from, to)) = remaining.pop() {
-            let (source, is_implicit) =
-                (self.layer.join(&from), self.gaps.implicit.contains(&from));
+            let source = self.layer.join(&from);
+            let is_implicit = self.gaps.implicit.contains(&from);
             let to = if is_implicit { self.view.resolve(&to)? } else { to };
             let directory = self.directory(&to)?;
             if is_opaque(&source) {
@@ -154,9 +155,10 @@ impl Patch<'_> {
             for entry in fs::read_dir(&source)? {
                 let entry = entry?;
                 let name = entry.file_name();
-                match entry.file_type()?.is_dir() {
-                    true => remaining.push((from.join(&name), to.join(&name))),
-                    false => self.link(&entry.path(), &to.join(&name))?,
+                if entry.file_type()?.is_dir() {
+                    remaining.push((from.join(&name), to.join(&name)));
+                } else {
+                    self.link(&entry.path(), &to.join(&name))?;
                 }
             }
             if !is_implicit {
@@ -174,7 +176,8 @@ impl Patch<'_> {
         self.link(&file.path, &path)
     }
 
-    /// overlayfs lists the whiteouts of a directory that only one layer has, so this adds another.
+    /// overlayfs exposes the whiteouts of a directory that only one layer has, so this adds the
+    /// directory to the patch too.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
         if self.view.find(path)?.is_some_and(|found| found.layers == 1) {
             self.directory(path)?;
@@ -197,7 +200,7 @@ impl Patch<'_> {
         Ok(self.root.join(path))
     }
 
-    /// Gives a file of a layer a further name, in the patch.
+    /// Hard-links a file of a layer into the patch.
     fn link(&mut self, source: &Path, path: &Path) -> io::Result<()> {
         self.directory(path.parent().unwrap_or(path))?;
         if self.directories.contains_key(path) {
@@ -208,12 +211,14 @@ impl Patch<'_> {
     }
 }
 
-fn has_same_attributes(a: &Found, b: &Found) -> bool {
-    let access = |Found { metadata, .. }: &Found| (metadata.mode(), metadata.uid(), metadata.gid());
+fn has_same_attributes(a: &VisibleFile, b: &VisibleFile) -> bool {
+    let access = |VisibleFile { metadata, .. }: &VisibleFile| {
+        (metadata.mode(), metadata.uid(), metadata.gid())
+    };
     access(a) == access(b) && extended_attributes(&a.path) == extended_attributes(&b.path)
 }
 
-/// Empty on a file system that has none.
+/// The extended attributes that are preserved; empty on a file system that has none.
 fn extended_attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut names = vec![0u8; ATTRIBUTE_BYTES_MAX];
     let len = llistxattr(path, &mut names[..]).unwrap_or(0);

@@ -21,7 +21,7 @@ pub(crate) struct Stack(pub(crate) Vec<PathBuf>);
 
 /// The visible file at a path.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct VisibleFile {
     /// Its path on the node, in the highest layer that has it.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
@@ -31,9 +31,10 @@ pub(super) struct Found {
 
 impl Stack {
     /// Looks up a relative path without following any symlink.
-    pub(super) fn find(&self, path: &Path) -> io::Result<Option<Found>> {
+    pub(super) fn find(&self, path: &Path) -> io::Result<Option<VisibleFile>> {
         let mut layers: Vec<&PathBuf> = self.0.iter().rev().collect();
-        let (mut prefix, mut top) = (PathBuf::new(), None);
+        let mut prefix = PathBuf::new();
+        let mut top = None;
         for name in path {
             if layers.is_empty() {
                 return Ok(None);
@@ -57,7 +58,7 @@ impl Stack {
                 }
             }
         }
-        Ok(top.map(|(path, metadata)| Found { path, metadata, layers: layers.len() }))
+        Ok(top.map(|(path, metadata)| VisibleFile { path, metadata, layers: layers.len() }))
     }
 
     /// The relative path without symlinks that a path leads to. It need not exist.
@@ -68,13 +69,13 @@ impl Stack {
         })
     }
 
-    /// The same, except that the last component is not followed.
+    /// Like [`Stack::resolve`], except that the last component is not followed.
     pub(super) fn resolve_parent(&self, path: &Path) -> io::Result<PathBuf> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         Ok(self.resolve(parent)?.join(name))
     }
 
-    /// At most `bytes_max` bytes of a regular file; none: there is no such file.
+    /// Reads at most `bytes_max` bytes of a regular file. Returns `None` if there is no such file.
     pub(crate) fn read(&self, path: &Path, bytes_max: u64) -> Option<String> {
         let found = self.find(&self.resolve(path).ok()?).ok()?;
         let file = File::open(found.filter(|found| found.metadata.is_file())?.path).ok()?;
@@ -91,7 +92,9 @@ pub(super) fn resolve(
     read_link: impl Fn(&Path) -> io::Result<Option<PathBuf>>,
 ) -> io::Result<PathBuf> {
     let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-    let (mut real, mut remaining, mut links) = (PathBuf::new(), parts(path), 0);
+    let mut real = PathBuf::new();
+    let mut remaining = parts(path);
+    let mut links = 0;
     while let Some(name) = remaining.pop() {
         match name.as_encoded_bytes() {
             b"/" => real.clear(),
@@ -110,11 +113,12 @@ pub(super) fn resolve(
     Ok(real)
 }
 
-/// A non-root agent mounts with `userxattr`.
+/// The attribute that marks an opaque directory. A non-root agent mounts with `userxattr`.
 fn opaque_attribute() -> &'static str {
-    match rustix::process::geteuid().is_root() {
-        true => "trusted.overlay.opaque",
-        false => "user.overlay.opaque",
+    if rustix::process::geteuid().is_root() {
+        "trusted.overlay.opaque"
+    } else {
+        "user.overlay.opaque"
     }
 }
 

@@ -1,4 +1,4 @@
-//! Archives as builders of images write them, and as nobody should.
+//! Tests of unpacking, with archives as image builders write them and with malicious ones.
 
 use super::*;
 use crate::Blame;
@@ -9,7 +9,7 @@ use tar::{Builder, Header};
 use tempfile::TempDir;
 use yard_agent_base::paths::Paths;
 
-/// An entry of a kind, with its content or its target. Its name is written as it is.
+/// Appends an entry. `text` is its content or its link target. The name is not normalized.
 fn add(archive: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, text: &str) {
     let mut header = Header::new_ustar();
     let content = if kind == EntryType::Regular { text } else { "" };
@@ -36,7 +36,7 @@ fn archive_of(entries: Entries<'_>) -> Vec<u8> {
 }
 
 fn unpacked(entries: Entries<'_>) -> (TempDir, PathBuf, Result<(), Failure>) {
-    of_bytes(&archive_of(entries))
+    unpack_bytes(&archive_of(entries))
 }
 
 /// Unpacks and patches the layers of an image in a store, where equal layers share an entry.
@@ -47,7 +47,7 @@ fn image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<Stack, Failure> 
         let archive = archive_of(entries);
         let key = crc32fast::hash(&archive).to_string();
         let entry = store.take(&key)?;
-        if !entry.is_whole() {
+        if !entry.is_complete() {
             let part = entry.part()?;
             unpack(&archive[..], &part)?;
             entry.finish(Some(&part), false)?;
@@ -66,12 +66,12 @@ fn metadata_in(image: &Stack, path: &str) -> fs::Metadata {
     image.find(Path::new(path)).unwrap().unwrap().metadata
 }
 
-fn of_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), Failure>) {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("root");
+fn unpack_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), Failure>) {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("root");
     fs::create_dir(&root).unwrap();
     let outcome = unpack(archive, &root);
-    (folder, root, outcome)
+    (directory, root, outcome)
 }
 
 fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
@@ -80,13 +80,15 @@ fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
 }
 
 fn is_opaque(path: &Path) -> bool {
-    ["trusted", "user"].iter().any(|of| attribute(path, &format!("{of}.overlay.opaque")).is_some())
+    ["trusted", "user"]
+        .iter()
+        .any(|namespace| attribute(path, &format!("{namespace}.overlay.opaque")).is_some())
 }
 
 #[test]
 fn files_have_their_names_links_modes_and_times_as_root() {
     let long = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
-    let (_folder, root, outcome) = unpacked(&[
+    let (_directory, root, outcome) = unpacked(&[
         (EntryType::Directory, "./usr/", ""),
         (EntryType::Regular, &long, "long"),
         (EntryType::Regular, "usr/a", "first"),
@@ -99,7 +101,8 @@ fn files_have_their_names_links_modes_and_times_as_root() {
     outcome.unwrap();
     let text = |path: &str| fs::read_to_string(root.join(path)).unwrap();
     assert_eq!([text(&long), text("usr/b"), text("usr/c")], ["long", "second", "by a link"]);
-    let (file, directory) = (root.join("usr/a").metadata().unwrap(), root.join("usr").metadata());
+    let file = root.join("usr/a").metadata().unwrap();
+    let directory = root.join("usr").metadata();
     assert_eq!((file.mode() & 0o7777, file.nlink(), file.mtime()), (0o4750, 2, 1_000_000));
     let directory = directory.unwrap();
     assert_eq!((directory.mode() & 0o7077, directory.mtime()), (0o1050, 1_000_000));
@@ -109,8 +112,8 @@ fn files_have_their_names_links_modes_and_times_as_root() {
 }
 
 #[test]
-fn what_a_layer_removes_is_marked_as_overlayfs_reads_it() {
-    let (_folder, root, outcome) = unpacked(&[
+fn deletions_become_overlayfs_whiteouts_and_opaque_marks() {
+    let (_directory, root, outcome) = unpacked(&[
         (EntryType::Regular, "a/.wh.gone", ""),
         (EntryType::Regular, "b/.wh..wh..opq", ""),
         (EntryType::Regular, ".wh.c", ""),
@@ -127,7 +130,7 @@ fn what_a_layer_removes_is_marked_as_overlayfs_reads_it() {
 }
 
 #[test]
-fn attributes_stay_but_for_those_that_overlayfs_obeys() {
+fn extended_attributes_are_kept_except_those_of_overlayfs() {
     let mut archive = Builder::new(Vec::new());
     let names = ["user.kept", "user.overlay.redirect", "trusted.overlay.redirect"];
     let keys = names.map(|name| format!("SCHILY.xattr.{name}"));
@@ -136,7 +139,7 @@ fn attributes_stay_but_for_those_that_overlayfs_obeys() {
     header.set_size(0);
     header.set_mode(0o644);
     archive.append_data(&mut header, "file", io::empty()).unwrap();
-    let (_folder, root, outcome) = of_bytes(&archive.into_inner().unwrap());
+    let (_directory, root, outcome) = unpack_bytes(&archive.into_inner().unwrap());
     outcome.unwrap();
     let found = names.map(|name| attribute(&root.join("file"), name));
     assert_eq!(found, [Some(b"/etc".to_vec()), None, None]);
@@ -144,7 +147,7 @@ fn attributes_stay_but_for_those_that_overlayfs_obeys() {
 
 #[test]
 fn no_name_and_no_link_leads_out_of_the_layer() {
-    let (folder, root, outcome) = unpacked(&[
+    let (directory, root, outcome) = unpacked(&[
         (EntryType::Regular, "../../a", ""),
         (EntryType::Symlink, "up", "../.."),
         (EntryType::Regular, "up/b", ""),
@@ -153,7 +156,7 @@ fn no_name_and_no_link_leads_out_of_the_layer() {
         (EntryType::Regular, ".wh...", ""),
     ]);
     assert_eq!(outcome.unwrap_err().blame, Blame::Job);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert!(["a", "b", "c"].iter().all(|name| root.join(name).symlink_metadata().is_ok()));
 
     let outside = tempfile::NamedTempFile::new().unwrap();
@@ -162,13 +165,13 @@ fn no_name_and_no_link_leads_out_of_the_layer() {
     for target in [path, by_symlink.as_str()] {
         let layers: [Entries<'_>; 2] =
             [&[(EntryType::Symlink, "host", "/")], &[(EntryType::Link, "a", target)]];
-        assert_eq!(image(&folder, &layers).unwrap_err().blame, Blame::Job);
+        assert_eq!(image(&directory, &layers).unwrap_err().blame, Blame::Job);
     }
     assert_eq!(outside.path().metadata().unwrap().nlink(), 1);
 }
 
 #[test]
-fn a_name_without_end_is_not_kept_in_memory() {
+fn an_overlong_name_is_rejected() {
     let name = "a".repeat(2 * IMAGE_HEADER_BYTES_MAX as usize);
     let (_, _, outcome) = unpacked(&[(EntryType::Regular, &name, "")]);
     assert!(outcome.unwrap_err().why.contains("too long"));
