@@ -55,7 +55,7 @@ impl Kmsg {
         let mut kmsg = Kmsg { file, has_sequence_numbers, position: resume_at.unwrap_or(0) };
         match resume_at {
             Some(position) if !has_sequence_numbers => {
-                drop(kmsg.file.seek(SeekFrom::Start(position))?);
+                kmsg.file.seek(SeekFrom::Start(position))?;
             }
             // The device starts at its oldest message; `read_new_xids` skips those already read.
             Some(_) => {}
