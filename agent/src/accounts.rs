@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
-use yard_agent_base::account::EVERYBODY;
+use yard_agent_base::account::PUBLIC_CACHE_ID;
 use yard_runtime::config::Section;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
@@ -139,7 +139,7 @@ impl FromStr for PinnedUid {
 }
 
 fn is_system(uid: u32) -> bool {
-    uid < UID_MIN || (EVERYBODY..=65_535).contains(&uid) || i32::try_from(uid).is_err()
+    uid < UID_MIN || (PUBLIC_CACHE_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
 }
 
 fn is_valid_login(login: &str) -> bool {

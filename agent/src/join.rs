@@ -17,7 +17,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::node_files::{JoinFile, NodeFile, NodeFiles, NodeFilesError};
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
@@ -61,7 +61,7 @@ pub struct Options {
     /// The settings for probing GPUs.
     pub health: health::Options,
     /// How long to retry while no coordinator accepts the request.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
 }
 
 /// A machine that has joined.
@@ -97,7 +97,7 @@ pub enum JoinError {
     Threads(#[source] std::io::Error),
     /// The token is not a join token.
     #[error("this token is not a node join token; create one with `yard node invite`")]
-    OtherToken,
+    WrongTokenKind,
     /// Too many addresses, or none.
     #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
@@ -106,7 +106,7 @@ pub enum JoinError {
         "{directory} belongs to node {name} of cluster {cluster}; move it away to join as a \
          new node"
     )]
-    Taken {
+    AlreadyJoined {
         /// The directory.
         directory: PathBuf,
         /// The node.
@@ -133,10 +133,10 @@ pub enum JoinError {
     #[error("cannot verify the coordinator, so the secret was not sent")]
     Foreign(#[source] BootstrapError),
     /// No coordinator accepted the request before the deadline.
-    #[error("cannot join: no coordinator accepted the request in time: {last}")]
-    Nobody {
+    #[error("cannot join: no coordinator accepted the request in time: {last_error}")]
+    TimedOut {
         /// The last error.
-        last: String,
+        last_error: String,
     },
     /// The cluster refused the request.
     #[error("the cluster refused the join request: {}{}", .0.message, code_suffix(&.0.reason))]
@@ -149,7 +149,7 @@ pub enum JoinError {
     Convert(#[from] ConvertError),
     /// The response and its certificate name different principals.
     #[error("the coordinator's response is for {found}, but the certificate is for {certified}")]
-    Mixed {
+    PrincipalMismatch {
         /// The principal in the response.
         found: Principal,
         /// The principal in the certificate.
@@ -173,7 +173,7 @@ fn code_suffix(code: &str) -> String {
 /// If the join fails. It can be retried with the same token.
 pub async fn join(options: Options) -> Result<Joined, JoinError> {
     if options.token.kind != TokenKind::Join {
-        return Err(JoinError::OtherToken);
+        return Err(JoinError::WrongTokenKind);
     }
     let count = options.addresses.len();
     let is_valid = |address: &String| address.len() <= LABEL_BYTES_MAX + 6;
@@ -181,12 +181,12 @@ pub async fn join(options: Options) -> Result<Joined, JoinError> {
         return Err(JoinError::Addresses(count));
     }
     let node_files = NodeFiles::create(&options.directory)?;
-    let _lock = FolderLock::take(node_files.folder()).map_err(JoinError::InUse)?;
+    let _lock = FolderLock::take(node_files.directory()).map_err(JoinError::InUse)?;
     if let Some(node) = node_files.node()? {
         if node.token == options.token.id {
             return Ok(node.into());
         }
-        return Err(JoinError::Taken {
+        return Err(JoinError::AlreadyJoined {
             directory: options.directory,
             name: node.name,
             cluster: node.cluster,
@@ -209,7 +209,7 @@ async fn load_or_create_request(
     options: &Options,
 ) -> Result<Request, JoinError> {
     let token = options.token.id;
-    let key_file = node_files.folder().join(KEY_FILE);
+    let key_file = node_files.directory().join(KEY_FILE);
     if let Some(file) = node_files.join()?.filter(|pending| pending.token == token) {
         // Earlier versions did not store the key.
         let key = KeyRequest::load(&key_file).or_else(|_| new_key(&key_file))?;
@@ -235,10 +235,11 @@ async fn load_or_create_request(
     let own_processes = OwnProcesses::new(None, PathBuf::new());
     let probe = inventory_report::probe(&scan_options, &options.health, own_processes)
         .map_err(JoinError::Threads)?;
-    let gpus = probe.watch().fresh().await.found.clone();
+    let gpus = probe.watch().fresh_round().await.scan.clone();
     let gpu_nodes = gpus.numa_nodes();
     let facts =
-        inventory_report::scan(&scan_options, &Support::none(), gpus.devices, gpu_nodes).await?;
+        inventory_report::scan(&scan_options, &CgroupSupport::none(), gpus.devices, gpu_nodes)
+            .await?;
     let request = RequestId::from_u128(rand::random());
     let file = JoinFile { token, request, name: options.name.clone(), inventory: facts.inventory };
     let key = new_key(&key_file)?;
@@ -271,17 +272,17 @@ async fn send_with_retries(options: &Options, request: &Request) -> Result<Accep
     let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
     let started_at = Instant::now();
     loop {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in &options.addresses {
             match send_request(options, request, address).await {
                 Ok(accepted) => return Ok(accepted),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Retryable(text)) => last = text,
+                Err(Failure::Retryable(text)) => last_error = text,
             }
         }
         let wait = backoff.next(rand::random());
-        if started_at.elapsed() + wait > options.patience {
-            return Err(JoinError::Nobody { last });
+        if started_at.elapsed() + wait > options.retry_timeout {
+            return Err(JoinError::TimedOut { last_error });
         }
         sleep(wait).await;
     }
@@ -298,7 +299,7 @@ async fn send_request(
         BootstrapError::Unreachable { .. } => Failure::Retryable(error.to_string()),
     })?;
     let message = join_message(options, request).map_err(Failure::Final)?;
-    let result = timeout(RESPONSE_TIMEOUT, link::bounded(channel).join(message)).await;
+    let result = timeout(RESPONSE_TIMEOUT, link::client_with_limits(channel).join(message)).await;
     match result {
         Err(_) => Err(Failure::Retryable(format!("{address} does not respond"))),
         Ok(Ok(response)) => Ok(Accepted { response: response.into_inner(), tls }),
@@ -342,12 +343,12 @@ fn store_identity(
     let missing = CertificateError::Missing;
     let trust = tls.learned().ok_or(missing("authority"))?;
     let certificate = response.certificate.as_ref().ok_or(missing("certificate"))?;
-    let identity = certificate::complete(key, certificate, &trust)?;
+    let identity = certificate::build_identity(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
     let found = Principal::Node(node);
     let certified = identity.peer().principal;
     if found != certified {
-        return Err(JoinError::Mixed { found, certified });
+        return Err(JoinError::PrincipalMismatch { found, certified });
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
@@ -356,7 +357,7 @@ fn store_identity(
         ))
         .into());
     }
-    identity.save(node_files.folder()).map_err(NodeFilesError::from)?;
+    identity.save(node_files.directory()).map_err(NodeFilesError::from)?;
     let roster = response.members.as_ref().and_then(Roster::read).unwrap_or_default();
     node_files.save_members(&roster.to_file())?;
     node_files.save_inventory(&request.inventory)?;
@@ -376,6 +377,6 @@ fn store_identity(
     node_files.save_node(&file)?;
     node_files.remove_join()?;
     // The key is now part of the identity, in the same directory, so a leftover copy is harmless.
-    std::fs::remove_file(node_files.folder().join(KEY_FILE)).ok();
+    std::fs::remove_file(node_files.directory().join(KEY_FILE)).ok();
     Ok(file.into())
 }

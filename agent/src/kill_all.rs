@@ -14,7 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use thiserror::Error;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::paths::{Paths, from_tag, tag};
 use yard_agent_base::shim_dir::{DETAIL, LOCK, RECORD, SOCKET};
 use yard_agent_base::wire::short_path;
@@ -44,7 +44,7 @@ pub enum KillAllError {
          blocked on a file system",
         path = .1.display()
     )]
-    Left(usize, PathBuf),
+    StillRunning(usize, PathBuf),
 }
 
 /// Kills every shim and rank of an agent's directory, and waits until they have exited. The agent
@@ -53,7 +53,7 @@ pub enum KillAllError {
 ///
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
-pub fn kill_all(directory: &Path, cgroups: &Support) -> Result<usize, KillAllError> {
+pub fn kill_all(directory: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
     let remaining = assignments(directory)?.into_iter();
     let mut remaining: Vec<KillTarget> =
         remaining.map(|(id, shim_path)| KillTarget::new(id, shim_path)).collect();
@@ -61,7 +61,7 @@ pub fn kill_all(directory: &Path, cgroups: &Support) -> Result<usize, KillAllErr
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !remaining.is_empty() {
         if Instant::now() > deadline {
-            return Err(KillAllError::Left(remaining.len(), directory.to_path_buf()));
+            return Err(KillAllError::StillRunning(remaining.len(), directory.to_path_buf()));
         }
         std::thread::sleep(POLL_INTERVAL);
         killed += kill_round(&mut remaining);
@@ -69,25 +69,25 @@ pub fn kill_all(directory: &Path, cgroups: &Support) -> Result<usize, KillAllErr
     let paths = Paths::new(directory);
     file_server::kill(&paths);
     kill_untracked(directory, cgroups, deadline)?;
-    mounts::end_all(&paths);
+    mounts::unmount_all(&paths);
     secret_files::sweep(paths.root(), |_| false);
     remove_lease_file(directory)?;
     Ok(killed)
 }
 
 /// Kills the file server of an agent's directory, which outlives the agent.
-pub fn end_file_server(directory: &Path) {
+pub fn kill_file_server(directory: &Path) {
     file_server::kill(&Paths::new(directory));
 }
 
 /// Kills processes that the directory has no record of, as after a restore from a backup.
 fn kill_untracked(
     directory: &Path,
-    cgroups: &Support,
+    cgroups: &CgroupSupport,
     deadline: Instant,
 ) -> Result<(), KillAllError> {
     loop {
-        let untracked = if cgroups.is_there() {
+        let untracked = if cgroups.is_available() {
             cgroups.members()
         } else {
             // Any process can forge the mark, so it is used only without cgroups.
@@ -97,7 +97,7 @@ fn kill_untracked(
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(KillAllError::Left(untracked.len(), directory.to_path_buf()));
+            return Err(KillAllError::StillRunning(untracked.len(), directory.to_path_buf()));
         }
         process::kill_all(&untracked);
         std::thread::sleep(POLL_INTERVAL);
@@ -106,9 +106,9 @@ fn kill_untracked(
 
 /// The pids of the ranks that carry this directory's mark, preceded by those of their shims.
 fn marked_processes(directory: &Path) -> Vec<i32> {
-    let mut ranks = process::marked_below(&launch::mark_below(directory));
+    let mut ranks = process::marked_with_prefix(&launch::assignment_marker_prefix(directory));
     let parents = ranks.iter().filter_map(|pid| Some(process::stat(*pid)?.parent));
-    let mut pids: Vec<i32> = parents.filter(|pid| process::runs_as(*pid, "shim")).collect();
+    let mut pids: Vec<i32> = parents.filter(|pid| process::has_subcommand(*pid, "shim")).collect();
     pids.append(&mut ranks);
     pids
 }
@@ -201,7 +201,7 @@ fn orphans(id: AssignmentId, shim_path: &Path) -> Option<Orphans> {
     let is_same_boot = history.boot == Some(orders.settings.boot);
     let main_processes = if is_same_boot { history.processes } else { Vec::new() };
     let group = orders.settings.cgroups().find(&tag(id));
-    Some(Orphans::new(group, launch::mark(&orders.settings, &tag(id)), main_processes))
+    Some(Orphans::new(group, launch::assignment_marker(&orders.settings, &tag(id)), main_processes))
 }
 
 /// The pid of the process that listens on a shim's socket.

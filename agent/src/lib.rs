@@ -39,6 +39,7 @@
 pub mod accounts;
 pub mod cloud;
 mod cluster;
+mod code_cache;
 pub mod driver;
 mod fatal;
 mod file_server;
@@ -57,9 +58,8 @@ mod shutdown;
 pub mod simulated;
 mod staging;
 mod subprograms;
-mod trees;
 mod volume_health;
 
-pub use kill_all::{KillAllError, count_alive, end_file_server, kill_all};
+pub use kill_all::{KillAllError, count_alive, kill_all, kill_file_server};
 pub use staging::needs_staging;
 pub use subprograms::run_subprogram;

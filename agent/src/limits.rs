@@ -19,14 +19,14 @@ pub const DROPPED_GROUPS_MAX: usize = 64;
 /// Entries of `refused_addresses`. The BPF programs that block them grow with each entry.
 pub const REFUSED_ADDRESSES_MAX: usize = 64;
 /// The minimum interval between measurements of a job that has a disk quota, in milliseconds.
-pub const DISK_LOOK_MS: u64 = 2_000;
+pub const DISK_SCAN_INTERVAL_MS: u64 = 2_000;
 /// The files and directories of a finished assignment that the agent removes in its own process.
 /// Larger trees are left to the sweep process.
 pub const CLEAN_ENTRIES_MAX: u64 = 1_000;
 /// How long the sweep process may print nothing before it counts as hung, in milliseconds.
-pub const SWEEP_SILENT_MS: u64 = 300_000;
+pub const SWEEP_HANG_MS: u64 = 300_000;
 /// The delay before a failed removal is retried, in milliseconds.
-pub const SWEEP_AGAIN_MS: u64 = 3_600_000;
+pub const SWEEP_RETRY_MS: u64 = 3_600_000;
 /// The default timeout of NVML, in milliseconds; after it, the GPUs count as unresponsive.
 pub const GPU_PROBE_MS: u64 = 10_000;
 
@@ -40,7 +40,7 @@ pub const LOG_REPLICAS: usize = 2;
 /// apart, and the next one sends the rest.
 pub const LOG_REPLICA_ROUND_BYTES: u64 = 8 * 1024 * 1024;
 /// Finished attempts whose logs still await replication; further ones are not replicated.
-pub const LOG_REPLICA_ENDING_MAX: usize = 1_024;
+pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
 /// Attempts that are queued because the coordinators have lost their logs; further ones are not.
 pub const LOST_LOGS_MAX: usize = 50_000;
 /// A replication round takes attempts from the lost-log queue until it has this many finished ones.
@@ -49,9 +49,9 @@ pub const LOST_LOGS_ROUND_MAX: usize = 32;
 // --- Log export ------------------------------------------------------------------------------
 
 /// Finished attempts whose logs are exported concurrently; the others wait.
-pub const LOG_EXPORT_ENDING_MAX: usize = 16_384;
+pub const LOG_EXPORT_FINISHED_MAX: usize = 16_384;
 /// How long a log export may stall before it is reported, in milliseconds.
-pub const LOG_EXPORT_STILL_MS: u64 = 30 * 1_000;
+pub const LOG_EXPORT_STALL_MS: u64 = 30 * 1_000;
 
 // --- The setup of a pool ---------------------------------------------------------------------
 
@@ -89,8 +89,8 @@ pub const DETAILS_AHEAD_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Concurrent log and file requests of one user, out of [`DATA_CALLS_MAX`].
 pub const DATA_CALLS_USER_MAX: usize = 64;
 /// Request slots that are reserved for users with fewer than [`DATA_CALLS_FEW`] open requests.
-pub const DATA_CALLS_KEPT: usize = 32;
-/// See [`DATA_CALLS_KEPT`].
+pub const DATA_CALLS_RESERVED: usize = 32;
+/// See [`DATA_CALLS_RESERVED`].
 pub const DATA_CALLS_FEW: usize = 4;
 /// Directory entries in one response; clients request further pages.
 pub const FILE_ENTRIES_MAX: usize = 1_000;
@@ -110,15 +110,15 @@ pub const PEER_READERS_MAX: usize = 8;
 pub const CHECK_MS: u64 = 10_000;
 /// How long a pass of the custom health check is cached, in milliseconds. Also the minimum interval
 /// between checks that task failures trigger.
-pub const CHECK_GOOD_MS: u64 = 5_000;
+pub const CHECK_VALID_MS: u64 = 5_000;
 /// Bytes that are kept of the custom health check's output.
 pub const CHECK_OUTPUT_BYTES_MAX: usize = 1_024;
 /// Arguments of the custom health check's command, including the program.
-pub const CHECK_WORDS_MAX: usize = 64;
+pub const CHECK_ARGUMENTS_MAX: usize = 64;
 /// GPU events that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
 pub const GPU_EVENTS_MAX: usize = 256;
 /// The clock skew from the coordinator above which a node reports it, in milliseconds.
-pub const CLOCK_OFF_MS: u64 = 10_000;
+pub const CLOCK_SKEW_MS: u64 = 10_000;
 /// Network interfaces that a node reports; the others are omitted.
 pub const NETWORKS_MAX: usize = 64;
 /// Disks that a node reports; the others are omitted.
@@ -144,15 +144,15 @@ pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 /// Entries of `volume_programs`, which mount volumes of the kind `custom`.
 pub const VOLUME_PROGRAMS_MAX: usize = 16;
 /// Unreachable volumes that a node reports. It still gets jobs for any others, and they wait.
-pub const VOLUMES_AWAY_MAX: usize = 16;
+pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
 /// Mounted volumes that a node reports.
-pub const MOUNTS_TOLD_MAX: usize = 64;
+pub const MOUNTS_REPORTED_MAX: usize = 64;
 
-const _: () = assert!(DATA_CALLS_USER_MAX + DATA_CALLS_KEPT < DATA_CALLS_MAX);
-const _: () = assert!(DATA_CALLS_FEW >= 2 && DATA_CALLS_FEW < DATA_CALLS_KEPT);
+const _: () = assert!(DATA_CALLS_USER_MAX + DATA_CALLS_RESERVED < DATA_CALLS_MAX);
+const _: () = assert!(DATA_CALLS_FEW >= 2 && DATA_CALLS_FEW < DATA_CALLS_RESERVED);
 const _: () = assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES);
 // Unreachable volumes share the capability list with the agent's other capabilities.
-const _: () = assert!(2 * VOLUMES_AWAY_MAX < CAPABILITIES_MAX);
+const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 
 /// Spooled bytes after which an upload of metrics ends. The rest follows in the next one.
 pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;

@@ -5,7 +5,7 @@ use crate::peers;
 use futures_util::StreamExt;
 use std::sync::Arc;
 use yard_agent_images as images;
-use yard_agent_images::{BlobPiece, BlobStream, Failure, Images, Login, Parent};
+use yard_agent_images::{BlobPiece, BlobStream, Failure, Images, Login, PeerSource};
 use yard_common::image::{Digest, Reference, Remote};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
@@ -44,13 +44,17 @@ pub(crate) async fn cluster_login(cluster: &Cluster, host: &str) -> Result<Optio
         let request = request.clone();
         async move { client.registry_login(request).await }
     };
-    let response = link::ask_any(cluster, call).await.map_err(Failure::of_node)?;
+    let response = link::call_any(cluster, call).await.map_err(Failure::of_node)?;
     let login = response.login.map(|login| Login::read(&login.data, host)).transpose();
     login.map_err(|why| Failure::of_node(format!("the cluster's login for {host} {why}")))
 }
 
 /// Reads blobs from the node at `source`, which pulls the same image for `assignment`.
-pub(crate) fn parent(tls: Arc<ClientTls>, source: TreeSource, assignment: AssignmentId) -> Parent {
+pub(crate) fn parent(
+    tls: Arc<ClientTls>,
+    source: TreeSource,
+    assignment: AssignmentId,
+) -> PeerSource {
     let allocation_id = assignment.allocation.0;
     let group = u32::from(assignment.group);
     Box::new(move |key, offset| {

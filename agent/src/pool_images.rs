@@ -49,7 +49,7 @@ pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondit
 impl PoolImages {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut preload = self.images.watch_wanted();
+        let mut preload = self.images.watch_preload_list();
         let mut default = self.images.watch_default();
         loop {
             let preloaded = preload.borrow_and_update().clone().unwrap_or_default();

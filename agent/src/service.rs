@@ -7,8 +7,8 @@
 //! **Invariant:** a storage error stops this process, but no process that it has started.
 
 mod health;
-mod leaving;
 mod options;
+mod planned_stop;
 pub mod power_off;
 mod reset;
 mod samples;
@@ -68,7 +68,7 @@ pub enum ServiceError {
     NodeFiles(#[from] NodeFilesError),
     /// The certificate belongs to another principal.
     #[error("the certificate is for {found}, but this node is {expected}")]
-    Mixed {
+    PrincipalMismatch {
         /// The principal in the certificate.
         found: Principal,
         /// The principal in the node file.
@@ -114,7 +114,7 @@ impl ServiceError {
         match self {
             ServiceError::NodeFiles(_)
             | ServiceError::Driver(DriverError::Store(_) | DriverError::Io { .. }) => STORAGE_EXIT,
-            ServiceError::NotJoined(_) | ServiceError::Mixed { .. } => EXIT_DIRECTORY,
+            ServiceError::NotJoined(_) | ServiceError::PrincipalMismatch { .. } => EXIT_DIRECTORY,
             _ => 1,
         }
     }
@@ -140,11 +140,11 @@ pub struct Handle {
 }
 
 fn load_identity(node_files: &NodeFiles, node: &NodeFile) -> Result<Identity, ServiceError> {
-    let identity = Identity::load(node_files.folder()).map_err(NodeFilesError::from)?;
+    let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
     let found = identity.peer().principal;
     let expected = Principal::Node(node.node);
     if found != expected {
-        return Err(ServiceError::Mixed { found, expected });
+        return Err(ServiceError::PrincipalMismatch { found, expected });
     }
     Ok(identity)
 }
@@ -165,12 +165,12 @@ impl Handle {
     /// Whether the node currently holds a lease from a majority of the coordinators.
     #[must_use]
     pub fn holds_lease(&self) -> bool {
-        held_now(&self.shared.held.borrow()).is_some()
+        held_now(&self.shared.lease.borrow()).is_some()
     }
 
     /// Whether the driver, on which all other tasks depend, responds.
     pub async fn is_alive(&self) -> bool {
-        let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.shares()).await;
+        let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.statuses()).await;
         matches!(response, Ok(Ok(_)))
     }
 
@@ -199,7 +199,7 @@ impl Handle {
     /// If the certificate is unusable; the old one then stays in use.
     pub fn reload(&self) -> Result<(), ServiceError> {
         let identity = load_identity(&self.shared.node_files, &self.node)?;
-        match certificate::use_it(&self.shared.cluster.tls, &self.certificates, &identity) {
+        match certificate::activate(&self.shared.cluster.tls, &self.certificates, &identity) {
             Err(certificate::CertificateError::Tls(error)) => Err(error.into()),
             _ => Ok(()),
         }
@@ -274,8 +274,8 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
         tracing::info!(node = handle.name(), "agent started");
         manager.ready();
         match serve(handle, &mut signals, &manager).await {
-            Err(ServiceError::Driver(DriverError::Older { heard })) => {
-                reset::run(&options, heard).await?;
+            Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
+                reset::run(&options, last_received).await?;
             }
             result => return result,
         }
@@ -295,7 +295,7 @@ async fn serve(
                 Signal::Stop => {
                     manager.stopping();
                     return if shutdown::is_in_progress().await {
-                        handle.go_down(manager).await
+                        handle.stop_for_shutdown(manager).await
                     } else {
                         handle.leave().await
                     };

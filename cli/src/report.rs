@@ -1,7 +1,7 @@
 //! `report`: a job's metrics and checkpoints. They go to the sockets of its own attempt, so a job
 //! needs no credentials.
 
-use yard_agent_base::helper::call::{self, Refusal, Report};
+use yard_agent_base::helper::call::{self, Report, ReportError};
 use yard_agent_base::helper::metrics;
 use yard_cli::args::ReportArgs;
 use yard_cli::failure::Failure;
@@ -14,9 +14,13 @@ pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
     // A rejected value must not cost the job its checkpoint.
     if args.checkpoint.is_some() || args.progress {
         let checkpoint = args.checkpoint.as_deref().zip(args.step);
-        reported = call::report(Report { checkpoint, progress: args.progress, waits: args.wait })
-            .and(reported);
+        reported = call::report(Report {
+            checkpoint,
+            progress: args.progress,
+            wait_for_publish: args.wait,
+        })
+        .and(reported);
     }
-    let failure = |Refusal { exit, message, hint }| Failure::new(exit, message, hint);
+    let failure = |ReportError { exit, message, hint }| Failure::new(exit, message, hint);
     reported.map(|()| 0).map_err(failure)
 }

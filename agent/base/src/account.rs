@@ -9,7 +9,7 @@ use yard_agent_sys::Identity;
 
 /// The UID and GID that create the public input copies, which all accounts share. No account has
 /// this id, so it has only world permissions. systemd and distributions leave it unassigned.
-pub const EVERYBODY: u32 = 65_533;
+pub const PUBLIC_CACHE_ID: u32 = 65_533;
 
 /// A Unix account, resolved through the node's name service.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct Account {
 
 impl Account {
     /// The pseudo-account that creates the public input copies.
-    pub fn everybody() -> Account {
+    pub fn public_cache_owner() -> Account {
         let name = String::new();
         let home = "/".into();
         let shell = "/bin/false".into();
@@ -40,8 +40,8 @@ impl Account {
             name,
             home,
             shell,
-            uid: EVERYBODY,
-            gid: EVERYBODY,
+            uid: PUBLIC_CACHE_ID,
+            gid: PUBLIC_CACHE_ID,
             identity: None,
             dropped_groups: Vec::new(),
         }
@@ -49,7 +49,7 @@ impl Account {
 
     /// Makes this account the owner of a file. Does nothing unless this process is root, since an
     /// unprivileged agent runs jobs under its own account.
-    pub fn give(&self, path: &Path) -> Result<(), PrepareError> {
+    pub fn chown(&self, path: &Path) -> Result<(), PrepareError> {
         if !geteuid().is_root() {
             return Ok(());
         }
@@ -79,7 +79,7 @@ pub struct Policy<'a> {
     /// agent's account even if that is root.
     pub as_agent: bool,
     /// Accounts with root privileges that jobs may run as.
-    pub roots: &'a [String],
+    pub root_logins: &'a [String],
     /// Names or GIDs of the groups that jobs do not get.
     pub dropped_groups: &'a [String],
 }
@@ -92,7 +92,7 @@ pub struct AccountPolicy {
     /// Whether an owner without a login gets the agent's account.
     pub as_agent: bool,
     /// Accounts with root privileges that jobs may run as.
-    pub roots: Vec<String>,
+    pub root_logins: Vec<String>,
     /// Names or GIDs of the groups that jobs do not get.
     pub dropped_groups: Vec<String>,
 }
@@ -102,13 +102,13 @@ pub struct AccountPolicy {
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.
 pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
-    let AccountPolicy { node, as_agent, roots, dropped_groups } = policy;
-    resolve(login, &Policy { node, as_agent: *as_agent, roots, dropped_groups })
+    let AccountPolicy { node, as_agent, root_logins, dropped_groups } = policy;
+    resolve(login, &Policy { node, as_agent: *as_agent, root_logins, dropped_groups })
 }
 
 /// Resolves the account of a job's owner on this node, and checks it against the policy.
 pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
-    let Policy { node, as_agent, roots, dropped_groups } = *policy;
+    let Policy { node, as_agent, root_logins, dropped_groups } = *policy;
     let agent_uid = geteuid();
     let user = match login {
         Some(login) => by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
@@ -123,12 +123,12 @@ pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, Prep
         return Err(PrepareError::OtherAccount { login: user.name, own, node: node.to_string() });
     }
     let is_agent_account = as_agent && user.uid == agent_uid;
-    if user.uid.is_root() && !is_agent_account && !roots.contains(&user.name) {
+    if user.uid.is_root() && !is_agent_account && !root_logins.contains(&user.name) {
         return Err(PrepareError::Root { login: user.name, node: node.to_string() });
     }
-    // System calls interpret `u32::MAX` as "no change". A job that ran as `EVERYBODY` could modify
-    // the public input copies that other users' jobs read.
-    if [u32::MAX, EVERYBODY].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
+    // System calls interpret `u32::MAX` as "no change". A job that ran as `PUBLIC_CACHE_ID` could
+    // modify the public input copies that other users' jobs read.
+    if [u32::MAX, PUBLIC_CACHE_ID].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
     let (identity, dropped_groups) = if agent_uid.is_root() && !user.uid.is_root() {
@@ -161,7 +161,7 @@ pub fn identity_of(
     dropped_groups: &[String],
 ) -> Result<Option<Identity>, PrepareError> {
     let policy =
-        Policy { node: "this", as_agent: true, roots: &[login.to_string()], dropped_groups };
+        Policy { node: "this", as_agent: true, root_logins: &[login.to_string()], dropped_groups };
     Ok(resolve(Some(login), &policy)?.identity)
 }
 
@@ -223,8 +223,8 @@ mod tests {
         assert!(text.starts_with("there is no account no-such-login on node n1;"), "{text}");
     }
 
-    fn policy(as_agent: bool, roots: &[String]) -> Policy<'_> {
-        Policy { node: "n1", as_agent, roots, dropped_groups: &[] }
+    fn policy(as_agent: bool, root_logins: &[String]) -> Policy<'_> {
+        Policy { node: "n1", as_agent, root_logins, dropped_groups: &[] }
     }
 
     #[test]

@@ -38,15 +38,15 @@ pub(crate) fn is_short_of(path: &Path, percent: u32) -> bool {
 }
 
 /// The number of bytes in `percent` of a disk's capacity.
-pub fn share(path: &Path, percent: u64) -> u64 {
+pub fn percent_of_capacity(path: &Path, percent: u64) -> u64 {
     let bytes = statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     bytes / 100 * percent
 }
 
 /// The free bytes in excess of a reserve of `percent` of the disk.
-pub fn free_beyond(path: &Path, percent: u32) -> u64 {
+pub fn free_above_reserve(path: &Path, percent: u32) -> u64 {
     let free = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    free.saturating_sub(share(path, percent.into()))
+    free.saturating_sub(percent_of_capacity(path, percent.into()))
 }
 
 fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
@@ -70,17 +70,17 @@ fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
 pub fn usage(path: &Path, bytes_max: u64) -> u64 {
     let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return 0 };
     let mut sum = 0u64;
-    let mut count = |Entry { above, name }: Entry<'_>, event| {
+    let mut count = |Entry { parent, name }: Entry<'_>, event| {
         match event {
             WalkEvent::Directory | WalkEvent::Other => {
                 let bytes =
-                    stat_at(above, name, StatxFlags::BLOCKS).map_or(0, |stat| entry_bytes(&stat));
+                    stat_at(parent, name, StatxFlags::BLOCKS).map_or(0, |stat| entry_bytes(&stat));
                 sum = sum.saturating_add(bytes);
             }
-            WalkEvent::Deep => sum = u64::MAX,
-            WalkEvent::Left | WalkEvent::Closed(_) => {}
+            WalkEvent::TooDeep => sum = u64::MAX,
+            WalkEvent::DirectoryEnd | WalkEvent::Unreadable(_) => {}
         }
-        if sum > bytes_max || event == WalkEvent::Deep {
+        if sum > bytes_max || event == WalkEvent::TooDeep {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())

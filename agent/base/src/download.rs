@@ -8,14 +8,14 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The bytes downloaded so far.
-    pub held: u64,
+    pub downloaded: u64,
     /// The total size in bytes; 0 if it is not known yet.
     pub size: u64,
 }
 
 /// A handle for reading a download that is complete or still in progress.
 #[derive(Clone, Debug)]
-pub struct Readable {
+pub struct SharedDownload {
     /// The file, which may still grow.
     pub file: Arc<File>,
     /// Progress updates. The channel closes if the download is abandoned.

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 const LISTEN_STATE: &str = "0A";
 
 /// Addresses on which any of these processes listens.
-pub fn of(pids: &[i32]) -> Vec<SocketAddr> {
+pub fn listening_addresses(pids: &[i32]) -> Vec<SocketAddr> {
     let socket_inodes: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let tables = tables.iter().filter_map(|path| fs::read_to_string(path).ok());
@@ -24,7 +24,7 @@ pub fn of(pids: &[i32]) -> Vec<SocketAddr> {
 }
 
 /// The address at which a local client can connect to a listener: a wildcard becomes loopback.
-pub fn reached_at(address: SocketAddr) -> SocketAddr {
+pub fn connect_address(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -85,12 +85,15 @@ mod tests {
         for bind in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
             let listener = TcpListener::bind(bind).expect("this test needs IPv6 on loopback");
             let address = listener.local_addr().unwrap();
-            assert!(of(&own_pids).contains(&address), "{bind}");
-            assert!(!of(&[1]).contains(&address), "the socket does not belong to PID 1");
-            let connection = std::net::TcpStream::connect(reached_at(address));
+            assert!(listening_addresses(&own_pids).contains(&address), "{bind}");
+            assert!(
+                !listening_addresses(&[1]).contains(&address),
+                "the socket does not belong to PID 1"
+            );
+            let connection = std::net::TcpStream::connect(connect_address(address));
             assert!(connection.is_ok(), "{bind}");
             drop(listener);
-            assert!(!of(&own_pids).contains(&address), "{bind} is closed");
+            assert!(!listening_addresses(&own_pids).contains(&address), "{bind} is closed");
         }
     }
 

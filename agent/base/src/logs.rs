@@ -11,18 +11,18 @@
 
 mod export_offset;
 mod hole_support;
-mod parts;
 mod retention;
+mod segments;
 mod size_limit;
 mod stream_layout;
 mod times;
 mod write_order;
 
 pub use export_offset::ExportOffset;
-pub use hole_support::makes_holes;
-pub use parts::SegmentWriter;
+pub use hole_support::supports_holes;
 pub use retention::{Freed, Retention};
-pub use size_limit::{bound, bound_all, bound_behind, share_of};
+pub use segments::SegmentWriter;
+pub use size_limit::{enforce_limit, enforce_limit_after_export, enforce_limits, stream_limit};
 pub use times::Times;
 pub use write_order::{Turn, WriteOrder, stream_of};
 
@@ -93,12 +93,12 @@ pub enum Piece {
         /// The offset at which the stream resumes.
         upto: u64,
         /// A human-readable reason.
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
 /// The reason for a gap caused by the size limit.
-pub const BOUNDED: &str = "dropped because the log exceeds logs.max_per_rank";
+pub const SIZE_LIMIT_REASON: &str = "dropped because the log exceeds logs.max_per_rank";
 /// The reason for a gap caused by truncation of the file.
 const TRUNCATED: &str = "the job truncated its log";
 
@@ -147,7 +147,7 @@ impl AttemptLogs {
             let name = entry.file_name();
             let name = name.to_str().unwrap_or_default();
             let Some((writer, kind)) = parse_name(name) else {
-                segmented.extend(name.strip_suffix(parts::SUFFIX).map(str::to_string));
+                segmented.extend(name.strip_suffix(segments::SUFFIX).map(str::to_string));
                 continue;
             };
             let base = StreamLayout::read(&entry.path())?.base;
@@ -155,7 +155,7 @@ impl AttemptLogs {
             streams.push(Stream { writer, kind, size });
         }
         for stream in streams.iter_mut().filter(|stream| segmented.contains(&stream.name())) {
-            let end = parts::end(&self.path(stream.writer, stream.kind));
+            let end = segments::end(&self.path(stream.writer, stream.kind));
             stream.size = end.map_or(stream.size, |(end, _)| end.max(stream.size));
         }
         streams.sort_unstable();
@@ -207,12 +207,12 @@ impl Reader {
     pub fn size(&self) -> Result<u64, LogError> {
         let base = StreamLayout::read(&self.path)?.base;
         let size = base.saturating_add(self.file.metadata()?.len());
-        Ok(parts::end(&self.path).map_or(size, |(end, _)| end.max(size)))
+        Ok(segments::end(&self.path).map_or(size, |(end, _)| end.max(size)))
     }
 
     /// The time of the last write, in milliseconds since 1970.
     pub fn modified_wall_ms(&self) -> Option<u64> {
-        let metadata = match parts::end(&self.path) {
+        let metadata = match segments::end(&self.path) {
             Some((_, metadata)) => metadata,
             None => self.file.metadata().ok()?,
         };
@@ -257,10 +257,13 @@ impl Reader {
         layout: StreamLayout,
     ) -> Result<Piece, LogError> {
         let Some(file_offset) = offset.checked_sub(layout.base) else {
-            return Ok(Piece::Gap { upto: layout.base, why: TRUNCATED });
+            return Ok(Piece::Gap { upto: layout.base, reason: TRUNCATED });
         };
         if (layout.from..layout.upto).contains(&file_offset) {
-            return Ok(Piece::Gap { upto: layout.base.saturating_add(layout.upto), why: BOUNDED });
+            return Ok(Piece::Gap {
+                upto: layout.base.saturating_add(layout.upto),
+                reason: SIZE_LIMIT_REASON,
+            });
         }
         let mut len = bytes_max.min(LOG_READ_BYTES_MAX);
         if file_offset < layout.from && layout.upto > layout.from {
@@ -268,13 +271,13 @@ impl Reader {
         }
         let bytes = self.bytes(file_offset, len)?;
         if bytes.is_empty()
-            && let Some(piece) = parts::piece(&self.path, offset, bytes_max)?
+            && let Some(piece) = segments::piece(&self.path, offset, bytes_max)?
         {
             return Ok(piece);
         }
         if bytes.is_empty() && self.file.metadata()?.len() < file_offset {
             rebase(&self.path, offset)?;
-            return Ok(Piece::Gap { upto: offset, why: TRUNCATED });
+            return Ok(Piece::Gap { upto: offset, reason: TRUNCATED });
         }
         Ok(Piece::Bytes(bytes))
     }
@@ -301,7 +304,7 @@ impl Reader {
 fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // Opening a FIFO must not block.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
-    let file = sys::open_given(path, options.custom_flags(flags))?;
+    let file = sys::open_as_root_or_owner(path, options.custom_flags(flags))?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
@@ -404,7 +407,7 @@ mod tests {
         let text: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
         std::fs::write(&path, &text).unwrap();
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-        assert!(bound(&path, 1 << 20).unwrap());
+        assert!(enforce_limit(&path, 1 << 20).unwrap());
         let mut offset = 0;
         let mut gaps = Vec::new();
         while offset < text.len() {
@@ -432,7 +435,7 @@ mod tests {
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         assert_eq!(bytes(&reader, 0, 100), b"0123456789");
         OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
-        let gap = Piece::Gap { upto: 10, why: TRUNCATED };
+        let gap = Piece::Gap { upto: 10, reason: TRUNCATED };
         assert_eq!(reader.read(10, 100).unwrap(), gap);
         std::io::Write::write_all(
             &mut OpenOptions::new().append(true).open(&path).unwrap(),
@@ -457,7 +460,7 @@ mod tests {
         for rank in 0..4 {
             let opened = logs.open(Writer::Rank(rank), Kind::Out);
             assert!(matches!(opened, Err(LogError::Io(_))), "{rank}");
-            assert!(bound(&path(rank), 1 << 20).is_err(), "{rank}");
+            assert!(enforce_limit(&path(rank), 1 << 20).is_err(), "{rank}");
         }
     }
 }

@@ -118,13 +118,13 @@ pub struct LeaseFile {
     pub lease: LeaseId,
     /// The previous lease.
     #[n(2)]
-    pub before: LeaseId,
+    pub previous: LeaseId,
 }
 
 impl LeaseFile {
     /// The current lease of a node whose last applied fence is `applied`.
     pub fn lease_at(&self, applied: Fence) -> LeaseId {
-        if applied >= self.fence { self.lease } else { self.before }
+        if applied >= self.fence { self.lease } else { self.previous }
     }
 }
 
@@ -137,7 +137,7 @@ pub struct BootFile {
     pub boot: BootId,
     /// The boot id that is reported to the cluster.
     #[n(1)]
-    pub told: BootId,
+    pub reported: BootId,
 }
 
 /// A failure to access one of the agent's state files.
@@ -195,7 +195,7 @@ impl NodeFiles {
     }
 
     /// The directory, which also holds the certificate and key.
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.directory
     }
 
@@ -255,19 +255,19 @@ impl NodeFiles {
     }
 
     /// The number of the last self-check that was requested; 0 if there was none.
-    pub fn asked(&self) -> Result<u32, NodeFilesError> {
+    pub fn requested_check(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
 
     /// Stores the number of the last self-check that was requested.
-    pub fn save_asked(&self, check: u32) -> Result<(), NodeFilesError> {
+    pub fn save_requested_check(&self, check: u32) -> Result<(), NodeFilesError> {
         self.write("check", &check)
     }
 
     /// The replacement for the kernel's boot id `boot`, if there is one.
     pub fn boot(&self, boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
         let file: Option<BootFile> = self.read("boot")?;
-        Ok(file.filter(|file| file.boot == boot).map(|file| file.told))
+        Ok(file.filter(|file| file.boot == boot).map(|file| file.reported))
     }
 
     /// Stores the boot id that the cluster is given in place of the kernel's.
@@ -343,7 +343,7 @@ mod tests {
         let members = MembersFile { index: 7, members: vec![(3, "a:1".into())] };
         node_files.save_members(&members).unwrap();
         assert_eq!(node_files.members().unwrap(), Some(members));
-        let path = node_files.folder().join("members");
+        let path = node_files.directory().join("members");
         let mut bytes = std::fs::read(&path).unwrap();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn a_new_lease_is_current_once_its_desired_set_is_applied() {
-        let file = LeaseFile { fence: fence(5), lease: LeaseId(3), before: LeaseId(2) };
+        let file = LeaseFile { fence: fence(5), lease: LeaseId(3), previous: LeaseId(2) };
         assert_eq!(file.lease_at(fence(4)), LeaseId(2));
         assert_eq!(file.lease_at(fence(5)), LeaseId(3));
         assert_eq!(file.lease_at(fence(9)), LeaseId(3));

@@ -32,8 +32,8 @@ pub fn is_empty(path: &Path) -> bool {
         Err(errno) => return errno == Errno::NOENT,
     };
     let outcome = walk(directory, FILES_DEPTH_MAX, &mut |_, event| match event {
-        WalkEvent::Directory | WalkEvent::Left => ControlFlow::Continue(()),
-        WalkEvent::Other | WalkEvent::Deep | WalkEvent::Closed(_) => ControlFlow::Break(()),
+        WalkEvent::Directory | WalkEvent::DirectoryEnd => ControlFlow::Continue(()),
+        WalkEvent::Other | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => ControlFlow::Break(()),
     });
     outcome.is_continue()
 }
@@ -55,7 +55,7 @@ pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind,
     let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
     let mut depth = 0usize;
     let mut count = 0;
-    let _ = walk(directory, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
+    let _ = walk(directory, FILES_DEPTH_MAX, &mut |Entry { parent, name }, event| {
         let top_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
         match event {
             WalkEvent::Directory => {
@@ -63,15 +63,15 @@ pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind,
                 (depth, count) = (depth + 1, count + 1);
             }
             WalkEvent::Other => {
-                let stat = stat_at(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
+                let stat = stat_at(parent, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
                 let file = stat.filter(|stat| {
                     FileType::from_raw_mode(stat.stx_mode.into()) == FileType::RegularFile
                 });
                 visit(top_name, EntryKind::File, file.map_or(0, |file| file.stx_size));
                 count += 1;
             }
-            WalkEvent::Closed(_) if name == c"." => {}
-            WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => depth -= 1,
+            WalkEvent::Unreadable(_) if name == c"." => {}
+            WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => depth -= 1,
         }
         if count < FILE_ENTRIES_SCAN_MAX {
             ControlFlow::Continue(())

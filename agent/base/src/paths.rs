@@ -122,7 +122,7 @@ impl Paths {
 
     /// Downloaded code bundles.
     #[must_use]
-    pub fn trees(&self) -> PathBuf {
+    pub fn code_bundles(&self) -> PathBuf {
         self.root.join("trees")
     }
 

@@ -178,7 +178,7 @@ pub fn send(pid: i32, signal: i32) {
 
 /// Whether the process with this PID and start time is still running. The start time guards against
 /// PID reuse.
-pub fn is_still(pid: i32, started: u64) -> bool {
+pub fn is_running(pid: i32, started: u64) -> bool {
     stat(pid).is_some_and(|stat| stat.started == started && !stat.zombie)
 }
 
@@ -199,7 +199,7 @@ pub fn marked(variable: &str) -> Marked {
 }
 
 /// Finds the live processes with an environment entry that starts with `prefix`.
-pub fn marked_below(prefix: &str) -> Vec<i32> {
+pub fn marked_with_prefix(prefix: &str) -> Vec<i32> {
     let prefix = prefix.to_string();
     let marked = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
     marked.found.into_iter().map(|(pid, _)| pid).collect()
@@ -236,7 +236,7 @@ pub fn command_line_start(file: &Path) -> Vec<u8> {
 }
 
 /// Whether the first argument of a process is `subcommand`.
-pub fn runs_as(pid: i32, subcommand: &str) -> bool {
+pub fn has_subcommand(pid: i32, subcommand: &str) -> bool {
     let read = |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
     let result = may_hang::read_each(&[pid], read).pop();
     result.is_some_and(|(_, line)| {

@@ -57,10 +57,11 @@ pub struct Value {
 
 /// The directory that holds one assignment's secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place(PathBuf);
+pub struct SecretDirectory(PathBuf);
 
 /// The error message for a node that cannot store secrets.
-pub const LACKS: &str = "no in-memory file system is available for secrets: mount a tmpfs at /run";
+pub const NO_TMPFS_MESSAGE: &str =
+    "no in-memory file system is available for secrets: mount a tmpfs at /run";
 
 /// The directories in which the agent with data directory `root` may store secrets.
 fn agent_directories(root: &Path) -> impl Iterator<Item = PathBuf> {
@@ -78,7 +79,7 @@ fn is_memory(path: &Path) -> bool {
 }
 
 /// Whether this node can store secrets.
-pub fn is_possible() -> bool {
+pub fn is_supported() -> bool {
     MOUNT_POINTS.iter().any(|mount_point| is_writable(Path::new(mount_point)))
 }
 
@@ -87,13 +88,13 @@ fn is_writable(mount_point: &Path) -> bool {
     is_memory(mount_point) && access.is_ok()
 }
 
-impl Place {
+impl SecretDirectory {
     /// The directory for an assignment; `None` if the node has no writable in-memory file system.
-    pub fn of(root: &Path, id: AssignmentId) -> Option<Place> {
+    pub fn of(root: &Path, id: AssignmentId) -> Option<SecretDirectory> {
         let mut usable = agent_directories(root)
             .zip(MOUNT_POINTS)
             .filter(|(_, mount_point)| is_writable(Path::new(mount_point)));
-        usable.next().map(|(agent_directory, _)| Place(agent_directory.join(tag(id))))
+        usable.next().map(|(agent_directory, _)| SecretDirectory(agent_directory.join(tag(id))))
     }
 
     /// Where the job finds a secret.
@@ -126,7 +127,7 @@ impl Place {
     }
 }
 
-impl Place {
+impl SecretDirectory {
     /// Creates the directory. Retries, because the parent is removed with the last assignment,
     /// possibly concurrently.
     fn create_directory(&self) -> io::Result<()> {
@@ -181,7 +182,7 @@ pub fn sweep(root: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
             if id.is_some_and(&should_keep) {
                 continue;
             }
-            if let Removed::Refused(why) = tree::remove(&entry.path(), &mut || true) {
+            if let Removed::Failed(why) = tree::remove(&entry.path(), &mut || true) {
                 let place = entry.path();
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -220,7 +221,7 @@ fn write_files(directory: &Path, names: &[String]) -> io::Result<()> {
     let Values(values) = minicbor::decode(&bytes).map_err(io::Error::other)?;
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     if !is_memory(directory) {
-        return Err(io::Error::other(LACKS));
+        return Err(io::Error::other(NO_TMPFS_MESSAGE));
     }
     for Value { name, data } in values.iter().filter(|value| names.contains(&value.name)) {
         let path = directory.join(Path::new(name).file_name().unwrap_or_default());
@@ -241,7 +242,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
         // A node without an in-memory file system reports that, and gets no jobs with secrets.
-        let Some(place) = Place::of(root.path(), id) else { return assert!(!is_possible()) };
+        let Some(place) = SecretDirectory::of(root.path(), id) else {
+            return assert!(!is_supported());
+        };
         let values = Values(vec![Value { name: "hub".into(), data: vec![0, 255] }]);
         place.write(&values).unwrap();
         place.write(&values).unwrap();
@@ -256,7 +259,7 @@ mod tests {
             directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
         let other = AssignmentId { group: 1, ..id };
-        Place::of(root.path(), other).unwrap().write(&values).unwrap();
+        SecretDirectory::of(root.path(), other).unwrap().write(&values).unwrap();
         remove(root.path(), id);
         assert!(!place.0.exists() && place.0.parent().unwrap().exists());
         sweep(root.path(), |_| false);

@@ -32,13 +32,13 @@ pub const LOG: &str = "shim.log";
 pub const CPUS: &str = "cpus";
 
 /// The job's code bundle.
-pub const STREAM: &str = "code";
+pub const CODE_BUNDLE: &str = "code";
 
 /// The description of the image that was staged for the job.
 pub const STAGED_IMAGE: &str = "image";
 
 /// The writable layer of the job's image.
-pub const TOP: &str = "top";
+pub const WRITABLE_LAYER: &str = "top";
 
 /// Holds one directory for each input.
 pub const JOB_INPUTS: &str = "job-inputs";

@@ -165,7 +165,7 @@ impl Store {
         changes: &[Change],
         new_state: &PersistentState,
     ) -> Result<(), StoreError> {
-        self.note(changes, new_state)?;
+        self.write_unflushed(changes, new_state)?;
         self.file.sync_data().map_err(|source| io_error(&self.path, "flush", source))
     }
 
@@ -175,7 +175,7 @@ impl Store {
     ///
     /// # Errors
     /// As for [`Store::persist`].
-    pub fn note(
+    pub fn write_unflushed(
         &mut self,
         changes: &[Change],
         new_state: &PersistentState,

@@ -20,7 +20,7 @@ pub struct TaskFiles {
 
 /// Creates a task's log directory. The job's user can list it through their primary group. That
 /// group may include all users, so each file is readable only by its owner.
-pub fn make_task(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
+pub fn create_task_logs(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
     create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
         let shared = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
@@ -43,7 +43,7 @@ fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
 
 /// Writes to `prepare.err` why an attempt cannot start. Errors are ignored: the exit cause is
 /// reported anyway, and the disk may be full.
-pub fn explain(directory: &Path, reason: &str) {
+pub fn write_prepare_error(directory: &Path, reason: &str) {
     if create_log_directory(directory).is_ok() {
         let file = open_stream(&directory.join("prepare.err"));
         let file = file.and_then(|file| file.set_len(0).map(|()| file));
@@ -59,7 +59,7 @@ impl TaskFiles {
         }
         // Errors are ignored, since the task can run without the notes.
         let owner = (account.uid, account.gid);
-        let file = open_output(&self.directory.join("prepare.err"), owner);
+        let file = open_owned_stream(&self.directory.join("prepare.err"), owner);
         let _ = file.and_then(|mut file| file.write_all((notes.join("\n") + "\n").as_bytes()));
     }
 
@@ -75,11 +75,11 @@ pub fn open_stream(path: &Path) -> io::Result<File> {
     // The file's owner may hold a file lease (`F_SETLEASE`), which must not block the open.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
     options.append(true).create(true).mode(0o600).custom_flags(flags);
-    sys::open_given(path, &options)
+    sys::open_as_root_or_owner(path, &options)
 }
 
 /// Like [`open_stream`], but makes this UID and GID the owner, so that the job can read the file.
-pub fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
+pub fn open_owned_stream(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     let file = open_stream(path)?;
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
@@ -103,12 +103,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("812/0.1");
         let account = Account::nobody();
-        explain(&directory, "no room");
-        let files = make_task(directory.clone(), &account).unwrap();
+        write_prepare_error(&directory, "no room");
+        let files = create_task_logs(directory.clone(), &account).unwrap();
         files.note(&["no environment".into()], &account);
         let [out, err] = files.streams("0");
         for path in [&out, &err] {
-            drop(open_output(path, (account.uid, account.gid)).unwrap());
+            drop(open_owned_stream(path, (account.uid, account.gid)).unwrap());
         }
         for path in [&out, &err, &directory.join("prepare.err")] {
             assert_eq!(path.metadata().unwrap().uid(), account.uid);

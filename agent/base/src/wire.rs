@@ -64,19 +64,22 @@ pub struct Wire {
 impl Wire {
     /// Wraps a stream, with the default size limits.
     pub fn new(stream: UnixStream) -> io::Result<Wire> {
-        Wire::bounded(stream, SHIM_MESSAGE_BYTES_MAX)
+        Wire::with_receive_limit(stream, SHIM_MESSAGE_BYTES_MAX)
     }
 
     /// Wraps a stream, and limits received messages to `bytes_max` bytes.
-    pub fn bounded(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
+    pub fn with_receive_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         stream.set_nonblocking(true)?;
         let send_limits = (SHIM_MESSAGE_BYTES_MAX, SHIM_BACKLOG_BYTES_MAX);
         Ok(Wire { stream, bytes_max, send_limits, input: Vec::new(), output: Vec::new() })
     }
 
     /// Wraps a stream, and limits messages in both directions to `bytes_max` bytes.
-    pub fn wide(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
-        Ok(Wire { send_limits: (bytes_max, 2 * bytes_max), ..Wire::bounded(stream, bytes_max)? })
+    pub fn with_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
+        Ok(Wire {
+            send_limits: (bytes_max, 2 * bytes_max),
+            ..Wire::with_receive_limit(stream, bytes_max)?
+        })
     }
 
     /// The descriptor to poll.
@@ -85,12 +88,12 @@ impl Wire {
     }
 
     /// Whether queued bytes are waiting to be sent.
-    pub fn is_waiting(&self) -> bool {
+    pub fn has_pending_output(&self) -> bool {
         !self.output.is_empty()
     }
 
     /// Whether an incomplete message has been received.
-    pub fn has_begun(&self) -> bool {
+    pub fn has_partial_message(&self) -> bool {
         !self.input.is_empty()
     }
 

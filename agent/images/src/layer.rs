@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use yard_agent_base::disk;
-use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::download::{Progress, SharedDownload};
 use yard_common::image::Digest;
 use yard_common::limits::IMAGE_LAYERS_AT_ONCE_MAX;
 use yard_runtime::digest::Sha256;
@@ -53,7 +53,7 @@ pub(crate) struct Slot {
     /// How many bytes of the blob have been unpacked.
     done: AtomicU64,
     /// The blob while it is being downloaded.
-    incoming: Mutex<Option<Readable>>,
+    incoming: Mutex<Option<SharedDownload>>,
 }
 
 impl Slots {
@@ -95,15 +95,15 @@ impl PullProgress {
 
 impl Images {
     /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
-    pub fn open(&self, key: &str) -> Option<Readable> {
+    pub fn open(&self, key: &str) -> Option<SharedDownload> {
         let slot = lock(&self.slots.by_key).get(key).and_then(Weak::upgrade);
         let incoming = slot.and_then(|slot| lock(&slot.incoming).clone());
         // An aborted download has dropped its progress sender.
         incoming.filter(|incoming| incoming.progress.has_changed().is_ok()).or_else(|| {
             let file = self.store.blob(key)?;
             let size = file.metadata().ok()?.len();
-            let (_, progress) = watch::channel(Progress { held: size, size });
-            Some(Readable { file: Arc::new(file), progress })
+            let (_, progress) = watch::channel(Progress { downloaded: size, size });
+            Some(SharedDownload { file: Arc::new(file), progress })
         })
     }
 }
@@ -177,8 +177,8 @@ async fn download_and_unpack(
     };
     let (held, file, part) = blocking(prepare).await?;
     let size = blob.size.unwrap_or(0);
-    let progress = watch::Sender::new(Progress { held: held.min(size), size });
-    let incoming = Readable { file: Arc::clone(&file), progress: progress.subscribe() };
+    let progress = watch::Sender::new(Progress { downloaded: held.min(size), size });
+    let incoming = SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
     *lock(&slot.incoming) = Some(incoming.clone());
     let tail = TailReader { incoming, offset: 0, hash: Sha256::default(), slot: Arc::clone(slot) };
     let task_entry = Arc::clone(entry);
@@ -212,7 +212,7 @@ async fn download(
     let mut retries = RetryBudget::new();
     loop {
         let before = *progress.borrow();
-        if before.size > 0 && before.held >= before.size {
+        if before.size > 0 && before.downloaded >= before.size {
             return Ok(());
         }
         let failure = match download_once(source, blob, (file, directory), progress).await {
@@ -220,7 +220,7 @@ async fn download(
             Err(failure) if source.is_remote() => failure,
             Err(failure) => return Err(failure),
         };
-        if progress.borrow().held > before.held {
+        if progress.borrow().downloaded > before.downloaded {
             retries = RetryBudget::new();
         }
         retries.wait_or_fail(failure).await?;
@@ -233,8 +233,8 @@ async fn download_once(
     (file, directory): (&Arc<File>, &PathBuf),
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
-    let Progress { mut held, mut size } = *progress.borrow();
-    let mut stream = source.open(blob, Part::Layer, held).await?;
+    let Progress { mut downloaded, mut size } = *progress.borrow();
+    let mut stream = source.open(blob, Part::Layer, downloaded).await?;
     while let Some(data) = source.next(&mut stream).await? {
         if data.is_empty() {
             continue;
@@ -242,9 +242,9 @@ async fn download_once(
         size = blob.size.or(stream.size()).unwrap_or(0);
         let file = Arc::clone(file);
         let directory = directory.clone();
-        let offset = held;
-        held += data.len() as u64;
-        if held > size {
+        let offset = downloaded;
+        downloaded += data.len() as u64;
+        if downloaded > size {
             return Err(Failure::of_job(format!(
                 "layer {} is larger than its declared size",
                 blob.digest
@@ -255,10 +255,10 @@ async fn download_once(
             None => Ok(file.write_all_at(&data, offset)?),
         };
         blocking(write).await?;
-        progress.send_replace(Progress { held, size });
+        progress.send_replace(Progress { downloaded, size });
     }
-    let why = || format!("layer {} is truncated: got {held} of {size} bytes", blob.digest);
-    if size > 0 && held == size {
+    let why = || format!("layer {} is truncated: got {downloaded} of {size} bytes", blob.digest);
+    if size > 0 && downloaded == size {
         Ok(())
     } else if source.is_remote() {
         Err(Failure::of_source(why()))
@@ -269,7 +269,7 @@ async fn download_once(
 
 /// Reads and hashes a blob while it is being downloaded.
 struct TailReader {
-    incoming: Readable,
+    incoming: SharedDownload,
     offset: u64,
     hash: Sha256,
     slot: Arc<Slot>,
@@ -282,9 +282,9 @@ impl TailReader {
         let progress = &mut self.incoming.progress;
         progress.has_changed().map_err(aborted)?;
         let is_readable = |current: &Progress| {
-            current.held > offset || (current.size > 0 && offset >= current.size)
+            current.downloaded > offset || (current.size > 0 && offset >= current.size)
         };
-        let held = runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.held;
+        let held = runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded;
         let len = usize::try_from(held - offset).unwrap_or(usize::MAX).min(buffer.len());
         self.incoming.file.read_exact_at(&mut buffer[..len], offset)?;
         self.hash.update(&buffer[..len]);

@@ -30,6 +30,7 @@ mod limits;
 mod login;
 mod manifest;
 mod operator;
+mod preload;
 mod pull;
 mod pulled;
 mod reader;
@@ -39,7 +40,6 @@ mod settings;
 mod source;
 mod store;
 mod unpack;
-mod wanted;
 
 pub use helpers::Helper;
 pub use login::{Login, check_login};
@@ -50,10 +50,11 @@ pub(crate) use pulled::Pulled;
 pub use reader::{OnVolume, main as reader_main};
 pub use root::main as root_main;
 pub use settings::Settings;
-pub use source::{Asker, BlobPiece, BlobStream, Parent};
+pub use source::{BlobPiece, BlobStream, PeerSource, Requester};
 
 use layer::{PullProgress, Slots};
 use minicbor::{Decode, Encode};
+use preload::PreloadList;
 use reader::Readers;
 use records::Records;
 use std::collections::BTreeMap;
@@ -62,8 +63,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use store::Store;
 use tokio::sync::watch;
-use wanted::PreloadList;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::AssignmentId;
@@ -94,7 +94,7 @@ impl Images {
         paths: &Paths,
         program: PathBuf,
         settings: Settings,
-        cgroups: Support,
+        cgroups: CgroupSupport,
     ) -> Arc<Images> {
         let store = Store::new(paths);
         // The previous agent may have exited before it flushed its entries.
@@ -119,7 +119,7 @@ impl Images {
     }
 
     /// Subscribes to the pool's preload list, which is `None` until this agent has received one.
-    pub fn watch_wanted(&self) -> watch::Receiver<Option<Vec<String>>> {
+    pub fn watch_preload_list(&self) -> watch::Receiver<Option<Vec<String>>> {
         self.wanted.watch()
     }
 

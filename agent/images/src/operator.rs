@@ -4,7 +4,7 @@ use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::reader::Request;
 use crate::records::Record;
 use crate::source::{Source, as_user};
-use crate::{Asker, Failure, Images, Login, Pull, blocking, lock};
+use crate::{Failure, Images, Login, Pull, Requester, blocking, lock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -47,7 +47,7 @@ pub async fn pull_for_all(
     login: Option<Login>,
     report: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
-    let asker = Asker::of_node(login, Policy::Always);
+    let asker = Requester::of_node(login, Policy::Always);
     let reference = Reference::Registry(remote);
     let mut pull = Pull::new(images, reference.clone(), asker).of_node();
     let progress = Arc::clone(&pull.progress);
@@ -66,7 +66,7 @@ pub async fn pull_for_all(
         }
     };
     let entry = images.store.path(&image.largest);
-    cache::note(&images.paths, LocalityKey::of_image(&reference, ""), &entry)?;
+    cache::record_locality_key(&images.paths, LocalityKey::of_image(&reference, ""), &entry)?;
     Ok(image.digest)
 }
 
@@ -80,7 +80,7 @@ pub async fn check_remote(
     login: Option<Login>,
 ) -> Result<(), Failure> {
     let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-    let asker = Asker::of_node(login, Policy::Always);
+    let asker = Requester::of_node(login, Policy::Always);
     let source = Source::new(images, Reference::Registry(remote.clone()), asker);
     let answer = source.ask(&Request::Digest(remote.repository.clone(), name)).await?;
     answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
@@ -105,7 +105,7 @@ impl Images {
 
     /// The cache entries that must not be evicted: those of preloaded images, and of running pulls
     /// without an assignment. They would be fetched again immediately. Blocks.
-    pub fn spared(&self) -> Vec<PathBuf> {
+    pub fn protected_entries(&self) -> Vec<PathBuf> {
         // Read these before the records: a pull that finishes in between has written its record.
         let held: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> = held.iter().flat_map(|keys| lock(keys).clone()).collect();
@@ -126,7 +126,7 @@ impl Images {
 /// The images that the node has.
 pub async fn list(
     images: Arc<Images>,
-    cache: Arc<cache::Keeper>,
+    cache: Arc<cache::CacheManager>,
 ) -> Result<Vec<ImageInfo>, Failure> {
     blocking(move || {
         let in_use = cache::in_use(&images.paths)?;
@@ -156,7 +156,7 @@ pub async fn list(
 /// Removes an image from the node. Returns the number of bytes freed.
 pub async fn remove(
     images: Arc<Images>,
-    cache: Arc<cache::Keeper>,
+    cache: Arc<cache::CacheManager>,
     node: String,
     name: String,
 ) -> Result<u64, Failure> {

@@ -6,7 +6,7 @@ use crate::manifest::{self, Blob, Config, Document, architecture};
 use crate::pulled::Pulled;
 use crate::reader::Request;
 use crate::records::Record;
-use crate::source::{Asker, Part, RetryBudget, Source, as_user};
+use crate::source::{Part, Requester, RetryBudget, Source, as_user};
 use crate::unpack::{patch_keys, patch_layers};
 use crate::{Blame, Failure, Images, blocking, lock};
 use futures_util::future::try_join_all;
@@ -67,10 +67,10 @@ impl Images {
 
 impl<'a> Pull<'a> {
     /// The login names in records that all jobs may use: the anonymous one, and the cluster's.
-    pub const OF_ALL: [&'static str; 2] = ["", "cluster"];
+    pub const SHARED_LOGIN_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
-    pub fn new(images: &'a Arc<Images>, reference: Reference, asker: Asker<'a>) -> Pull<'a> {
+    pub fn new(images: &'a Arc<Images>, reference: Reference, asker: Requester<'a>) -> Pull<'a> {
         let source = Source::new(images, reference, asker);
         let progress = Arc::default();
         Pull {
@@ -90,7 +90,7 @@ impl<'a> Pull<'a> {
 
     /// Makes this the pull of an assignment, which lists the entries that it uses in the file
     /// `claims`.
-    pub fn of_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
+    pub fn for_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
         let mut pull_progress = lock(&self.source.images().pull_progress);
         pull_progress.retain(|_, progress| progress.strong_count() > 0);
         pull_progress.insert(id, Arc::downgrade(&self.progress));
@@ -110,7 +110,7 @@ impl<'a> Pull<'a> {
 
     /// Pins the pull to a digest that the reference resolved to earlier, so that it does not
     /// overwrite a newer record for the tag.
-    pub fn keep_to(&mut self, digest: Digest) {
+    pub fn pin_digest(&mut self, digest: Digest) {
         let has_moved = self.record().is_some_and(|record| record.image.digest != digest);
         if let (true, Reference::Registry(remote)) = (has_moved, &mut self.source.reference) {
             remote.digest = Some(digest);
@@ -118,16 +118,16 @@ impl<'a> Pull<'a> {
     }
 
     fn record(&self) -> Option<Record> {
-        let Source { reference, asker, .. } = &self.source;
+        let Source { reference, requester, .. } = &self.source;
         let records = &self.source.images().records;
         let reference = reference.to_string();
-        asker.names().find_map(|name| records.get(&reference, name))
+        requester.names().find_map(|name| records.get(&reference, name))
     }
 
     /// The name under which the grant is recorded. A digest from another node proves nothing about
     /// this node's login, which may be anonymous and so stand for all jobs.
     fn grantee(&self, before: Option<&Record>) -> String {
-        let asker = &self.source.asker;
+        let asker = &self.source.requester;
         let has_access =
             self.is_resolved || before.is_some_and(|record| record.allowed == asker.name);
         asker.workspace.as_ref().filter(|_| !has_access).unwrap_or(&asker.name).clone()
@@ -181,21 +181,21 @@ impl<'a> Pull<'a> {
     /// Prepares to fetch the digest of a previous attempt, which grants nothing to other jobs.
     pub async fn keep_earlier(&mut self, digest: Digest) {
         self.is_unconfirmed = self.is_cached(digest).await;
-        self.keep_to(digest);
+        self.pin_digest(digest);
     }
 
     /// Whether the node has all of an image. Contacts neither the registry nor another node.
     async fn is_cached(&self, digest: Digest) -> bool {
         let images = self.source.images();
         let reference = self.source.reference.clone();
-        let mut offline = Pull::new(images, reference, Asker::of_node(None, Policy::Never));
+        let mut offline = Pull::new(images, reference, Requester::of_node(None, Policy::Never));
         let Ok((_, config, layers)) = offline.manifest(digest).await else { return false };
         let has = |part, blob: &Blob| images.store.has(&offline.source.key(part, blob.digest));
         has(Part::Config, &config) && layers.iter().all(|layer| has(Part::Layer, layer))
     }
 
     async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, Failure> {
-        let policy = self.source.asker.pull;
+        let policy = self.source.requester.pull;
         if policy == Policy::Never
             && let Some(digest) = self.previously_granted(remote).await?
         {
@@ -219,9 +219,9 @@ impl<'a> Pull<'a> {
             };
             if failure.blame.is_refusal() && policy != Policy::Never {
                 // Forget the grant, so that revoked access stays revoked during a registry outage.
-                let Source { reference, asker, .. } = &self.source;
+                let Source { reference, requester, .. } = &self.source;
                 let records = &self.source.images().records;
-                asker.names().for_each(|name| records.remove(&reference.to_string(), name));
+                requester.names().for_each(|name| records.remove(&reference.to_string(), name));
             } else if let Some(digest) = self.fall_back_to_cache(remote, &failure).await? {
                 return Ok(digest);
             }
@@ -235,7 +235,7 @@ impl<'a> Pull<'a> {
         remote: &Remote,
         failure: &Failure,
     ) -> Result<Option<Digest>, Failure> {
-        if (failure.blame, self.source.asker.pull) != (Blame::Source, Policy::Missing) {
+        if (failure.blame, self.source.requester.pull) != (Blame::Source, Policy::Missing) {
             return Ok(None);
         }
         let cached = self.previously_granted(remote).await?;
@@ -271,7 +271,7 @@ impl<'a> Pull<'a> {
     async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
         let images = Arc::clone(self.source.images());
         let remote = remote.clone();
-        let login_names: Vec<String> = self.source.asker.names().cloned().collect();
+        let login_names: Vec<String> = self.source.requester.names().cloned().collect();
         blocking(move || {
             let is_granted = |record: &&Record| {
                 let Ok(Reference::Registry(recorded)) = record.reference.parse() else {
@@ -284,7 +284,7 @@ impl<'a> Pull<'a> {
                 is_named
                     && (&recorded.host, &recorded.repository) == (&remote.host, &remote.repository)
                     && (login_names.contains(&record.allowed)
-                        || Pull::OF_ALL.contains(&&*record.allowed))
+                        || Pull::SHARED_LOGIN_NAMES.contains(&&*record.allowed))
                     && record.image.keys().iter().all(|key| images.store.has(key))
             };
             let records = images.records.all();
@@ -336,12 +336,12 @@ impl<'a> Pull<'a> {
             Some(image) if self.claim(image.keys()).await?.is_empty() => image,
             _ => self.fetch_missing(digest).await?,
         };
-        let Source { reference, asker, .. } = &self.source;
+        let Source { reference, requester, .. } = &self.source;
         let reference = reference.to_string();
         let allowed = self.grantee(before.as_ref());
         let record = Record { reference, allowed, stamp: self.stamp.clone(), image: image.clone() };
         // Without contacting the registry, the node has learned no new grant to record.
-        let has_asked = !self.source.is_remote() || asker.pull != Policy::Never;
+        let has_asked = !self.source.is_remote() || requester.pull != Policy::Never;
         if before.as_ref() != Some(&record) && has_asked && !self.is_unconfirmed {
             let images = Arc::clone(self.source.images());
             blocking(move || Ok(images.records.put(&record)?)).await?;
@@ -521,7 +521,7 @@ impl<'a> Pull<'a> {
         let name = key.clone();
         let owner = self
             .source
-            .asker
+            .requester
             .identity
             .as_ref()
             .map(|identity| (identity.uid, identity.gid))
@@ -584,14 +584,15 @@ mod tests {
     use super::*;
     use crate::Settings;
     use serde_json::json;
-    use yard_agent_base::cgroup::Support;
+    use yard_agent_base::cgroup::CgroupSupport;
     use yard_agent_base::paths::Paths;
 
     const MANIFEST: Digest = Digest([1; 32]);
 
     /// A pull for a job without credentials.
     fn pull<'a>(images: &'a Arc<Images>, workspace: &str, policy: Policy) -> Pull<'a> {
-        let asker = Asker { workspace: Some(workspace.into()), ..Asker::of_node(None, policy) };
+        let asker =
+            Requester { workspace: Some(workspace.into()), ..Requester::of_node(None, policy) };
         Pull::new(images, "registry.example/app:1".parse().unwrap(), asker)
     }
 
@@ -616,7 +617,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let program = directory.path().join("absent");
-        let images = Images::new(&paths, program, Settings::default(), Support::none());
+        let images = Images::new(&paths, program, Settings::default(), CgroupSupport::none());
         let mut gang_pull = pull(&images, "vision", Policy::Missing);
         receive(&gang_pull.source);
         gang_pull.fetch(MANIFEST).await.unwrap();

@@ -32,7 +32,7 @@ const BACKOFF_MIN_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
-pub struct Asker<'a> {
+pub struct Requester<'a> {
     /// The name of the login or the account in the node's records.
     pub name: String,
     /// The name of the job's workspace in those records, if the job has no credentials of its own.
@@ -47,21 +47,21 @@ pub struct Asker<'a> {
     /// When the registry is contacted.
     pub pull: Pull,
     /// The peer to download from before falling back to the registry.
-    pub parent: Option<Parent>,
+    pub peer: Option<PeerSource>,
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     /// The node itself, with credentials that all jobs may use, if there are any.
     pub(crate) fn of_node(login: Option<Login>, pull: Pull) -> Self {
-        let name = crate::Pull::OF_ALL[usize::from(login.is_some())].to_string();
-        Asker {
+        let name = crate::Pull::SHARED_LOGIN_NAMES[usize::from(login.is_some())].to_string();
+        Requester {
             name,
             workspace: None,
             login: Box::new(move || Box::pin(std::future::ready(Ok(login.clone())))),
             identity: None,
             volume: None,
             pull,
-            parent: None,
+            peer: None,
         }
     }
 
@@ -73,7 +73,7 @@ impl Asker<'_> {
 
 /// Reads from a node that fetches the same image for the same gang: opens the blob with this cache
 /// key at this offset. Errors are text for the log.
-pub type Parent =
+pub type PeerSource =
     Box<dyn Fn(String, u64) -> BoxFuture<'static, Result<BlobStream, String>> + Send + Sync>;
 
 /// A blob as another node sends it.
@@ -92,7 +92,7 @@ pub struct BlobPiece {
 pub(crate) struct Source<'a> {
     images: &'a Arc<Images>,
     pub(crate) reference: Reference,
-    pub(crate) asker: Asker<'a>,
+    pub(crate) requester: Requester<'a>,
     setup: OnceCell<Setup>,
     /// Whether peer downloads are off, because there is no parent or it has failed.
     peers_disabled: AtomicBool,
@@ -138,9 +138,13 @@ pub(crate) fn as_user(identity: Option<&Identity>) -> Setup {
 }
 
 impl<'a> Source<'a> {
-    pub(crate) fn new(images: &'a Arc<Images>, reference: Reference, asker: Asker<'a>) -> Self {
-        let peers_disabled = AtomicBool::new(asker.parent.is_none() || !is_remote(&reference));
-        Source { images, reference, asker, setup: OnceCell::new(), peers_disabled }
+    pub(crate) fn new(
+        images: &'a Arc<Images>,
+        reference: Reference,
+        requester: Requester<'a>,
+    ) -> Self {
+        let peers_disabled = AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
+        Source { images, reference, requester, setup: OnceCell::new(), peers_disabled }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
@@ -156,7 +160,7 @@ impl<'a> Source<'a> {
     pub(crate) fn scope(&self) -> &str {
         match &self.reference {
             Reference::Registry(remote) => &remote.host,
-            Reference::File(_) => &self.asker.name,
+            Reference::File(_) => &self.requester.name,
         }
     }
 
@@ -173,15 +177,15 @@ impl<'a> Source<'a> {
     pub(crate) async fn setup(&self) -> Result<&Setup, Failure> {
         let make = async || {
             let Reference::Registry(remote) = &self.reference else {
-                let volume = self.asker.volume.clone();
-                return Ok(Setup { volume, ..as_user(self.asker.identity.as_ref()) });
+                let volume = self.requester.volume.clone();
+                return Ok(Setup { volume, ..as_user(self.requester.identity.as_ref()) });
             };
-            if self.asker.pull == Pull::Never {
+            if self.requester.pull == Pull::Never {
                 let why = "the image is not cached on the node, and image.pull is never; run `yard \
                      image pull`, or add the image to the pool's --preload";
                 return Err(Failure::of_job(why));
             }
-            let login = (self.asker.login)().await?;
+            let login = (self.requester.login)().await?;
             let settings = self.images().settings.clone();
             let host = remote.host.clone();
             let access = move || {
@@ -243,8 +247,8 @@ impl<'a> Source<'a> {
     }
 
     /// The peer to download from, unless there is none or it has failed.
-    pub(crate) fn parent(&self) -> Option<&Parent> {
-        self.asker.parent.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
+    pub(crate) fn parent(&self) -> Option<&PeerSource> {
+        self.requester.peer.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
     }
 
     /// Disables peer downloads, so that all remaining blobs come from the registry.

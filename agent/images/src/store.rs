@@ -19,7 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
-use yard_agent_base::cache::{Kind, WHOLE};
+use yard_agent_base::cache::{COMPLETE_MARKER, Kind};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::tree::{Removed, remove};
@@ -89,7 +89,7 @@ impl Store {
 
     /// When an entry was last used.
     pub(crate) fn used(&self, key: &str) -> Option<SystemTime> {
-        self.path(key).join(WHOLE).metadata().ok()?.modified().ok()
+        self.path(key).join(COMPLETE_MARKER).metadata().ok()?.modified().ok()
     }
 
     /// Opens the downloaded blob of a complete entry.
@@ -122,7 +122,7 @@ impl Store {
 
 /// Opens the completion marker of an entry, if it is valid in this boot.
 fn valid_marker(entry: &Path, boot: &str) -> Option<File> {
-    let mut file = File::open(entry.join(WHOLE)).ok()?;
+    let mut file = File::open(entry.join(COMPLETE_MARKER)).ok()?;
     let mut text = String::new();
     file.read_to_string(&mut text).ok()?;
     (text == FLUSHED || text == boot).then_some(file)
@@ -130,9 +130,9 @@ fn valid_marker(entry: &Path, boot: &str) -> Option<File> {
 
 /// Writes the completion marker of an entry atomically.
 fn write_marker(entry: &Path, text: &str) -> io::Result<()> {
-    let temporary = entry.join(WHOLE).with_extension("new");
+    let temporary = entry.join(COMPLETE_MARKER).with_extension("new");
     fs::write(&temporary, text)?;
-    fs::rename(temporary, entry.join(WHOLE))
+    fs::rename(temporary, entry.join(COMPLETE_MARKER))
 }
 
 impl Entry {
@@ -143,11 +143,11 @@ impl Entry {
     /// Removes the contents of the entry, except for the downloaded blob if `keeps_blob` is set.
     pub(crate) fn clear(&self, keeps_blob: bool) -> io::Result<()> {
         // Remove the marker first, so that a partly cleared entry never looks complete.
-        let _ = fs::remove_file(self.path.join(WHOLE));
+        let _ = fs::remove_file(self.path.join(COMPLETE_MARKER));
         for child in fs::read_dir(&self.path)? {
             let child = child?;
             if !(keeps_blob && child.file_name() == BLOB)
-                && let Removed::Refused(why) = remove(&child.path(), &mut || true)
+                && let Removed::Failed(why) = remove(&child.path(), &mut || true)
             {
                 return Err(io::Error::other(why));
             }
@@ -208,7 +208,8 @@ impl Store {
     /// Makes entries durable. Blocks until the whole file system is synced.
     fn flush(&self, keys: &[String]) -> io::Result<()> {
         let is_unflushed = |key: &&String| {
-            fs::read_to_string(self.path(key).join(WHOLE)).is_ok_and(|text| text == self.boot)
+            fs::read_to_string(self.path(key).join(COMPLETE_MARKER))
+                .is_ok_and(|text| text == self.boot)
         };
         let unflushed =
             keys.iter().filter(is_unflushed).map(|key| Ok((key, File::open(self.path(key))?)));

@@ -19,13 +19,13 @@ use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 pub enum ExecError {
     /// No shim listens.
     #[error("the job's ranks are not running on this node, or were started by an earlier release")]
-    Nobody,
+    NoShim,
     /// The connection failed.
     #[error("cannot connect to the job's shim")]
     Io(#[from] io::Error),
     /// The reply is too large or cannot be decoded.
     #[error("the job's shim sent an invalid reply")]
-    Strange,
+    InvalidReply,
 }
 
 /// A connection to the exec socket of a shim.
@@ -34,9 +34,13 @@ pub struct ExecClient(tokio::net::UnixStream);
 
 /// Sends a request and its file descriptors to the shim whose directory is `home`. Returns the
 /// connection without waiting for the reply.
-pub fn ask(home: &Path, request: &ExecRequest, files: &[OwnedFd]) -> Result<UnixStream, ExecError> {
+pub fn send_request(
+    home: &Path,
+    request: &ExecRequest,
+    files: &[OwnedFd],
+) -> Result<UnixStream, ExecError> {
     let classify_error = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ExecError::Nobody,
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ExecError::NoShim,
         _ => ExecError::Io(error),
     };
     let directory = File::open(home).map_err(classify_error)?;
@@ -54,7 +58,7 @@ pub fn ask(home: &Path, request: &ExecRequest, files: &[OwnedFd]) -> Result<Unix
 }
 
 impl ExecClient {
-    /// Wraps a connection that [`ask`] returned.
+    /// Wraps a connection that [`send_request`] returned.
     pub fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
         Ok(ExecClient(tokio::net::UnixStream::from_std(stream)?))
     }
@@ -63,10 +67,10 @@ impl ExecClient {
     pub async fn receive(&mut self) -> Result<ExecReply, ExecError> {
         let len = self.0.read_u32_le().await? as usize;
         if len > SHIM_MESSAGE_BYTES_MAX {
-            return Err(ExecError::Strange);
+            return Err(ExecError::InvalidReply);
         }
         let mut body = vec![0; len];
         self.0.read_exact(&mut body).await?;
-        minicbor::decode(&body).map_err(|_| ExecError::Strange)
+        minicbor::decode(&body).map_err(|_| ExecError::InvalidReply)
     }
 }

@@ -33,7 +33,7 @@ const LISTED_NODES_MAX: usize = 20;
 
 /// A node of the gang.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct NodeEndpoint {
     pub(crate) name: String,
     /// Host name or address.
     pub(crate) address: String,
@@ -41,17 +41,17 @@ pub(crate) struct Place {
 }
 
 /// Formats the node table file: one line per node, in the order of node ranks.
-pub(crate) fn table(places: &[Place]) -> String {
-    let line = |place: &Place| format!("{} {} {}\n", place.name, place.address, place.port);
+pub(crate) fn format_table(places: &[NodeEndpoint]) -> String {
+    let line = |place: &NodeEndpoint| format!("{} {} {}\n", place.name, place.address, place.port);
     places.iter().map(line).collect()
 }
 
-fn parse_table(table: &str) -> Option<Vec<Place>> {
+fn parse_table(table: &str) -> Option<Vec<NodeEndpoint>> {
     let place = |line: &str| {
         let mut fields = line.split(' ');
         let name = fields.next()?.to_string();
         let address = fields.next()?.to_string();
-        Some(Place { name, address, port: fields.next()?.parse().ok()? })
+        Some(NodeEndpoint { name, address, port: fields.next()?.parse().ok()? })
     };
     table.lines().map(place).collect()
 }
@@ -160,7 +160,7 @@ impl PeerReports {
     }
 
     /// Connects to all other nodes. Returns the unreachable ones, each with its error.
-    fn check_reachability(&mut self, places: &[Place], own_rank: usize) -> Vec<String> {
+    fn check_reachability(&mut self, places: &[NodeEndpoint], own_rank: usize) -> Vec<String> {
         let deadline = Instant::now() + START_SKEW_MAX;
         let unreachable = greet_all(places, own_rank, deadline);
         // A node that fails to connect to this one reports that itself.
@@ -171,7 +171,7 @@ impl PeerReports {
 
     /// Sends test data to the next node, while all other nodes do the same. On the first node,
     /// returns a summary that names the slowest link.
-    fn measure(&mut self, places: &[Place], own_rank: usize) -> Option<String> {
+    fn measure(&mut self, places: &[NodeEndpoint], own_rank: usize) -> Option<String> {
         let next = |node: usize| (node + 1) % places.len();
         let rate = send_data(&places[next(own_rank)]);
         let deadline = Instant::now() + IO_TIMEOUT;
@@ -216,7 +216,7 @@ fn read_message(mut stream: TcpStream) -> Option<PeerMessage> {
 }
 
 /// Sends as much data as possible for [`MEASURE_DURATION`]. Returns bytes per second.
-fn send_data(to: &Place) -> io::Result<u64> {
+fn send_data(to: &NodeEndpoint) -> io::Result<u64> {
     let mut stream = connect(to)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
@@ -234,7 +234,7 @@ fn send_data(to: &Place) -> io::Result<u64> {
 }
 
 /// Greets every other node. Returns the unreachable ones, each with its error.
-fn greet_all(places: &[Place], own_rank: usize, deadline: Instant) -> Vec<String> {
+fn greet_all(places: &[NodeEndpoint], own_rank: usize, deadline: Instant) -> Vec<String> {
     let next_offset = AtomicUsize::new(1);
     let work = || {
         let mut unreachable = Vec::new();
@@ -247,7 +247,7 @@ fn greet_all(places: &[Place], own_rank: usize, deadline: Instant) -> Vec<String
             // simultaneously.
             let place = &places[(own_rank + offset) % places.len()];
             if let Err(error) = greet(place, own_rank, deadline) {
-                let Place { name, address, port } = place;
+                let NodeEndpoint { name, address, port } = place;
                 unreachable.push(format!("{name} at {address}:{port}: {error}"));
             }
         }
@@ -260,7 +260,7 @@ fn greet_all(places: &[Place], own_rank: usize, deadline: Instant) -> Vec<String
 }
 
 /// Connects to a node and sends this node's rank. Retries until the node listens.
-fn greet(place: &Place, own_rank: usize, deadline: Instant) -> io::Result<()> {
+fn greet(place: &NodeEndpoint, own_rank: usize, deadline: Instant) -> io::Result<()> {
     loop {
         match connect(place) {
             Ok(mut stream) => return stream.write_all(&(own_rank as u32).to_le_bytes()),
@@ -274,7 +274,7 @@ fn greet(place: &Place, own_rank: usize, deadline: Instant) -> io::Result<()> {
     }
 }
 
-fn connect(place: &Place) -> io::Result<TcpStream> {
+fn connect(place: &NodeEndpoint) -> io::Result<TcpStream> {
     let mut last_error = io::Error::from(ErrorKind::NotFound);
     for address in (place.address.as_str(), place.port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
@@ -290,10 +290,10 @@ mod tests {
     use super::*;
 
     /// Nodes on the loopback interface, and their listeners.
-    fn places(count: usize) -> (Vec<Place>, Vec<TcpListener>) {
+    fn places(count: usize) -> (Vec<NodeEndpoint>, Vec<TcpListener>) {
         let listeners: Vec<TcpListener> =
             (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
-        let place = |(index, listener): (usize, &TcpListener)| Place {
+        let place = |(index, listener): (usize, &TcpListener)| NodeEndpoint {
             name: format!("n{index}"),
             address: "127.0.0.1".into(),
             port: listener.local_addr().unwrap().port(),
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn a_table_is_read_as_it_was_written() {
         let (places, _) = places(3);
-        assert_eq!(parse_table(&table(&places)), Some(places));
+        assert_eq!(parse_table(&format_table(&places)), Some(places));
         assert_eq!(parse_table("n1 a\n"), None);
     }
 

@@ -8,7 +8,7 @@
 mod processes;
 mod sockets;
 
-use crate::launch::{Orders, mark};
+use crate::launch::{Orders, assignment_marker};
 use crate::limits::{DETAIL_BYTES_MAX, SAMPLED_MAX};
 use processes::ProcessRanks;
 use sockets::Traffic;
@@ -17,7 +17,7 @@ use std::mem::take;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use yard_agent_base::cgroup::{Group, Usage};
+use yard_agent_base::cgroup::{Cgroup, Usage};
 use yard_agent_base::logs::{AttemptLogs, Writer};
 use yard_agent_base::paths::{Paths, tag};
 use yard_agent_base::process;
@@ -57,13 +57,13 @@ struct Inner {
 
 /// A running assignment to sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningAssignment {
     /// The assignment.
     pub id: AssignmentId,
     /// The position of the running task in its chain.
     pub position: u32,
     /// Whether the task has been reported to the coordinator as stalled.
-    pub silent: bool,
+    pub is_reported_stalled: bool,
 }
 
 /// The usage of each GPU, by UUID.
@@ -77,16 +77,16 @@ pub struct Gpu {
     /// The GPU memory in use.
     pub used_bytes: u64,
     /// Whether this is a partition of a GPU (MIG), which has no utilization of its own.
-    pub is_part: bool,
+    pub is_partition: bool,
 }
 
 /// The result of sampling all assignments once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SampleRound {
     /// Stall reports for the coordinator, each with its assignment and chain position.
-    pub news: Vec<(AssignmentId, u32, StallReport)>,
+    pub stall_reports: Vec<(AssignmentId, u32, StallReport)>,
     /// The delay until the next round.
-    pub next: Duration,
+    pub next_delay: Duration,
 }
 
 /// The last two samples of an assignment, and its stall detection state.
@@ -107,7 +107,7 @@ struct SampleHistory {
 struct AssignmentInfo {
     job: JobId,
     tasks: Vec<(TaskIndex, AttemptNumber)>,
-    group: Group,
+    group: Cgroup,
     /// The environment variable that identifies its processes if it has no cgroup.
     mark: String,
     first_rank: u32,
@@ -168,7 +168,7 @@ pub struct UsageReport {
     /// The use of GPUs, if there are any.
     pub gpu: Option<GpuUse>,
     /// How long the attempt has shown no activity, in milliseconds.
-    pub silent_ms: u64,
+    pub idle_ms: u64,
     /// The idle time in milliseconds of each rank that has a process.
     pub ranks: Vec<(u32, u64)>,
 }
@@ -190,12 +190,20 @@ pub struct Rates {
 
 impl Samples {
     /// Samples the running task of each of these assignments, and forgets all other assignments.
-    pub fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> SampleRound {
+    pub fn sample_all(
+        &self,
+        paths: &Paths,
+        running: &[RunningAssignment],
+        gpus: &Gpus,
+    ) -> SampleRound {
         let mut old_histories = take(&mut *self.lock());
         let mut new_histories = BTreeMap::new();
         let was_queried = self.was_queried(boot_ms());
         let mut node_sample = NodeSample { gpus, connections: None };
-        let mut round = SampleRound { news: Vec::new(), next: Duration::from_millis(INTERVAL_MS) };
+        let mut round = SampleRound {
+            stall_reports: Vec::new(),
+            next_delay: Duration::from_millis(INTERVAL_MS),
+        };
         // The lock is not held while sampling: a concurrent query gets no sample instead of
         // blocking.
         for assignment in running.iter().take(SAMPLED_MAX) {
@@ -220,11 +228,11 @@ impl Samples {
                 &history.idle_timer,
                 at_ms,
                 silence_ms,
-                assignment.silent,
+                assignment.is_reported_stalled,
             );
-            round.news.extend(news.map(|news| (assignment.id, assignment.position, news)));
+            round.stall_reports.extend(news.map(|news| (assignment.id, assignment.position, news)));
             if silence_ms.is_some_and(|silence_ms| silence_ms < 2 * INTERVAL_MS) {
-                round.next = Duration::from_millis(SHORT_INTERVAL_MS);
+                round.next_delay = Duration::from_millis(SHORT_INTERVAL_MS);
             }
             new_histories.insert(assignment.id, history);
         }
@@ -240,10 +248,10 @@ impl Samples {
     }
 
     /// The latest samples of all assignments.
-    pub fn all(&self, gpus: &Gpus) -> Vec<UsageReport> {
+    pub fn latest_of_all(&self, gpus: &Gpus) -> Vec<UsageReport> {
         let now_ms = boot_ms();
         let is_idle = |uuid: &&String| {
-            gpus.get(*uuid).is_some_and(|gpu| !gpu.is_part && gpu.busy_percent == 0)
+            gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
         };
         let report = |history: &SampleHistory| {
             let whole = history.info.gpus.iter().filter(|_| history.info.has_whole_gpus);
@@ -302,7 +310,7 @@ impl SampleHistory {
         let take_trackers =
             |old: &mut SampleHistory| (take(&mut old.processes), take(&mut old.traffic));
         let (mut processes, mut traffic) = old.as_mut().map(take_trackers).unwrap_or_default();
-        let pids = if info.group.is_there() {
+        let pids = if info.group.is_available() {
             info.group.members()
         } else {
             process::marked(&info.mark).found.into_iter().map(|(pid, _)| pid).collect()
@@ -389,7 +397,7 @@ impl SampleHistory {
             usage: self.latest.usage,
             rates: self.previous.as_ref().and_then(|previous| rates(previous, &self.latest)),
             gpu: self.latest.gpu,
-            silent_ms: self.idle_timer.silent_ms(),
+            idle_ms: self.idle_timer.silent_ms(),
             ranks: self
                 .ranks
                 .iter()
@@ -429,11 +437,11 @@ fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInf
         first_rank: assignment.first_rank(),
         tasks: orders.chain.tasks().collect(),
         group: orders.settings.cgroups().find(&tag(id)),
-        mark: mark(&orders.settings, &tag(id)),
+        mark: assignment_marker(&orders.settings, &tag(id)),
         ranks: assignment.node().map_or(1, |node| node.ranks),
         gpus: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
         has_whole_gpus: assignment.gpu_parts >= GPU_PARTS,
-        silence_ms: assignment.launch().ok().and_then(|launch| launch.silence_ms),
+        silence_ms: assignment.launch_spec().ok().and_then(|launch| launch.silence_ms),
     })
 }
 
@@ -447,7 +455,7 @@ fn gpu_use(info: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
         return (None, busy);
     }
     let sum = own.iter().fold(0u32, |sum, gpu| sum.saturating_add(gpu.busy_percent));
-    let has_utilization = !own.iter().any(|gpu| gpu.is_part);
+    let has_utilization = !own.iter().any(|gpu| gpu.is_partition);
     let busy_percent = has_utilization.then_some(sum / count);
     let used_bytes = own.iter().fold(0u64, |sum, gpu| sum.saturating_add(gpu.used_bytes));
     (Some(GpuUse { count, busy_percent, used_bytes }), busy)

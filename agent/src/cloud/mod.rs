@@ -23,7 +23,7 @@ mod tests;
 pub use settings::{Provider, Settings};
 
 use crate::cluster::Cluster;
-use crate::cluster::maintenance::{self, Ask};
+use crate::cluster::maintenance::{self, MaintenanceAction};
 use crate::driver;
 use crate::file_server::FileServer;
 use metadata::{MetadataError, MetadataService};
@@ -48,7 +48,7 @@ pub(crate) struct Node<'a> {
     pub(crate) driver: &'a driver::Handle,
     pub(crate) file_server: &'a FileServer,
     /// The current deadlines of the node's lease.
-    pub(crate) held: &'a watch::Receiver<Lease>,
+    pub(crate) lease: &'a watch::Receiver<Lease>,
 }
 
 /// The result of the last successful poll.
@@ -90,7 +90,7 @@ impl EventSource {
 }
 
 /// Watches for the cloud's notices and acts on them, until `stop` is cancelled.
-pub(crate) async fn follow(node: Node<'_>, settings: &Settings, stop: CancellationToken) {
+pub(crate) async fn watch_notices(node: Node<'_>, settings: &Settings, stop: CancellationToken) {
     let (snapshot_tx, snapshot_rx) = watch::channel(None);
     tokio::select! {
         () = stop.cancelled() => {}
@@ -137,8 +137,12 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Setting
     let now_ms = boot_ms();
     let notice = respond(&events, now_ms, settings.lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticePlan::stops_now)
-        && let Err(error) =
-            maintenance::ask(cluster, Ask::Notice(Some(&notice)), SHUTDOWN_TIMEOUT).await
+        && let Err(error) = maintenance::request_maintenance(
+            cluster,
+            MaintenanceAction::Notice(Some(&notice)),
+            SHUTDOWN_TIMEOUT,
+        )
+        .await
     {
         tracing::warn!(
             %error,

@@ -3,7 +3,7 @@
 
 use super::metadata::MetadataService;
 use super::{EventSnapshot, Node, Settings, azure};
-use crate::cluster::maintenance::{self, Ask};
+use crate::cluster::maintenance::{self, MaintenanceAction};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -87,13 +87,16 @@ impl<'a> Relay<'a> {
     }
 
     async fn send_notice(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
-        let result =
-            maintenance::ask(self.node.cluster, Ask::Notice(notice.as_ref()), CLUSTER_TIMEOUT)
-                .await;
+        let result = maintenance::request_maintenance(
+            self.node.cluster,
+            MaintenanceAction::Notice(notice.as_ref()),
+            CLUSTER_TIMEOUT,
+        )
+        .await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
         self.sent = match result {
             Ok(()) => Some(SentNotice { notice, at_ms, is_accepted: true }),
-            Err(error) if error.is_unknown_call() => {
+            Err(error) if error.is_unsupported() => {
                 Some(SentNotice { notice, at_ms, is_accepted: false })
             }
             Err(error) => {
@@ -116,20 +119,29 @@ impl<'a> Relay<'a> {
         if requested_at_ms + freeze_ms + MAINTENANCE_MARGIN_MS / 2 < self.lease_extended_until_ms {
             return;
         }
-        if let Err(error) =
-            maintenance::ask(self.node.cluster, Ask::Leave { for_ms }, CLUSTER_TIMEOUT).await
+        if let Err(error) = maintenance::request_maintenance(
+            self.node.cluster,
+            MaintenanceAction::Leave { for_ms },
+            CLUSTER_TIMEOUT,
+        )
+        .await
         {
             return tracing::warn!(%error, "cannot extend the lease for a VM freeze");
         }
         let maintenance_ms = maintenance_until_ms(requested_at_ms, for_ms);
-        let lease = *self.node.held.borrow();
+        let lease = *self.node.lease.borrow();
         // This fails only if the driver has stopped, and then the agent exits.
         if self.node.driver.lease(Lease { maintenance_ms, ..lease }).await.is_ok() {
             self.lease_extended_until_ms = maintenance_ms;
         }
         // Keep accepting jobs meanwhile. If this call is lost, the node gets none until maintenance
         // expires.
-        let _ = maintenance::ask(self.node.cluster, Ask::Back, CLUSTER_TIMEOUT).await;
+        let _ = maintenance::request_maintenance(
+            self.node.cluster,
+            MaintenanceAction::Back,
+            CLUSTER_TIMEOUT,
+        )
+        .await;
     }
 
     /// The fallback for a cluster that does not support notices. The announcement expires
@@ -139,9 +151,9 @@ impl<'a> Relay<'a> {
         if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.down_until_ms {
             return;
         }
-        match maintenance::ask(
+        match maintenance::request_maintenance(
             self.node.cluster,
-            Ask::GoDown { for_ms: MAINTENANCE_MARGIN_MS },
+            MaintenanceAction::GoDown { for_ms: MAINTENANCE_MARGIN_MS },
             CLUSTER_TIMEOUT,
         )
         .await
@@ -172,6 +184,6 @@ impl<'a> Relay<'a> {
     async fn is_unused(&self) -> bool {
         let may_serve_files = self.node.file_server.may_serve();
         !may_serve_files
-            && self.node.driver.shares().await.is_ok_and(|(_, shares)| shares.is_empty())
+            && self.node.driver.statuses().await.is_ok_and(|(_, shares)| shares.is_empty())
     }
 }

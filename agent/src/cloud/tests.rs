@@ -50,7 +50,7 @@ async fn azure_reports_only_events_that_affect_this_vm() {
     );
     server.put(AZURE_EVENTS, &azure_events(&[]));
     assert_eq!(poll_summary(&mut azure, &server).await, Ok(vec![]));
-    assert_eq!(server.asked(&format!("GET {AZURE_NAME}")).len(), 1);
+    assert_eq!(server.requests(&format!("GET {AZURE_NAME}")).len(), 1);
 }
 
 #[tokio::test]
@@ -58,7 +58,7 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     let server = MetadataServer::start(&[(EC2_TOKEN, "first")]);
     let mut ec2 = EventSource::new(Provider::Ec2);
     assert_eq!(poll_summary(&mut ec2, &server).await, Ok(vec![]));
-    assert_eq!(server.asked("PUT").len(), 1);
+    assert_eq!(server.requests("PUT").len(), 1);
     server.put(EC2_TOKEN, "second");
     assert!(poll_summary(&mut ec2, &server).await.unwrap_err().contains("401"));
 

@@ -78,7 +78,7 @@ impl Connections {
         if let Some(cached) = open.get(&member).filter(is_current) {
             return Ok(cached.client.clone());
         }
-        let client = link::client_by(None, member, address, &self.tls)?;
+        let client = link::client_for_member(None, member, address, &self.tls)?;
         open.insert(
             member,
             CachedClient { address: address.into(), certificate, client: client.clone() },

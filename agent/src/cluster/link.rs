@@ -74,7 +74,7 @@ pub(crate) fn client(
     tls: &Arc<ClientTls>,
     expect: Expect,
 ) -> Result<Client, ConnectError> {
-    Ok(bounded(channel(address, tls, expect)?))
+    Ok(client_with_limits(channel(address, tls, expect)?))
 }
 
 /// Creates a client whose connection is relayed to coordinator `to`, or to the leader if that is
@@ -101,12 +101,12 @@ pub(crate) fn client_through(
             Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out))
         }
     };
-    Ok(bounded(channel_over(address, tls, expect, dial)?))
+    Ok(client_with_limits(channel_over(address, tls, expect, dial)?))
 }
 
 /// Creates a client for one coordinator. It connects through `relay_address`, or directly if that
 /// is `None`.
-pub(crate) fn client_by(
+pub(crate) fn client_for_member(
     relay_address: Option<&str>,
     member: MemberId,
     address: &str,
@@ -126,15 +126,18 @@ pub(crate) fn client_by(
 /// attempt that is not prepared in time, without blaming the job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
-pub(crate) async fn ask_any<T, F>(cluster: &Cluster, ask: impl Fn(Client) -> F) -> Result<T, String>
+pub(crate) async fn call_any<T, F>(
+    cluster: &Cluster,
+    ask: impl Fn(Client) -> F,
+) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    ask_any_with_status(cluster, ask).await.map_err(|status| status.message().into())
+    call_any_with_status(cluster, ask).await.map_err(|status| status.message().into())
 }
 
-/// Like [`ask_any`], but returns the gRPC status of a rejection.
-pub(crate) async fn ask_any_with_status<T, F>(
+/// Like [`call_any`], but returns the gRPC status of a rejection.
+pub(crate) async fn call_any_with_status<T, F>(
     cluster: &Cluster,
     ask: impl Fn(Client) -> F,
 ) -> Result<T, tonic::Status>
@@ -168,9 +171,9 @@ where
     }
 }
 
-/// Like [`ask_any`], for small requests that delay the start of a job. It tries the connection of
+/// Like [`call_any`], for small requests that delay the start of a job. It tries the connection of
 /// the control stream first, which saves a handshake.
-pub(crate) async fn ask_quickly<T, F>(
+pub(crate) async fn call_on_control_connection<T, F>(
     cluster: &Cluster,
     ask: impl Fn(Client) -> F,
 ) -> Result<T, String>
@@ -183,7 +186,7 @@ where
     {
         return Ok(answer.into_inner());
     }
-    ask_any(cluster, ask).await
+    call_any(cluster, ask).await
 }
 
 /// Waits until the destination of a relayed route is directly reachable. Never returns for a direct
@@ -203,7 +206,7 @@ pub(crate) async fn reached(route: &Route, tls: &Arc<ClientTls>) {
 }
 
 /// Wraps a channel in a client that enforces the message size limits.
-pub(crate) fn bounded(channel: Channel) -> Client {
+pub(crate) fn client_with_limits(channel: Channel) -> Client {
     AgentServiceClient::new(channel)
         .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)

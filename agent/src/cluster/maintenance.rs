@@ -48,7 +48,7 @@ pub(crate) enum MaintenanceError {
 
 impl MaintenanceError {
     /// Whether the cluster does not support the request, because of its version or feature level.
-    pub(crate) fn is_unknown_call(&self) -> bool {
+    pub(crate) fn is_unsupported(&self) -> bool {
         let codes = [Code::Unimplemented, Code::PermissionDenied, Code::FailedPrecondition];
         matches!(self, MaintenanceError::Status(status) if codes.contains(&status.code()))
     }
@@ -56,7 +56,7 @@ impl MaintenanceError {
 
 /// A maintenance request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask<'a> {
+pub(crate) enum MaintenanceAction<'a> {
     /// Opens a window in which the node is not marked `Lost`.
     Leave {
         /// The length of the window, in milliseconds.
@@ -76,9 +76,9 @@ pub(crate) enum Ask<'a> {
 }
 
 /// Retries a request until a coordinator commits it or `time_limit` expires.
-pub(crate) async fn ask(
+pub(crate) async fn request_maintenance(
     cluster: &Cluster,
-    kind: Ask<'_>,
+    kind: MaintenanceAction<'_>,
     time_limit: Duration,
 ) -> Result<(), MaintenanceError> {
     // All retries share one request id, so that the request is applied once.
@@ -90,7 +90,7 @@ pub(crate) async fn ask(
                 match ask_one(cluster, address, request, kind).await {
                     Ok(()) => return,
                     // An "unsupported" error is more informative than an unreachable coordinator.
-                    Err(_) if last_error.is_unknown_call() => {}
+                    Err(_) if last_error.is_unsupported() => {}
                     Err(error) => last_error = error,
                 }
             }
@@ -105,7 +105,7 @@ async fn ask_one(
     cluster: &Cluster,
     address: &str,
     request: RequestId,
-    kind: Ask<'_>,
+    kind: MaintenanceAction<'_>,
 ) -> Result<(), MaintenanceError> {
     let channel = channel(address, &cluster.tls, Expect::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
@@ -113,11 +113,11 @@ async fn ask_one(
     let node = cluster.node.clone();
     let call = async {
         let (for_ms, back, goes_down) = match kind {
-            Ask::Leave { for_ms } => (for_ms, false, false),
-            Ask::GoDown { for_ms } => (for_ms, false, true),
-            Ask::Back => (0, true, false),
-            Ask::End => (0, false, false),
-            Ask::Notice(plan) => {
+            MaintenanceAction::Leave { for_ms } => (for_ms, false, false),
+            MaintenanceAction::GoDown { for_ms } => (for_ms, false, true),
+            MaintenanceAction::Back => (0, true, false),
+            MaintenanceAction::End => (0, false, false),
+            MaintenanceAction::Notice(plan) => {
                 return client
                     .set_notice(SetNoticeRequest { request_id, node, ..notice_request(plan) })
                     .await;

@@ -12,7 +12,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Child;
-use yard_agent_base::cgroup::Group;
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::paths::tag;
 use yard_agent_base::shim_dir::{DETAIL, RECORD};
 use yard_agent_shim::launch::{Assignment, Orders};
@@ -128,7 +128,7 @@ impl EventLoop {
 
     /// The assignment's cgroup, as recorded in its orders. The agent may since have been
     /// reconfigured with other cgroups, or with none.
-    pub(super) fn group(&self, id: AssignmentId, orders: Option<&Orders>) -> Group {
+    pub(super) fn group(&self, id: AssignmentId, orders: Option<&Orders>) -> Cgroup {
         let recorded = orders.map(|orders| orders.settings.cgroups());
         recorded.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
     }
@@ -137,7 +137,7 @@ impl EventLoop {
     fn watch_orphans(&mut self, id: AssignmentId, history: History) {
         let orders = self.orders(id);
         let group = self.group(id, orders.as_ref());
-        let mark = yard_agent_shim::launch::mark(&self.settings, &tag(id));
+        let mark = yard_agent_shim::launch::assignment_marker(&self.settings, &tag(id));
         let is_same_boot = history.boot == Some(self.settings.boot);
         let main_processes = if is_same_boot { history.processes } else { Vec::new() };
         let mut orphans = Orphans::new(group, mark, main_processes);
@@ -216,7 +216,7 @@ impl EventLoop {
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
             FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
-            FromShim::Cut(len) => self.on_shim_event(id, ShimEvent::Cut(len)),
+            FromShim::ChainTruncated(len) => self.on_shim_event(id, ShimEvent::Cut(len)),
             FromShim::Reaped => self.on_shim_event(id, ShimEvent::Reaped),
             FromShim::Stuck(text) => {
                 tracing::warn!(assignment = %id, text, "killed processes have not exited");

@@ -6,8 +6,8 @@ use super::shims::Shim;
 use std::io;
 use std::path::Path;
 use yard_agent_base::disk;
-use yard_agent_base::shim_dir::{DETAIL, TOP};
-use yard_agent_base::task_files::explain;
+use yard_agent_base::shim_dir::{DETAIL, WRITABLE_LAYER};
+use yard_agent_base::task_files::write_prepare_error;
 use yard_agent_shim::launch::Orders;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DISK_RESERVE_PERCENT;
@@ -98,7 +98,7 @@ impl EventLoop {
             logs.map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
         let scratch = self.paths.scratch(assignment.job, id);
         let directories =
-            [scratch, self.paths.shim(id).join(TOP)].into_iter().chain(logs).collect();
+            [scratch, self.paths.shim(id).join(WRITABLE_LAYER)].into_iter().chain(logs).collect();
         self.quota_monitor.watch(id, DiskQuota { directories, bytes_max });
     }
 
@@ -117,7 +117,7 @@ impl EventLoop {
     /// Writes the reason for a refusal to the log directory of the assignment's first task.
     fn log_refusal(&self, orders: &Orders, text: &str) {
         let Some((task, attempt)) = orders.chain.tasks().next() else { return };
-        explain(&self.paths.attempt_logs(orders.assignment.job, task, attempt), text);
+        write_prepare_error(&self.paths.attempt_logs(orders.assignment.job, task, attempt), text);
     }
 
     /// Removes the scratch directories of unknown assignments, which an agent crash can leave

@@ -4,7 +4,7 @@ use super::shims::Shim;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use yard_agent_base::cgroup::{Group, Support};
+use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::RECORD;
@@ -53,7 +53,7 @@ pub(super) fn scan(
                 // The agent died after it persisted the order and before it started the shim,
                 // perhaps during the preflight check. The assignment is prepared again from the
                 // beginning. The free lock and the missing record prove that nothing ran.
-                adopted.found.push(History::default().found(id, true, boot, 0, None, 0));
+                adopted.found.push(History::default().recovered_state(id, true, boot, 0, None, 0));
             }
             continue;
         }
@@ -71,7 +71,7 @@ pub(super) fn scan(
         // it. On a full disk, only the shim knows the latest checkpoint.
         let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(latest.checkpoint);
         let checkpoint = checkpoints.max_by_key(|report| report.number);
-        let found = history.found(id, alive, boot, chain_len, ordered_len, ended);
+        let found = history.recovered_state(id, alive, boot, chain_len, ordered_len, ended);
         let progress = read_progress(&entry.path()).or(latest.progress);
         adopted.found.push(Found { checkpoint, progress, ..found });
         if !alive {
@@ -83,15 +83,19 @@ pub(super) fn scan(
 }
 
 /// The cgroups of assignments that the agent's directory has no trace of.
-pub(super) fn unrecorded(cgroups: &Support, paths: &Paths, state: &PersistentState) -> Vec<Group> {
+pub(super) fn unrecorded(
+    cgroups: &CgroupSupport,
+    paths: &Paths,
+    state: &PersistentState,
+) -> Vec<Cgroup> {
     let is_unrecorded = |id| !state.records.contains_key(&id) && !paths.shim(id).exists();
     let names = cgroups.names().filter(|name| from_tag(name).is_some_and(is_unrecorded));
     names.map(|name| cgroups.find(&name)).collect()
 }
 
 /// Whether a job's process is in the cgroup. A released shim may still be exiting from it.
-pub(super) fn runs_job(group: &Group) -> bool {
-    group.members().into_iter().any(|pid| !process::runs_as(pid, "shim"))
+pub(super) fn runs_job(group: &Cgroup) -> bool {
+    group.members().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
 }
 
 /// Whether the record calls for a shim: one was ordered, and the assignment is neither finished nor
@@ -132,7 +136,7 @@ fn probe_shim(shim: &mut Shim, latest: &mut ShimState) -> bool {
                 | FromShim::Failed(_)
                 | FromShim::Started(_)
                 | FromShim::Ended(..)
-                | FromShim::Cut(_)
+                | FromShim::ChainTruncated(_)
                 | FromShim::Reaped
                 | FromShim::CheckpointProgress
                 | FromShim::Standby => {}

@@ -5,11 +5,11 @@
 
 use super::event_loop::EventLoop;
 use super::shims::Shim;
-use crate::limits::CHECK_GOOD_MS;
+use crate::limits::CHECK_VALID_MS;
 use std::io::Write;
 use tokio::sync::mpsc;
 use yard_agent_base::shim_dir::DETAIL;
-use yard_agent_base::task_files::{explain, open_stream};
+use yard_agent_base::task_files::{open_stream, write_prepare_error};
 use yard_agent_shim::launch::Orders;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
@@ -21,7 +21,7 @@ use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
 #[derive(Clone, Debug)]
 pub struct Checks {
     /// Whether all assignments are checked, rather than only those with GPUs.
-    pub all: bool,
+    pub checks_all_jobs: bool,
     /// The queue of the health task, which answers preflight checks with `Handle::checked`.
     pub queue: mpsc::Sender<Check>,
 }
@@ -30,9 +30,9 @@ pub struct Checks {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// A preflight check. The assignment is not prepared until the result arrives.
-    Before(PreflightRequest),
+    Preflight(PreflightRequest),
     /// A check of the node after a task of this assignment has failed. It has no reply.
-    After(AssignmentId),
+    AfterFailure(AssignmentId),
 }
 
 /// The subject of a preflight check.
@@ -43,7 +43,7 @@ pub struct PreflightRequest {
     /// UUIDs of its GPUs.
     pub gpus: Vec<String>,
     /// Whether the assignment has exclusive use of these GPUs.
-    pub whole: bool,
+    pub is_exclusive: bool,
 }
 
 /// Why an assignment is not started here.
@@ -65,12 +65,13 @@ impl EventLoop {
     pub(super) fn request_preflight(&mut self, id: AssignmentId, orders: Option<&Orders>) -> bool {
         let (Some(checks), Some(orders)) = (&self.options.checks, orders) else { return false };
         let assignment = &orders.assignment;
-        if !checks.all && assignment.gpus.is_empty() {
+        if !checks.checks_all_jobs && assignment.gpus.is_empty() {
             return false;
         }
         let gpus = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        let request = PreflightRequest { id, gpus, whole: assignment.gpu_parts >= GPU_PARTS };
-        if checks.queue.try_send(Check::Before(request)).is_err() {
+        let request =
+            PreflightRequest { id, gpus, is_exclusive: assignment.gpu_parts >= GPU_PARTS };
+        if checks.queue.try_send(Check::Preflight(request)).is_err() {
             tracing::warn!(
                 assignment = %id,
                 "skipping the preflight check: the check queue is full"
@@ -92,14 +93,15 @@ impl EventLoop {
             return;
         }
         let now_ms = boot_ms();
-        if self.checked_after_ms.is_some_and(|at_ms| now_ms < at_ms.saturating_add(CHECK_GOOD_MS)) {
+        if self.checked_after_ms.is_some_and(|at_ms| now_ms < at_ms.saturating_add(CHECK_VALID_MS))
+        {
             return;
         }
         let on_gpus = |orders: Orders| !orders.assignment.gpus.is_empty();
-        if checks.all || self.orders(id).is_some_and(on_gpus) {
+        if checks.checks_all_jobs || self.orders(id).is_some_and(on_gpus) {
             self.checked_after_ms = Some(now_ms);
             // If the queue is full, preflight checks are pending, and they check the same things.
-            let _ = checks.queue.try_send(Check::After(id));
+            let _ = checks.queue.try_send(Check::AfterFailure(id));
         }
     }
 
@@ -125,7 +127,7 @@ impl EventLoop {
     fn log_preflight_failure(&self, id: AssignmentId, why: &str) {
         let Some(orders) = self.orders(id) else { return };
         let Some((task, attempt)) = orders.chain.tasks().next() else { return };
-        explain(&self.paths.attempt_logs(orders.assignment.job, task, attempt), why);
+        write_prepare_error(&self.paths.attempt_logs(orders.assignment.job, task, attempt), why);
     }
 
     /// Whether the assignment is waiting for a stage or a preflight check, and so has no shim yet.

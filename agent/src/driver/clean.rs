@@ -1,8 +1,8 @@
 //! Removes directories and cgroups on a dedicated thread, because these calls can block.
 //! Directories that are large or resist removal are handed to the [`Sweeper`].
 
-use super::trash::{Litter, Sweeper};
-use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_AGAIN_MS};
+use super::trash::{CleanupFailure, Sweeper};
+use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_RETRY_MS};
 use std::collections::BTreeMap;
 use std::fs::rename;
 use std::io;
@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use yard_agent_base::cgroup::Group;
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::tree::{Removed, remove};
 
 /// The interval and the number of attempts to remove the cgroup of an exiting shim.
@@ -25,7 +25,7 @@ const CGROUP_REMOVE_ATTEMPTS: u32 = 200;
 #[derive(Debug)]
 enum Removal {
     Directory(PathBuf),
-    Group(Group),
+    Group(Cgroup),
     /// Retries all failed removals, including quarantined entries.
     RetryAll,
 }
@@ -46,7 +46,7 @@ impl Cleaner {
     pub(super) fn start(
         program: PathBuf,
         trash: PathBuf,
-        status_tx: watch::Sender<Option<Litter>>,
+        status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Cleaner> {
         make_trash(&trash)?;
         let sweeper = Sweeper::start(program, trash.clone(), status_tx)?;
@@ -55,7 +55,7 @@ impl Cleaner {
         let failed = BTreeMap::new();
         let mut worker =
             Worker { trash: trash.clone(), sweeper, is_stopping: is_stopping.clone(), failed };
-        let run = move || worker.run(&queued, Duration::from_millis(SWEEP_AGAIN_MS));
+        let run = move || worker.run(&queued, Duration::from_millis(SWEEP_RETRY_MS));
         let thread = std::thread::Builder::new().name("yard-clean".into()).spawn(run)?;
         Ok(Cleaner { trash, queue: Some(queue), thread: Some(thread), is_stopping })
     }
@@ -74,7 +74,7 @@ impl Cleaner {
     }
 
     /// Removes the cgroup of a shim that has exited or is exiting.
-    pub(super) fn remove_group(&self, group: Group) {
+    pub(super) fn remove_group(&self, group: Cgroup) {
         self.queue(Removal::Group(group));
     }
 
@@ -173,14 +173,14 @@ impl Worker {
                 return self.sweeper.notify_new_entry();
             }
             // A directory that cannot be moved is removed here in batches, until an error.
-            if let Removed::Refused(reason) = removed {
+            if let Removed::Failed(reason) = removed {
                 return drop(self.failed.insert(path, reason));
             }
         }
     }
 }
 
-fn remove_group(group: &Group) {
+fn remove_group(group: &Cgroup) {
     for _ in 0..CGROUP_REMOVE_ATTEMPTS {
         if group.remove() {
             return;

@@ -3,7 +3,7 @@
 //! duration of its last measurement, so a job with millions of files is measured rarely and the
 //! others often. In total, measuring takes at most 5% of the time.
 
-use crate::limits::DISK_LOOK_MS;
+use crate::limits::DISK_SCAN_INTERVAL_MS;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -143,7 +143,7 @@ fn run(shared: &Shared, wake_tx: &UnixStream) {
 /// The interval after a measurement that took `duration`, with `watched` assignments monitored.
 fn measurement_interval(duration: Duration, watched: usize) -> Duration {
     let factor = IDLE_RATIO.saturating_mul(u32::try_from(watched).unwrap_or(u32::MAX));
-    duration.saturating_mul(factor).max(Duration::from_millis(DISK_LOOK_MS))
+    duration.saturating_mul(factor).max(Duration::from_millis(DISK_SCAN_INTERVAL_MS))
 }
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn measuring_takes_a_twentieth_of_the_time() {
         let quick = Duration::from_millis(1);
-        assert_eq!(measurement_interval(quick, 10), Duration::from_millis(DISK_LOOK_MS));
+        assert_eq!(measurement_interval(quick, 10), Duration::from_millis(DISK_SCAN_INTERVAL_MS));
         for (duration, count) in [(Duration::from_secs(3), 1), (Duration::from_secs(2), 100)] {
             assert_eq!(
                 measurement_interval(duration, count),

@@ -10,7 +10,7 @@ use super::orphans::Orphans;
 use super::shims::Shim;
 use super::stages::Staged;
 use super::standby::StandbyShims;
-use super::trash::Litter;
+use super::trash::CleanupFailure;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{File, TryLockError};
@@ -21,7 +21,7 @@ use std::process::Child;
 use std::time::Duration;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch;
-use yard_agent_base::cgroup::Group;
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_agent_base::store::Store;
@@ -59,10 +59,10 @@ pub(super) struct EventLoop {
     pub(super) standby: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
     /// Cgroups of unknown assignments, from startup until the first connection.
-    unrecorded: Vec<Group>,
+    unrecorded: Vec<Cgroup>,
     /// Released shims that are still exiting: the child process (unless an earlier agent started
     /// it), and the cgroup to remove afterwards.
-    pub(super) exiting_shims: Vec<(Option<Child>, Group)>,
+    pub(super) exiting_shims: Vec<(Option<Child>, Cgroup)>,
     /// Released assignments, until `Handle::released` collects them to process their logs.
     pub(super) released: VecDeque<Released>,
     pub(super) cleaner: Cleaner,
@@ -102,7 +102,7 @@ impl EventLoop {
         options: Options,
         requests: Receiver<Request>,
         wake_rx: UnixStream,
-        cleanup_status_tx: watch::Sender<Option<Litter>>,
+        cleanup_status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> Result<EventLoop, DriverError> {
         let io = |step| move |source| DriverError::Io { step, source };
         let paths = options.paths();
@@ -110,7 +110,7 @@ impl EventLoop {
         let lock = lock(&paths)?;
         let settings = options.settings()?;
         let boot = settings.boot;
-        let (fence, last_sequence) = options.begin;
+        let (fence, last_sequence) = options.initial_state;
         let (store, kept) =
             Store::open(&paths.store(), || PersistentState::new(boot, fence, last_sequence))?;
         let lease_file =
@@ -225,7 +225,9 @@ impl EventLoop {
                     flush = true;
                 }
                 Action::Note(new_changes) => changes.extend(new_changes),
-                Action::BeginAnew(heard) => return Err(DriverError::Older { heard }),
+                Action::BeginAnew(last_received) => {
+                    return Err(DriverError::StaleState { last_received });
+                }
                 other => actions.push(other),
             }
         }
@@ -233,7 +235,7 @@ impl EventLoop {
             self.store.persist(&changes, self.agent.kept())?;
             self.send_saved();
         } else if !changes.is_empty() {
-            self.store.note(&changes, self.agent.kept())?;
+            self.store.write_unflushed(&changes, self.agent.kept())?;
         }
         for action in actions {
             self.act(action);
@@ -298,7 +300,7 @@ impl EventLoop {
         ];
         for wire in self.shims.values().filter_map(Shim::wire) {
             let write_flag =
-                if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flag));
         }
         match poll(&mut fds, timeout) {
@@ -316,7 +318,7 @@ impl EventLoop {
         // later report reached the leader; without this check, the agent could start a second copy
         // of an attempt that is still running.
         if std::mem::take(&mut self.unrecorded).iter().any(adopt::runs_job) {
-            return Err(DriverError::Older { heard: last_received });
+            return Err(DriverError::StaleState { last_received });
         }
         self.process_inputs()?;
         self.reports = Some(reports);
@@ -364,8 +366,8 @@ impl EventLoop {
                 }
                 Ok(Request::Fetched(id, outcome)) => self.on_fetched(id, outcome),
                 Ok(Request::Saved(id, lost)) => self.on_saved(id, &lost),
-                Ok(Request::LetGo(id)) => self.on_stages_released(id),
-                Ok(Request::CleanAll) => self.cleaner.retry_all(),
+                Ok(Request::StagesReleased(id)) => self.on_stages_released(id),
+                Ok(Request::RetryCleanup) => self.cleaner.retry_all(),
                 Ok(Request::Shutdown) | Err(mpsc::error::TryRecvError::Disconnected) => {
                     self.process_inputs()?;
                     return Ok(false);
@@ -414,8 +416,8 @@ impl EventLoop {
             started: record.started,
             ended: record.ended,
             connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
-            stops: record.stop.is_some(),
-            silent: record.silent,
+            is_stopping: record.stop.is_some(),
+            is_stalled: record.silent,
             stuck: self.stuck(*id),
             preparing: self.shims.get(id).and_then(|shim| shim.preparing.clone()),
         };

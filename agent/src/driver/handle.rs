@@ -3,7 +3,7 @@
 use super::check::{Checks, PreflightFailure};
 use super::event_loop::EventLoop;
 use super::stages::Stages;
-use super::trash::Litter;
+use super::trash::CleanupFailure;
 use crate::limits::DRIVER_QUEUE_LEN_MAX;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
-use yard_agent_base::cgroup::{GpuNodes, Support};
-use yard_agent_base::logs::makes_holes;
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
+use yard_agent_base::logs::supports_holes;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::store::StoreError;
@@ -39,7 +39,7 @@ pub struct Options {
     /// The rendezvous directory of a gang's shims, if all nodes share this machine.
     pub gang_dir: Option<PathBuf>,
     /// The cgroup hierarchies to use.
-    pub cgroups: Support,
+    pub cgroups: CgroupSupport,
     /// Run jobs whose owner has no login as the agent's own account, even if that is root.
     pub jobs_as_agent: bool,
     /// Whether whole CPUs are exclusive to a job, and fractional ones a CPU quota. Otherwise a CPU
@@ -52,10 +52,10 @@ pub struct Options {
     /// Whether a managed pool has created the machine.
     pub is_managed: bool,
     /// Where the device files of GPUs are described.
-    pub gpu_nodes: GpuNodes,
+    pub gpu_nodes: GpuDeviceFiles,
     /// The initial fence and report number of an agent that has no stored state; see
     /// `yard_core::agent::PersistentState::new`.
-    pub begin: (Fence, Sequence),
+    pub initial_state: (Fence, Sequence),
     /// Which assignments get health checks; `None` disables them.
     pub checks: Option<Checks>,
     /// The connection to the staging task; `None` skips all stages.
@@ -99,9 +99,9 @@ pub enum DriverError {
     /// The directory lacks a report that the coordinator has received, or a job that still runs;
     /// see `yard_core::agent::Action::BeginAnew`.
     #[error("the agent's state is out of date: its directory lacks recent jobs of this node")]
-    Older {
+    StaleState {
         /// The last report that the coordinator has received.
-        heard: Sequence,
+        last_received: Sequence,
     },
     /// The driver has stopped.
     #[error("the agent's event loop has stopped")]
@@ -124,9 +124,9 @@ pub struct AssignmentStatus {
     /// Whether its shim is connected.
     pub connected: bool,
     /// Whether it has been ordered to stop.
-    pub stops: bool,
+    pub is_stopping: bool,
     /// Whether it has been reported to the coordinator as stalled.
-    pub silent: bool,
+    pub is_stalled: bool,
     /// A description of its processes that were killed but have not exited. Until they do, the
     /// assignment is not reaped and keeps its resources.
     pub stuck: Option<String>,
@@ -171,9 +171,9 @@ pub(super) enum Request {
     /// The save stages have finished; the messages describe what could not be saved.
     Saved(AssignmentId, Vec<String>),
     /// The assignment's staged data has been released.
-    LetGo(AssignmentId),
+    StagesReleased(AssignmentId),
     /// Retries the removal of leftover job files.
-    CleanAll,
+    RetryCleanup,
     Shutdown,
 }
 
@@ -189,7 +189,7 @@ pub struct Handle {
     thread: Option<JoinHandle<()>>,
     ended: Option<oneshot::Receiver<Result<(), DriverError>>>,
     recovered: Recovered,
-    litter: watch::Receiver<Option<Litter>>,
+    cleanup_failure: watch::Receiver<Option<CleanupFailure>>,
 }
 
 /// State that was recovered from disk at startup.
@@ -211,7 +211,7 @@ impl Driver {
         let (wake, wake_rx) = wake_socket_pair()?;
         let (ready_tx, ready_rx) = oneshot::channel();
         let (result_tx, ended) = oneshot::channel();
-        let (cleanup_status_tx, litter) = watch::channel(None);
+        let (cleanup_status_tx, cleanup_failure) = watch::channel(None);
         let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
@@ -226,7 +226,14 @@ impl Driver {
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
         let recovered = ready_rx.await.map_err(|_| DriverError::Ended)??;
-        Ok(Handle { requests, wake, thread: Some(thread), ended: Some(ended), recovered, litter })
+        Ok(Handle {
+            requests,
+            wake,
+            thread: Some(thread),
+            ended: Some(ended),
+            recovered,
+            cleanup_failure,
+        })
     }
 }
 
@@ -241,13 +248,13 @@ fn wake_socket_pair() -> Result<(UnixStream, UnixStream), DriverError> {
 impl Handle {
     /// The fence of the last desired set that was applied before this driver started.
     #[must_use]
-    pub fn found_fence(&self) -> Fence {
+    pub fn recovered_fence(&self) -> Fence {
         self.recovered.fence
     }
 
     /// The end of the maintenance window found at startup, by the boot clock; 0 if there was none.
     #[must_use]
-    pub fn found_maintenance_ms(&self) -> u64 {
+    pub fn recovered_maintenance_ms(&self) -> u64 {
         self.recovered.maintenance_ms
     }
 
@@ -318,7 +325,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn shares(&self) -> Result<(Fence, Vec<AssignmentStatus>), DriverError> {
+    pub async fn statuses(&self) -> Result<(Fence, Vec<AssignmentStatus>), DriverError> {
         let (reply, reply_rx) = oneshot::channel();
         self.send(Request::Statuses(reply)).await?;
         reply_rx.await.map_err(|_| DriverError::Ended)
@@ -338,7 +345,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn brings(
+    pub async fn stage_slow(
         &self,
         id: AssignmentId,
         stage: &'static str,
@@ -352,7 +359,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn brought(
+    pub async fn fetched(
         &self,
         id: AssignmentId,
         outcome: Result<(), PreflightFailure>,
@@ -373,8 +380,8 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn let_go(&self, id: AssignmentId) -> Result<(), DriverError> {
-        self.send(Request::LetGo(id)).await
+    pub async fn stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
+        self.send(Request::StagesReleased(id)).await
     }
 
     /// Reports the result of a preflight check. The assignment is then prepared, or fails.
@@ -408,7 +415,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn silence(
+    pub async fn report_stall(
         &self,
         id: AssignmentId,
         position: u32,
@@ -419,8 +426,8 @@ impl Handle {
 
     /// Watches for leftover job files that cannot be removed.
     #[must_use]
-    pub fn litter(&self) -> watch::Receiver<Option<Litter>> {
-        self.litter.clone()
+    pub fn cleanup_failure(&self) -> watch::Receiver<Option<CleanupFailure>> {
+        self.cleanup_failure.clone()
     }
 
     /// Retries the removal of leftover job files, including those that were quarantined because
@@ -428,12 +435,12 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn clean_all(&self) -> Result<(), DriverError> {
-        self.send(Request::CleanAll).await
+    pub async fn retry_cleanup(&self) -> Result<(), DriverError> {
+        self.send(Request::RetryCleanup).await
     }
 
     /// Waits until the driver has stopped, for any reason.
-    pub async fn gone(&self) {
+    pub async fn stopped(&self) {
         self.requests.closed().await;
     }
 
@@ -488,7 +495,7 @@ impl Options {
             is_managed: self.is_managed,
             gpu_nodes: self.gpu_nodes.clone(),
             // If the probe fails, assume support; the first log file will show otherwise.
-            lacks_holes: !makes_holes(&self.root).unwrap_or(true),
+            lacks_hole_punching: !supports_holes(&self.root).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),
             cache_bytes: self.cache_bytes,

@@ -32,4 +32,4 @@ pub use check::{Check, Checks, PreflightFailure, PreflightRequest};
 pub use handle::{AssignmentStatus, Driver, DriverError, Handle, Options, Released};
 pub(crate) use orphans::Orphans;
 pub use stages::{StageOrder, Stages};
-pub use trash::Litter;
+pub use trash::CleanupFailure;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
-use yard_agent_base::cgroup::Group;
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::process::{self, Marked};
 use yard_agent_shim::shim::record::MainProcess;
 use yard_agent_sys as sys;
@@ -18,7 +18,7 @@ const FIRST_SCAN_INTERVAL_MS: u64 = 5;
 /// The processes of an assignment that has no shim.
 #[derive(Debug)]
 pub(crate) struct Orphans {
-    group: Group,
+    group: Cgroup,
     /// `None` if the assignment has a cgroup.
     search: Option<Search>,
     main_processes: Vec<MainProcess>,
@@ -65,9 +65,9 @@ impl Search {
 }
 
 impl Orphans {
-    pub(crate) fn new(group: Group, mark: String, main_processes: Vec<MainProcess>) -> Orphans {
+    pub(crate) fn new(group: Cgroup, mark: String, main_processes: Vec<MainProcess>) -> Orphans {
         let since_ms = sys::boot_ms();
-        let search = (!group.is_there()).then_some(Search { mark, pending: None });
+        let search = (!group.is_available()).then_some(Search { mark, pending: None });
         Orphans {
             group,
             search,
@@ -99,7 +99,7 @@ impl Orphans {
         let living = unknown
             .iter()
             .filter(is_suspect)
-            .filter(|(pid, started_at)| process::is_still(*pid, *started_at));
+            .filter(|(pid, started_at)| process::is_running(*pid, *started_at));
         living.map(|(pid, _)| *pid).collect()
     }
 
@@ -127,7 +127,7 @@ impl Orphans {
         let known = marked.found.into_iter().chain(main_processes);
         remaining.extend(
             known
-                .filter(|(pid, started_at)| process::is_still(*pid, *started_at))
+                .filter(|(pid, started_at)| process::is_running(*pid, *started_at))
                 .map(|(pid, _)| pid),
         );
         let suspects = self.suspects(&marked.unknown);
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use std::process::{Child, Command};
     use std::time::{Duration, Instant};
-    use yard_agent_base::cgroup::Support;
+    use yard_agent_base::cgroup::CgroupSupport;
 
     fn spawn_marked(mark: &str) -> Child {
         let (name, value) = mark.split_once('=').unwrap();
@@ -173,7 +173,7 @@ mod tests {
     fn a_marked_process_is_killed_without_cgroups() {
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-0", std::process::id());
         let mut child = spawn_marked(&mark);
-        let mut orphans = Orphans::new(Support::none().find("57-0"), mark, Vec::new());
+        let mut orphans = Orphans::new(CgroupSupport::none().find("57-0"), mark, Vec::new());
         assert!(!orphans.kill(), "the search has not finished");
         let deadline = Instant::now() + Duration::from_secs(60);
         while !orphans.kill() {
@@ -193,7 +193,7 @@ mod tests {
         process::simulate_hang(pid, true);
         let started = process::stat(pid).unwrap().started;
         let exited = MainProcess { rank: Some(0), pid: i32::MAX, started };
-        let mut orphans = Orphans::new(Support::none().find("57-2"), mark, vec![exited]);
+        let mut orphans = Orphans::new(CgroupSupport::none().find("57-2"), mark, vec![exited]);
         orphans.user = process::user(pid);
         let deadline = Instant::now() + Duration::from_secs(60);
         while !orphans.remaining.contains(&pid) {
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_mark_is_ignored_with_cgroups() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let support = Support { v2: Some(temp_dir.path().into()), ..Support::none() };
+        let support = CgroupSupport { v2: Some(temp_dir.path().into()), ..CgroupSupport::none() };
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-1", std::process::id());
         let mut child = spawn_marked(&mark);
         assert!(Orphans::new(support.find("57-1"), mark, Vec::new()).kill());

@@ -222,7 +222,7 @@ impl Shim {
 
     pub(super) fn cut(&mut self, len: u32) {
         self.cut = Some(self.cut.map_or(len, |old| old.min(len)));
-        self.send(&ToShim::Cut(len));
+        self.send(&ToShim::TruncateChain(len));
     }
 
     pub(super) fn signal_stop(&mut self) {
@@ -239,7 +239,7 @@ impl Shim {
     /// Notifies the shim that its job exceeds the disk quota. Repeated for as long as it does.
     pub(super) fn send_quota_exceeded(&mut self) {
         self.track_kill();
-        self.send(&ToShim::Full);
+        self.send(&ToShim::DiskQuotaExceeded);
     }
 
     /// Starts tracking a kill, unless the shim is done and so would never confirm it.
@@ -265,7 +265,7 @@ impl Shim {
 
     pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
         if self.ask_before_stop.replace((cause, signal_by_ms)) != self.ask_before_stop {
-            self.send(&ToShim::AskBeforeStop(cause, signal_by_ms));
+            self.send(&ToShim::CheckpointBeforeStop(cause, signal_by_ms));
         }
     }
 
@@ -283,12 +283,12 @@ impl Shim {
     }
 
     pub(super) fn send_lease_moved(&mut self) {
-        self.send(&ToShim::LeaseMoved);
+        self.send(&ToShim::LeaseChanged);
     }
 
     /// Orders the shim to exit. The caller must reap the returned child.
     pub(super) fn leave(mut self) -> Option<Child> {
-        self.send(&ToShim::Leave);
+        self.send(&ToShim::Exit);
         self.child
     }
 
@@ -296,15 +296,15 @@ impl Shim {
     fn resend_orders(&mut self) {
         let orders = [
             self.start.map(ToShim::Start),
-            self.cut.map(ToShim::Cut),
-            self.ask_before_stop.map(|(cause, by_ms)| ToShim::AskBeforeStop(cause, by_ms)),
+            self.cut.map(ToShim::TruncateChain),
+            self.ask_before_stop.map(|(cause, by_ms)| ToShim::CheckpointBeforeStop(cause, by_ms)),
             self.published.map(ToShim::Published),
             self.permit.clone().map(ToShim::Permit),
             self.stop.then_some(ToShim::SignalStop),
             self.kill.then_some(ToShim::Kill),
             (self.saved > 0).then_some(ToShim::Saved(self.saved)),
             self.time_limit_ms.map(|limit_ms| ToShim::TimeLimit(Some(limit_ms))),
-            Some(ToShim::LeaseMoved),
+            Some(ToShim::LeaseChanged),
         ];
         for order in orders.into_iter().flatten() {
             self.send(&order);

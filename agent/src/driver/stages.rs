@@ -35,8 +35,8 @@ pub struct Stages {
 /// An order from the driver to the staging task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StageOrder {
-    /// Fetch the data that the assignment needs. The reply is `Handle::brought`.
-    Bring(AssignmentId),
+    /// Fetch the data that the assignment needs. The reply is `Handle::fetched`.
+    Fetch(AssignmentId),
     /// Save the data that the ranks wrote. The reply is `Handle::saved`. A repeated order can only
     /// shorten the timeout.
     Save {
@@ -45,8 +45,8 @@ pub enum StageOrder {
         /// The timeout, in milliseconds.
         within_ms: u64,
     },
-    /// Release the fetched data, even if it is incomplete. The reply is `Handle::let_go`.
-    LetGo(AssignmentId),
+    /// Release the fetched data, even if it is incomplete. The reply is `Handle::stages_released`.
+    Release(AssignmentId),
 }
 
 /// The progress of assignments that have stages.
@@ -110,7 +110,7 @@ impl EventLoop {
         }
         self.shims.insert(id, Shim::waiting(self.paths.shim(id)));
         self.staged.fetching.insert(id);
-        if !self.send_stage_order(StageOrder::Bring(id)) {
+        if !self.send_stage_order(StageOrder::Fetch(id)) {
             let why = "too many jobs are waiting for their data on this node".into();
             self.on_fetched(id, Err(PreflightFailure { step: PrepareStep::Limits, why }));
         }
@@ -234,7 +234,7 @@ impl EventLoop {
         if !has_stages {
             return false;
         }
-        if !self.send_stage_order(StageOrder::LetGo(id)) {
+        if !self.send_stage_order(StageOrder::Release(id)) {
             tracing::warn!(
                 assignment = %id,
                 "the staging queue is full; a job's staged data remains until the agent restarts"

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use yard_agent_base::cgroup::{Group, Support};
+use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
 use yard_agent_base::paths::tag;
 use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_shim::shim::GROUP;
@@ -39,7 +39,7 @@ pub(super) struct Process {
 #[derive(Debug)]
 struct StandbyShim {
     process: Process,
-    group: Group,
+    group: Cgroup,
     /// Whether it has joined its cgroups.
     is_ready: bool,
 }
@@ -61,7 +61,7 @@ impl StandbyShim {
 #[derive(Debug)]
 pub(super) struct StandbyShims {
     program: PathBuf,
-    cgroups: Support,
+    cgroups: CgroupSupport,
     waiting: Vec<StandbyShim>,
     /// The number of standby shims to maintain.
     target_len: usize,
@@ -70,12 +70,12 @@ pub(super) struct StandbyShims {
     /// A counter that makes cgroup names unique.
     name_counter: u64,
     /// Discarded shims that must still be reaped, with their cgroups.
-    exiting: Vec<(Child, Group)>,
+    exiting: Vec<(Child, Cgroup)>,
 }
 
 impl StandbyShims {
     /// Creates an empty pool, and removes the standby cgroups of earlier agents.
-    pub(super) fn new(program: &Path, cgroups: &Support) -> StandbyShims {
+    pub(super) fn new(program: &Path, cgroups: &CgroupSupport) -> StandbyShims {
         cgroups.remove_empty(|name| name.starts_with(CGROUP_PREFIX));
         StandbyShims {
             program: program.to_path_buf(),
@@ -178,7 +178,7 @@ impl StandbyShims {
     }
 
     /// Discards a shim. It exits when its connection is closed.
-    fn discard(&mut self, process: Process, group: Group, error: &dyn std::fmt::Display) {
+    fn discard(&mut self, process: Process, group: Cgroup, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "lost a standby shim");
         self.exiting.push((process.child, group));
     }

@@ -5,7 +5,7 @@
 //! the agent or the node stops abruptly during its removal twice. A quarantined entry is reported,
 //! and is not touched again until an operator requests it.
 
-use crate::limits::{CONDITION_BYTES_MAX, SWEEP_AGAIN_MS, SWEEP_SILENT_MS};
+use crate::limits::{CONDITION_BYTES_MAX, SWEEP_HANG_MS, SWEEP_RETRY_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::rename;
@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use yard_agent_base::tree::{AGAIN, ASIDE, NOW, is_free};
+use yard_agent_base::tree::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending};
 use yard_agent_sys::wall_ms;
 
 /// How long to wait for the sweep process to exit after a kill. A hung one is abandoned.
@@ -34,11 +34,11 @@ const RETRY_ALL: u8 = b'a';
 
 /// A report of job files that could not be removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Litter {
+pub struct CleanupFailure {
     /// When the problem began, in wall-clock milliseconds since 1970.
     pub since_wall_ms: u64,
     /// A human-readable description, with the path and the cause.
-    pub why: String,
+    pub reason: String,
 }
 
 /// The handle of the thread that supervises the sweep process. Dropping it stops both.
@@ -57,7 +57,7 @@ impl Sweeper {
     pub(super) fn start(
         program: PathBuf,
         trash: PathBuf,
-        status_tx: watch::Sender<Option<Litter>>,
+        status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Sweeper> {
         let (wake_tx, wake_rx) = UnixStream::pair()?;
         wake_tx.set_nonblocking(true)?;
@@ -134,7 +134,7 @@ struct Supervisor {
     external_failures: ExternalFailures,
     program: PathBuf,
     trash: PathBuf,
-    status_tx: watch::Sender<Option<Litter>>,
+    status_tx: watch::Sender<Option<CleanupFailure>>,
     wake_rx: UnixStream,
     /// The quarantined entries, with the reasons.
     quarantined: BTreeMap<String, String>,
@@ -149,7 +149,7 @@ struct Supervisor {
 
 impl Supervisor {
     fn run(mut self) {
-        for name in self.marked(ASIDE) {
+        for name in self.marked(QUARANTINE_SUFFIX) {
             self.quarantined.insert(name, INTERRUPTED_REASON.into());
         }
         self.mark_interrupted();
@@ -176,7 +176,7 @@ impl Supervisor {
         if !self.quarantined.is_empty() {
             self.schedule_retry();
         }
-        if !names.iter().any(|name| is_free(name)) {
+        if !names.iter().any(|name| is_pending(name)) {
             self.failed.clear();
             return;
         }
@@ -207,12 +207,12 @@ impl Supervisor {
     }
 
     fn schedule_retry(&mut self) {
-        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_AGAIN_MS));
+        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_RETRY_MS));
     }
 
     /// Waits for the next event, and handles it. Returns false at shutdown.
     fn wait(&mut self) -> bool {
-        let hang_timeout = Duration::from_millis(SWEEP_SILENT_MS);
+        let hang_timeout = Duration::from_millis(SWEEP_HANG_MS);
         let due = self
             .running
             .as_ref()
@@ -297,7 +297,7 @@ impl Supervisor {
         let Some(mut running) = self.running.take() else { return };
         let _ = running.child.kill();
         self.failed = running.failed;
-        let seconds = SWEEP_SILENT_MS / 1_000;
+        let seconds = SWEEP_HANG_MS / 1_000;
         self.on_process_failure(&format!("its removal has hung for {seconds} s"));
         // Reap it on another thread, since the wait may block forever.
         let builder = std::thread::Builder::new().name("yard-sweep-end".into());
@@ -319,11 +319,13 @@ impl Supervisor {
     /// Marks the entries whose removal was interrupted for the first time, so that they get one
     /// more try.
     fn mark_interrupted(&self) {
-        for name in self.marked(NOW) {
-            let unmarked = name.strip_suffix(NOW).unwrap_or(&name);
-            if !unmarked.ends_with(AGAIN) {
-                let _ =
-                    rename(self.trash.join(&name), self.trash.join(format!("{unmarked}{AGAIN}")));
+        for name in self.marked(IN_PROGRESS_SUFFIX) {
+            let unmarked = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
+            if !unmarked.ends_with(RETRY_SUFFIX) {
+                let _ = rename(
+                    self.trash.join(&name),
+                    self.trash.join(format!("{unmarked}{RETRY_SUFFIX}")),
+                );
             }
         }
     }
@@ -331,8 +333,8 @@ impl Supervisor {
     /// Quarantines the entries that are marked as in progress. Returns their number.
     fn quarantine(&mut self, why: &str) -> usize {
         let mut count = 0;
-        for name in &self.marked(NOW) {
-            let quarantined = format!("{}{ASIDE}", stem(name));
+        for name in &self.marked(IN_PROGRESS_SUFFIX) {
+            let quarantined = format!("{}{QUARANTINE_SUFFIX}", stem(name));
             if let Err(error) = rename(self.trash.join(name), self.trash.join(&quarantined)) {
                 tracing::warn!(
                     %error,
@@ -354,7 +356,7 @@ impl Supervisor {
 
     /// Clears the in-progress marks, so that those entries are swept normally.
     fn unmark(&self) {
-        for name in self.marked(NOW) {
+        for name in self.marked(IN_PROGRESS_SUFFIX) {
             let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
         }
     }
@@ -362,7 +364,7 @@ impl Supervisor {
     /// Returns the quarantined entries to the normal sweep.
     fn clear_quarantine(&mut self) {
         self.quarantined.clear();
-        for name in self.marked(ASIDE) {
+        for name in self.marked(QUARANTINE_SUFFIX) {
             let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
         }
     }
@@ -383,7 +385,7 @@ impl Supervisor {
         let external_failures =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures = external_failures.iter().chain(&self.quarantined).chain(&self.failed);
-        let why = failures.clone().next().map(|(name, why)| {
+        let reason = failures.clone().next().map(|(name, reason)| {
             let suffix = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
@@ -391,16 +393,16 @@ impl Supervisor {
             // `join` leaves the absolute path of an external failure unchanged.
             let path = self.trash.join(name);
             let text =
-                format!("cannot remove leftover job files in {}: {why}{suffix}", path.display());
+                format!("cannot remove leftover job files in {}: {reason}{suffix}", path.display());
             text[..text.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
         });
         self.status_tx.send_if_modified(|current| {
-            if current.as_ref().map(|current| &current.why) == why.as_ref() {
+            if current.as_ref().map(|current| &current.reason) == reason.as_ref() {
                 return false;
             }
             let since_wall_ms =
                 current.as_ref().map_or_else(wall_ms, |current| current.since_wall_ms);
-            *current = why.map(|why| Litter { since_wall_ms, why });
+            *current = reason.map(|reason| CleanupFailure { since_wall_ms, reason });
             true
         });
     }
@@ -440,8 +442,11 @@ impl SweepProcess {
 
 /// An entry's name without its state suffixes.
 fn stem(name: &str) -> &str {
-    let name = name.strip_suffix(NOW).or_else(|| name.strip_suffix(ASIDE)).unwrap_or(name);
-    name.strip_suffix(AGAIN).unwrap_or(name)
+    let name = name
+        .strip_suffix(IN_PROGRESS_SUFFIX)
+        .or_else(|| name.strip_suffix(QUARANTINE_SUFFIX))
+        .unwrap_or(name);
+    name.strip_suffix(RETRY_SUFFIX).unwrap_or(name)
 }
 
 /// Whether the process was terminated on request, rather than by the entry that it was removing.
@@ -514,7 +519,7 @@ done
         }
 
         /// Starts a sweeper, as a new agent would.
-        fn start(&self) -> (Sweeper, watch::Receiver<Option<Litter>>) {
+        fn start(&self) -> (Sweeper, watch::Receiver<Option<CleanupFailure>>) {
             let (status_tx, status_rx) = watch::channel(None);
             (Sweeper::start(self.program(), self.trash(), status_tx).unwrap(), status_rx)
         }
@@ -529,11 +534,12 @@ done
     }
 
     fn wait_for_report(
-        status_rx: &mut watch::Receiver<Option<Litter>>,
+        status_rx: &mut watch::Receiver<Option<CleanupFailure>>,
         is_expected: impl Fn(&str) -> bool,
     ) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        let text = |status: &Option<Litter>| status.as_ref().map(|failure| failure.why.clone());
+        let text =
+            |status: &Option<CleanupFailure>| status.as_ref().map(|failure| failure.reason.clone());
         while !is_expected(&text(&status_rx.borrow()).unwrap_or_default()) {
             assert!(Instant::now() < deadline, "{:?}", status_rx.borrow());
             std::thread::sleep(Duration::from_millis(2));

@@ -6,7 +6,7 @@
 //! unblocks the shim. If not, the shim is killed too, and cleaned up like any dead shim.
 
 use super::event_loop::EventLoop;
-use yard_agent_base::cgroup::Group;
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
@@ -98,9 +98,9 @@ impl EventLoop {
 }
 
 /// Kills all processes of an assignment except its shim.
-fn kill_ranks(group: &Group, shim: i32) {
-    group.kill_but(Some(shim));
-    if !group.is_there() {
+fn kill_ranks(group: &Cgroup, shim: i32) {
+    group.kill_except(Some(shim));
+    if !group.is_available() {
         process::kill_all(&process::descendants(shim));
     }
 }

@@ -51,7 +51,7 @@ const SHARED_DIRS: [&str; 7] =
 ///
 /// # Errors
 /// A message that explains why the directory cannot be served.
-pub(crate) fn make_ready(directory: &Path, data_dir: &Path) -> Result<(), String> {
+pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("the agent must run as root to serve files".into());
     }
@@ -68,7 +68,7 @@ pub(crate) fn make_ready(directory: &Path, data_dir: &Path) -> Result<(), String
     }
 }
 
-/// Checks that a directory is still the one that [`make_ready`] prepared.
+/// Checks that a directory is still the one that [`prepare_for_export`] prepared.
 pub(crate) fn check(directory: &Path, data_dir: &Path) -> Result<(), String> {
     check_not_system(directory, data_dir)?;
     check_ancestors(directory)?;
@@ -200,7 +200,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let data = temp_dir.path().join("srv/data");
         let data_dir = Path::new(DATA_DIR);
-        make_ready(&data, data_dir).unwrap();
+        prepare_for_export(&data, data_dir).unwrap();
         assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o1777);
         assert_eq!(fs::metadata(data.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
         assert_eq!(check(&data, data_dir), Ok(()));
@@ -211,9 +211,9 @@ mod tests {
         assert!(!data.exists());
         // An existing directory keeps its mode.
         DirBuilder::new().mode(0o750).create(&data).unwrap();
-        make_ready(&data, data_dir).unwrap();
+        prepare_for_export(&data, data_dir).unwrap();
         assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o750);
-        make_ready(&data, data_dir).unwrap();
+        prepare_for_export(&data, data_dir).unwrap();
     }
 
     #[test]
@@ -222,34 +222,36 @@ mod tests {
         let data_dir = Path::new(DATA_DIR);
         for system in ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
         {
-            let error = make_ready(Path::new(system), data_dir).unwrap_err();
+            let error = prepare_for_export(Path::new(system), data_dir).unwrap_err();
             assert!(error.contains("belongs to the system"), "{error}");
         }
         let temp_dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| temp_dir.path().join(name);
-        let error = make_ready(&path_of("agent/x"), &path_of("agent")).unwrap_err();
+        let error = prepare_for_export(&path_of("agent/x"), &path_of("agent")).unwrap_err();
         assert!(error.contains("belongs to the system"), "{error}");
-        assert!(make_ready(temp_dir.path(), &path_of("agent")).is_err());
+        assert!(prepare_for_export(temp_dir.path(), &path_of("agent")).is_err());
         symlink("/etc", path_of("link")).unwrap();
-        let error = make_ready(&path_of("link/x"), data_dir).unwrap_err();
+        let error = prepare_for_export(&path_of("link/x"), data_dir).unwrap_err();
         assert!(error.contains("link is a symlink"), "{error}");
         fs::write(path_of("file"), "").unwrap();
-        assert!(make_ready(&path_of("file"), data_dir).unwrap_err().contains("not a directory"));
+        assert!(
+            prepare_for_export(&path_of("file"), data_dir).unwrap_err().contains("not a directory")
+        );
         fs::create_dir_all(path_of("ann/data")).unwrap();
         chown(path_of("ann"), Some(65_534), None).unwrap();
-        let error = make_ready(&path_of("ann/data"), data_dir).unwrap_err();
+        let error = prepare_for_export(&path_of("ann/data"), data_dir).unwrap_err();
         assert!(error.contains("ann is not controlled by root alone"), "{error}");
         // A user may own the directory itself, provided that only root can write to its parents.
-        assert_eq!(make_ready(&path_of("ann"), data_dir), Ok(()));
+        assert_eq!(prepare_for_export(&path_of("ann"), data_dir), Ok(()));
         fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o1777)).unwrap();
         assert!(
-            make_ready(&path_of("ann"), data_dir)
+            prepare_for_export(&path_of("ann"), data_dir)
                 .unwrap_err()
                 .contains("not controlled by root alone")
         );
         fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o777)).unwrap();
         assert!(
-            make_ready(&path_of("new"), data_dir)
+            prepare_for_export(&path_of("new"), data_dir)
                 .unwrap_err()
                 .contains("not controlled by root alone")
         );

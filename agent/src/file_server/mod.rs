@@ -20,7 +20,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use directory::{check, make_ready};
+pub(crate) use directory::{check, prepare_for_export};
 pub(crate) use server::kill;
 
 use client::{Client, ProbeError};
@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_sys::wall_ms;
@@ -60,7 +60,7 @@ const FREE_BYTES_MIN: u64 = 16 << 20;
 
 /// The desired exports, and the clients that may mount them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredExports {
     pub(crate) exports: Vec<Export>,
     /// Addresses and networks.
     pub(crate) clients: Vec<String>,
@@ -70,30 +70,30 @@ pub(crate) struct Wanted {
 #[derive(Debug)]
 pub(crate) struct FileServer {
     /// The desired exports; `None` until the leader first sends them.
-    pub(crate) wanted: watch::Sender<Option<Wanted>>,
+    pub(crate) desired: watch::Sender<Option<DesiredExports>>,
     /// The status of each export.
-    pub(crate) told: watch::Receiver<Vec<v1::ServedDirectory>>,
+    pub(crate) status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
 }
 
 impl FileServer {
     /// Whether `directory` is one of the desired exports.
     pub(crate) fn serves(&self, directory: &str) -> bool {
-        let wanted = self.wanted.borrow();
+        let wanted = self.desired.borrow();
         let mut exports = wanted.iter().flat_map(|wanted| &wanted.exports);
         exports.any(|export| *export.directory == *directory)
     }
 
     /// Whether the node has exports, or has not received the list yet.
     pub(crate) fn may_serve(&self) -> bool {
-        self.wanted.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
+        self.desired.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
     }
 
     /// Whether the node has exports. Until the list arrives, checks for a server configuration left
     /// by a previous agent.
     pub(crate) fn may_have_data(&self, paths: &Paths) -> bool {
-        match &*self.wanted.borrow() {
+        match &*self.desired.borrow() {
             Some(wanted) => !wanted.exports.is_empty(),
-            None => !Server::new(paths, Support::none()).settings().is_empty(),
+            None => !Server::new(paths, CgroupSupport::none()).settings().is_empty(),
         }
     }
 
@@ -130,7 +130,7 @@ fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
 }
 
 /// Detects the capability to serve directories to other nodes.
-pub(crate) fn ability(peer_port: &Result<u16, String>) -> Capability {
+pub(crate) fn detect_capability(peer_port: &Result<u16, String>) -> Capability {
     let found = match find_program() {
         _ if !geteuid().is_root() => Err("the agent must run as root to serve files".into()),
         Ok(_) => nfs_port(peer_port),
@@ -160,7 +160,7 @@ pub(crate) fn conditions(
 }
 
 /// Supervises the NFS server, and keeps its exports equal to the desired ones.
-pub(crate) struct Keeper {
+pub(crate) struct Supervisor {
     server: Server,
     /// The agent's data directory.
     data_dir: PathBuf,
@@ -168,7 +168,7 @@ pub(crate) struct Keeper {
     /// Why the server has no port, if it has none.
     port_error: Option<String>,
     client: Client,
-    wanted: watch::Receiver<Option<Wanted>>,
+    wanted: watch::Receiver<Option<DesiredExports>>,
     status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     /// The last desired exports.
     exports: Vec<Export>,
@@ -202,7 +202,7 @@ impl ServerProcess {
             ServerProcess::Stopped => std::future::pending().await,
             ServerProcess::Child(child) => drop(child.wait().await),
             ServerProcess::Adopted(pid, started) => {
-                while process::is_still(*pid, *started) {
+                while process::is_running(*pid, *started) {
                     sleep(ADOPTED_POLL_INTERVAL).await;
                 }
             }
@@ -219,18 +219,18 @@ enum ExportState {
     Unservable(String),
 }
 
-impl Keeper {
+impl Supervisor {
     pub(crate) fn new(
         paths: &Paths,
-        cgroups: Support,
+        cgroups: CgroupSupport,
         peer_port: &Result<u16, String>,
-        wanted: watch::Receiver<Option<Wanted>>,
+        wanted: watch::Receiver<Option<DesiredExports>>,
         status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
-    ) -> Keeper {
+    ) -> Supervisor {
         let port = nfs_port(peer_port);
         let now = Instant::now();
         let port_number = port.as_ref().copied().unwrap_or(0);
-        Keeper {
+        Supervisor {
             server: Server::new(paths, cgroups),
             data_dir: paths.root().into(),
             port: port_number,
@@ -325,7 +325,7 @@ impl Keeper {
 
     /// Applies the desired exports and publishes their status. Returns whether none is still
     /// starting.
-    async fn reconcile(&mut self, wanted: &Wanted) -> bool {
+    async fn reconcile(&mut self, wanted: &DesiredExports) -> bool {
         if self.exports != wanted.exports {
             self.exports.clone_from(&wanted.exports);
             self.changed_at = Instant::now();
@@ -382,7 +382,7 @@ impl Keeper {
     /// Configures the servable exports, and starts or reloads the server as needed.
     async fn apply_exports(
         &mut self,
-        wanted: &Wanted,
+        wanted: &DesiredExports,
         states: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
-use yard_agent_base::cgroup::{GroupLimits, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::search_path::paths;
@@ -50,11 +50,11 @@ pub(super) fn find_program() -> Result<String, &'static str> {
 #[derive(Debug)]
 pub(super) struct Server {
     state_dir: PathBuf,
-    cgroups: Support,
+    cgroups: CgroupSupport,
 }
 
 impl Server {
-    pub(super) fn new(paths: &Paths, cgroups: Support) -> Server {
+    pub(super) fn new(paths: &Paths, cgroups: CgroupSupport) -> Server {
         Server { state_dir: paths.file_server(), cgroups }
     }
 
@@ -193,7 +193,7 @@ pub(super) fn export_failure_reason(log: &str, directory: &str) -> String {
 
 /// Kills the server that belongs to an agent's data directory, when the node leaves its cluster.
 pub(crate) fn kill(paths: &Paths) {
-    if let Some(pid) = Server::new(paths, Support::none()).find() {
+    if let Some(pid) = Server::new(paths, CgroupSupport::none()).find() {
         process::kill_all(&[pid]);
     }
 }

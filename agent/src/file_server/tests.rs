@@ -1,4 +1,4 @@
-//! Tests the `Keeper` with a real NFS server.
+//! Tests the `Supervisor` with a real NFS server.
 
 use super::*;
 use std::net::TcpListener;
@@ -19,7 +19,7 @@ struct TestNode {
 }
 
 struct Agent {
-    wanted: watch::Sender<Option<Wanted>>,
+    wanted: watch::Sender<Option<DesiredExports>>,
     status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -47,7 +47,8 @@ impl TestNode {
         let (wanted, wanted_rx) = watch::channel(None);
         let (status_tx, status_rx) = watch::channel(Vec::new());
         let peer_port = Ok(self.port - 1);
-        let keeper = Keeper::new(&self.paths(), Support::none(), &peer_port, wanted_rx, status_tx);
+        let keeper =
+            Supervisor::new(&self.paths(), CgroupSupport::none(), &peer_port, wanted_rx, status_tx);
         let stop = CancellationToken::new();
         let task = tokio::spawn(keeper.run(stop.clone()));
         self.agent = Some(Agent { wanted, status_rx, stop, task });
@@ -67,7 +68,7 @@ impl TestNode {
     /// Sends the desired exports, as the leader would.
     fn set_exports(&self, exports: Vec<Export>, clients: &[&str]) {
         let clients = clients.iter().copied().map(String::from).collect();
-        self.agent.as_ref().unwrap().wanted.send_replace(Some(Wanted { exports, clients }));
+        self.agent.as_ref().unwrap().wanted.send_replace(Some(DesiredExports { exports, clients }));
     }
 
     /// Waits until each export reports the given problem. An empty string means that it is served.
@@ -86,7 +87,7 @@ impl TestNode {
     }
 
     fn pid(&self) -> Option<i32> {
-        Server::new(&self.paths(), Support::none()).find()
+        Server::new(&self.paths(), CgroupSupport::none()).find()
     }
 }
 
@@ -101,7 +102,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     let mut node = TestNode::new();
     let data = node.export(7, "data");
     let extra = node.export(8, "more");
-    make_ready(Path::new(&*data.directory), node.paths().root()).unwrap();
+    prepare_for_export(Path::new(&*data.directory), node.paths().root()).unwrap();
     node.start_agent();
     node.set_exports(vec![data.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&[""]).await;
@@ -109,7 +110,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     // A replaced node lacks the directory, and the agent does not create it again.
     node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&["", "is its disk mounted"]).await;
-    make_ready(Path::new(&*extra.directory), node.paths().root()).unwrap();
+    prepare_for_export(Path::new(&*extra.directory), node.paths().root()).unwrap();
     node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24", "10.0.1.7"]);
     node.wait_for_problems(&["", ""]).await;
     assert_eq!(node.pid(), Some(first_pid), "the server keeps running");
@@ -141,7 +142,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
 async fn a_port_conflict_is_reported_as_root() {
     let mut node = TestNode::new();
     let data = node.export(7, "data");
-    make_ready(Path::new(&*data.directory), node.paths().root()).unwrap();
+    prepare_for_export(Path::new(&*data.directory), node.paths().root()).unwrap();
     let listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
     node.start_agent();
     node.set_exports(vec![data], &[]);

@@ -3,7 +3,7 @@
 //! It runs as the agent's user, with an empty environment, in its own process group, and with a
 //! timeout. A check that times out has failed, and its whole process group is killed.
 
-use crate::limits::{CHECK_GOOD_MS, CHECK_MS, CHECK_OUTPUT_BYTES_MAX};
+use crate::limits::{CHECK_MS, CHECK_OUTPUT_BYTES_MAX, CHECK_VALID_MS};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 /// How long a success is cached, so that a burst of jobs does not run the check once per job.
-const SUCCESS_TTL: Duration = Duration::from_millis(CHECK_GOOD_MS);
+const SUCCESS_TTL: Duration = Duration::from_millis(CHECK_VALID_MS);
 
 /// The health check program. Only one instance runs at a time.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl Command {
     }
 
     /// Whether a check is configured.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_configured(&self) -> bool {
         !self.argv.is_empty()
     }
 
@@ -49,7 +49,7 @@ impl Command {
     ///
     /// # Errors
     /// As for [`Command::run`].
-    pub(crate) async fn run_anew(&self) -> Result<(), String> {
+    pub(crate) async fn run_uncached(&self) -> Result<(), String> {
         self.run_locked(self.last_success_at.lock().await).await
     }
 
@@ -137,7 +137,10 @@ mod tests {
         let script = |code| shell(&format!("printf x >> {}; exit {code}", file.display()));
         let passing = Command::new(script(0));
         assert_eq!((passing.run().await, passing.run().await, runs()), (Ok(()), Ok(()), 1));
-        assert_eq!((passing.run_anew().await, passing.run().await, runs()), (Ok(()), Ok(()), 2));
+        assert_eq!(
+            (passing.run_uncached().await, passing.run().await, runs()),
+            (Ok(()), Ok(()), 2)
+        );
         let failing = Command::new(script(1));
         assert!(failing.run().await.is_err() && failing.run().await.is_err());
         assert_eq!(runs(), 4);

@@ -33,9 +33,9 @@ use yard_health::Rules;
 /// A shared flag: whether NVML must be unloaded between rounds. A GPU cannot be reset while any
 /// process has it open, and NVML keeps all GPUs open.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Release(Arc<AtomicBool>);
+pub(crate) struct NvmlReleaseFlag(Arc<AtomicBool>);
 
-impl Release {
+impl NvmlReleaseFlag {
     /// Sets the flag. Returns whether it changed.
     fn set(&self, release: bool) -> bool {
         self.0.swap(release, Ordering::Relaxed) != release
@@ -52,9 +52,9 @@ pub struct Options {
     /// The path of the NVML library; `None` uses the system's.
     pub library: Option<PathBuf>,
     /// The interval between GPU probes.
-    pub every: Duration,
+    pub probe_interval: Duration,
     /// How long NVML may take for one GPU before it counts as hung.
-    pub patience: Duration,
+    pub hang_timeout: Duration,
     /// Whether GPUs are checked before each job that uses them.
     pub before_jobs: bool,
     /// Overrides of the built-in XID rules.
@@ -73,8 +73,8 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             library: None,
-            every: Duration::from_secs(10),
-            patience: Duration::from_millis(crate::limits::GPU_PROBE_MS),
+            probe_interval: Duration::from_secs(10),
+            hang_timeout: Duration::from_millis(crate::limits::GPU_PROBE_MS),
             before_jobs: true,
             rules: Rules::default(),
             command: Vec::new(),

@@ -39,7 +39,7 @@ pub(crate) struct GpuScan {
     /// The input of health conditions. May include GPUs that are no longer in `devices`.
     pub(crate) readings: Vec<Reading>,
     /// A message for each GPU that NVML counts but that cannot be listed.
-    pub(crate) unread: Vec<String>,
+    pub(crate) unreadable: Vec<String>,
     /// Why CUDA cannot use any of the GPUs, although NVML lists them.
     pub(crate) unusable: Option<String>,
     pub(crate) versions: Versions,
@@ -151,7 +151,9 @@ pub(super) fn scan_gpus(
                     scan.readings.push(Reading { answer, ..Reading::clean(uuid, 0) });
                 }
                 // A GPU that never responded has no known UUID, and was never allocated.
-                None => scan.unread.push(unreadable_message(index, &error, &scan.versions.driver)),
+                None => {
+                    scan.unreadable.push(unreadable_message(index, &error, &scan.versions.driver))
+                }
             },
         }
     }
@@ -246,7 +248,7 @@ fn scan_gpu(
         scan.devices.push(GpuDevice { uuid: instance_uuid, model, memory, mig, healthy });
     }
     if scan.devices.len() == device_count_before {
-        scan.unread.push(format!("GPU {uuid} has MIG enabled but no instances"));
+        scan.unreadable.push(format!("GPU {uuid} has MIG enabled but no instances"));
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 use super::command::Command;
 use super::probe::Watch;
 use crate::driver::{PreflightFailure, PreflightRequest};
-use crate::inventory::GpuFinding;
+use crate::inventory::GpuDetection;
 use crate::limits::CHECK_MS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -46,12 +46,12 @@ async fn check_gpus(
 ) -> Result<(), String> {
     let deadline = Instant::now() + time_limit;
     loop {
-        let round = watch.fresh().await;
+        let round = watch.fresh_round().await;
         let problem = match round.finding {
-            GpuFinding::Fake => None,
-            GpuFinding::Nvml => match round.found.unusable.clone() {
+            GpuDetection::Fake => None,
+            GpuDetection::Nvml => match round.scan.unusable.clone() {
                 Some(why) => Some(Problem { why, is_transient: false }),
-                None => first_problem(&round.found.readings, request),
+                None => first_problem(&round.scan.readings, request),
             },
             ref finding => Some(Problem { why: finding.to_string(), is_transient: false }),
         };
@@ -83,10 +83,10 @@ fn first_problem(readings: &[Reading], request: &PreflightRequest) -> Option<Pro
                 (None, Some(pid)) => {
                     (format!("in use by process {pid}, which belongs to no job"), true)
                 }
-                (None, None) if request.whole && !reading.processes.is_empty() => {
+                (None, None) if request.is_exclusive && !reading.processes.is_empty() => {
                     (format!("in use by process {} of another job", reading.processes[0]), true)
                 }
-                (None, None) if request.whole && reading.is_dirty() => (
+                (None, None) if request.is_exclusive && reading.is_dirty() => (
                     format!("{} MiB are in use, but by no process", reading.used_bytes >> 20),
                     true,
                 ),
@@ -104,9 +104,13 @@ mod tests {
     use yard_core::agent::AssignmentId;
     use yard_health::Recovery;
 
-    fn request(gpus: &[&str], whole: bool) -> PreflightRequest {
+    fn request(gpus: &[&str], is_exclusive: bool) -> PreflightRequest {
         let id = AssignmentId { allocation: AllocationId(7), group: 0 };
-        PreflightRequest { id, gpus: gpus.iter().map(|uuid| uuid.to_string()).collect(), whole }
+        PreflightRequest {
+            id,
+            gpus: gpus.iter().map(|uuid| uuid.to_string()).collect(),
+            is_exclusive,
+        }
     }
 
     #[test]

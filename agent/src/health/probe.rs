@@ -2,8 +2,8 @@
 
 use super::nvml::{self, GpuHistory, GpuScan};
 use super::uvm::Uvm;
-use super::{Options, OwnProcesses, Release};
-use crate::inventory::gpu::{self, GpuFinding};
+use super::{NvmlReleaseFlag, Options, OwnProcesses};
+use crate::inventory::gpu::{self, GpuDetection};
 use nvml_wrapper::Nvml;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
@@ -27,9 +27,9 @@ const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
     /// The number of completed rounds.
-    pub(crate) nth: u64,
-    pub(crate) finding: GpuFinding,
-    pub(crate) found: GpuScan,
+    pub(crate) round_number: u64,
+    pub(crate) finding: GpuDetection,
+    pub(crate) scan: GpuScan,
 }
 
 /// The current step of the running round; `None` between rounds.
@@ -69,7 +69,7 @@ pub(crate) struct Probe {
     request_tx: Option<SyncSender<()>>,
     progress: Arc<Progress>,
     hang_timeout: Duration,
-    release: Release,
+    release: NvmlReleaseFlag,
     stop: Arc<AtomicBool>,
 }
 
@@ -78,12 +78,12 @@ impl Probe {
     pub(crate) fn fake(devices: Vec<GpuDevice>) -> Probe {
         let readings =
             devices.iter().map(|device| Reading::clean(&device.uuid, device.memory.0)).collect();
-        let found = GpuScan { devices, readings, ..GpuScan::default() };
-        let round = ProbeResult { nth: 1, finding: GpuFinding::Fake, found };
+        let scan = GpuScan { devices, readings, ..GpuScan::default() };
+        let round = ProbeResult { round_number: 1, finding: GpuDetection::Fake, scan };
         let (_, rounds) = watch::channel(Arc::new(round));
         let progress = Arc::default();
         let stop = Arc::default();
-        let release = Release::default();
+        let release = NvmlReleaseFlag::default();
         Probe { rounds, request_tx: None, progress, hang_timeout: Duration::MAX, release, stop }
     }
 
@@ -92,13 +92,16 @@ impl Probe {
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(options: &Options, own_processes: OwnProcesses) -> std::io::Result<Probe> {
-        let initial =
-            ProbeResult { nth: 0, finding: GpuFinding::TimedOut, found: GpuScan::default() };
+        let initial = ProbeResult {
+            round_number: 0,
+            finding: GpuDetection::TimedOut,
+            scan: GpuScan::default(),
+        };
         let (sender, rounds) = watch::channel(Arc::new(initial));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
         let progress = Arc::new(Progress::default());
         let stop = Arc::new(AtomicBool::new(false));
-        let release = Release::default();
+        let release = NvmlReleaseFlag::default();
         let thread_progress = progress.clone();
         let thread_stop = stop.clone();
         let thread_options = options.clone();
@@ -108,12 +111,12 @@ impl Probe {
             let flags = (&thread_release, &*thread_stop);
             run(&thread_options, &own_processes, &thread_progress, &request_rx, &sender, flags);
         })?;
-        let hang_timeout = options.patience;
+        let hang_timeout = options.hang_timeout;
         Ok(Probe { rounds, request_tx: Some(request_tx), progress, hang_timeout, release, stop })
     }
 
     /// The result of the last round, adjusted if the running round hangs.
-    pub(crate) fn now(&self) -> Arc<ProbeResult> {
+    pub(crate) fn current(&self) -> Arc<ProbeResult> {
         let last = self.rounds.borrow().clone();
         match self.progress.hung_step(self.hang_timeout) {
             None => last,
@@ -122,22 +125,22 @@ impl Probe {
     }
 
     /// Requests an immediate round.
-    pub(crate) fn look(&self) {
+    pub(crate) fn request_round(&self) {
         if let Some(request_tx) = &self.request_tx {
             let _ = request_tx.try_send(());
         }
     }
 
     /// Sets whether NVML is unloaded between rounds, so that GPUs can be reset.
-    pub(crate) fn let_go(&self, release: bool) {
+    pub(crate) fn set_nvml_released(&self, release: bool) {
         if self.release.set(release) {
             // The next round unloads the library, or keeps it loaded again.
-            self.look();
+            self.request_round();
         }
     }
 
     /// The flag that asks other users of NVML to unload it.
-    pub(crate) fn release(&self) -> Release {
+    pub(crate) fn release(&self) -> NvmlReleaseFlag {
         self.release.clone()
     }
 
@@ -169,7 +172,7 @@ impl Probe {
 impl Drop for Probe {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.look();
+        self.request_round();
     }
 }
 
@@ -185,14 +188,14 @@ pub(crate) struct Watch {
 impl Watch {
     /// Returns a round that started after this call. If the probe hangs, returns the last round
     /// with the hang applied.
-    pub(crate) async fn fresh(&mut self) -> Arc<ProbeResult> {
+    pub(crate) async fn fresh_round(&mut self) -> Arc<ProbeResult> {
         let Some(request_tx) = &self.request_tx else { return self.rounds.borrow().clone() };
         // A round that is already running started too early to count.
-        let nth = self.rounds.borrow().nth + 1 + u64::from(self.is_busy());
+        let nth = self.rounds.borrow().round_number + 1 + u64::from(self.is_busy());
         loop {
             let _ = request_tx.try_send(());
             let last = self.rounds.borrow_and_update().clone();
-            if last.nth >= nth {
+            if last.round_number >= nth {
                 return last;
             }
             if let Some(hung_gpu) = self.progress.hung_step(self.hang_timeout) {
@@ -214,13 +217,13 @@ fn with_hang(last: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     let mut round = last.clone();
     match hung_gpu {
         Some(uuid) => {
-            round.found.readings.retain(|reading| reading.uuid != uuid);
+            round.scan.readings.retain(|reading| reading.uuid != uuid);
             let hung = Reading { answer: Answer::Hung, ..Reading::clean(uuid, 0) };
-            round.found.readings.push(hung);
+            round.scan.readings.push(hung);
         }
         None => {
-            round.found.readings.clear();
-            round.finding = GpuFinding::TimedOut;
+            round.scan.readings.clear();
+            round.finding = GpuDetection::TimedOut;
         }
     }
     round
@@ -232,33 +235,37 @@ fn run(
     progress: &Progress,
     request_rx: &mpsc::Receiver<()>,
     rounds: &watch::Sender<Arc<ProbeResult>>,
-    (release, stop): (&Release, &AtomicBool),
+    (release, stop): (&NvmlReleaseFlag, &AtomicBool),
 ) {
     let mut library: Option<(Nvml, u32)> = None;
     let mut history = GpuHistory::default();
     let mut uvm = Uvm::default();
-    let mut nth = 0;
+    let mut round_number = 0;
     while !stop.load(Ordering::Relaxed) {
         progress.begin_step(None);
-        let (finding, mut found) =
+        let (finding, mut scan) =
             round(options, own_processes, &mut library, &mut history, progress);
-        if !found.devices.is_empty() {
+        if !scan.devices.is_empty() {
             progress.begin_step(None);
-            found.unusable = uvm.ensure(options);
+            scan.unusable = uvm.ensure(options);
         }
-        if found.unusable.is_some() {
-            found.devices.iter_mut().for_each(|device| device.healthy = false);
+        if scan.unusable.is_some() {
+            scan.devices.iter_mut().for_each(|device| device.healthy = false);
         }
-        let is_idle = found.readings.iter().all(|reading| reading.processes.is_empty());
+        let is_idle = scan.readings.iter().all(|reading| reading.processes.is_empty());
         let interval = if release.is_set() {
             library = None;
-            if is_idle { options.every * RESET_INTERVAL_FACTOR } else { options.every }
+            if is_idle {
+                options.probe_interval * RESET_INTERVAL_FACTOR
+            } else {
+                options.probe_interval
+            }
         } else {
-            options.every
+            options.probe_interval
         };
         progress.set(None);
-        nth += 1;
-        rounds.send_replace(Arc::new(ProbeResult { nth, finding, found }));
+        round_number += 1;
+        rounds.send_replace(Arc::new(ProbeResult { round_number, finding, scan }));
         match request_rx.recv_timeout(interval) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -273,7 +280,7 @@ fn round(
     library: &mut Option<(Nvml, u32)>,
     history: &mut GpuHistory,
     progress: &Progress,
-) -> (GpuFinding, GpuScan) {
+) -> (GpuDetection, GpuScan) {
     if library.as_ref().is_some_and(|(_, rounds)| *rounds >= ROUNDS_PER_LIBRARY) {
         *library = None;
     }
@@ -281,19 +288,19 @@ fn round(
         history.forget_peers();
         match gpu::load(options.library.as_deref()) {
             Ok(Some(nvml)) => *library = Some((nvml, 0)),
-            Ok(None) => return (GpuFinding::NoLibrary, GpuScan::default()),
-            Err(error) => return (GpuFinding::of(&error), GpuScan::default()),
+            Ok(None) => return (GpuDetection::NoLibrary, GpuScan::default()),
+            Err(error) => return (GpuDetection::from_load_error(&error), GpuScan::default()),
         }
     }
     let Some((nvml, rounds)) = library else {
-        return (GpuFinding::NoLibrary, GpuScan::default());
+        return (GpuDetection::NoLibrary, GpuScan::default());
     };
     *rounds += 1;
     match nvml::scan_gpus(nvml, own_processes, history, progress) {
-        Ok(found) => (GpuFinding::Nvml, found),
+        Ok(found) => (GpuDetection::Nvml, found),
         Err(error) => {
             *library = None;
-            (GpuFinding::Failed(error.to_string()), GpuScan::default())
+            (GpuDetection::Failed(error.to_string()), GpuScan::default())
         }
     }
 }
@@ -304,8 +311,8 @@ mod tests {
 
     fn round_of(uuids: &[&str]) -> ProbeResult {
         let readings = uuids.iter().map(|uuid| Reading::clean(uuid, 1)).collect();
-        let found = GpuScan { readings, ..GpuScan::default() };
-        ProbeResult { nth: 3, finding: GpuFinding::Nvml, found }
+        let scan = GpuScan { readings, ..GpuScan::default() };
+        ProbeResult { round_number: 3, finding: GpuDetection::Nvml, scan }
     }
 
     #[test]
@@ -317,18 +324,18 @@ mod tests {
         assert_eq!(progress.hung_step(Duration::from_secs(3_600)), None);
         let round = with_hang(&round_of(&["a", "b"]), Some("b"));
         let answers: Vec<_> = round
-            .found
+            .scan
             .readings
             .iter()
             .map(|reading| (&*reading.uuid, reading.answer.clone()))
             .collect();
         assert_eq!(answers, [("a", Answer::Yes), ("b", Answer::Hung)]);
-        assert_eq!(round.finding, GpuFinding::Nvml);
+        assert_eq!(round.finding, GpuDetection::Nvml);
     }
 
     #[test]
     fn a_hang_outside_a_gpu_query_clears_all_readings() {
         let round = with_hang(&round_of(&["a", "b"]), None);
-        assert_eq!((round.finding, round.found.readings.len()), (GpuFinding::TimedOut, 0));
+        assert_eq!((round.finding, round.scan.readings.len()), (GpuDetection::TimedOut, 0));
     }
 }

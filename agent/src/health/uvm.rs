@@ -53,7 +53,7 @@ impl Uvm {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.running = Some(command.spawn()?);
         // A longer wait would be reported as a hung driver.
-        let deadline = Instant::now() + WAIT.min(options.patience / 2);
+        let deadline = Instant::now() + WAIT.min(options.hang_timeout / 2);
         while !self.has_exited() && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }

@@ -2,7 +2,7 @@
 //! while a listener is registered. The kernel log has all of them, but may not be readable.
 
 use super::kmsg::{Kmsg, KmsgCursor, same_device};
-use super::{Options, Release};
+use super::{NvmlReleaseFlag, Options};
 use crate::inventory::gpu;
 use crate::limits::GPU_EVENTS_MAX;
 use nvml_wrapper::Nvml;
@@ -58,7 +58,7 @@ impl Xids {
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
-        release: Release,
+        release: NvmlReleaseFlag,
         node_files: (NodeFiles, BootId),
     ) -> std::io::Result<Xids> {
         let (sender, queue) = mpsc::channel(GPU_EVENTS_MAX);
@@ -87,7 +87,7 @@ impl Drop for Xids {
 
 struct Listener {
     options: Options,
-    release: Release,
+    release: NvmlReleaseFlag,
     /// Where the kernel log position is saved, and the current boot id.
     node_files: (NodeFiles, BootId),
     sender: mpsc::Sender<Xid>,

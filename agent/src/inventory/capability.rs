@@ -128,7 +128,7 @@ pub(super) fn mounts(programs: &[(String, String)]) -> impl Iterator<Item = Capa
 
 /// Whether the node has an in-memory file system for secrets.
 fn secrets() -> Capability {
-    let lacks = (!secret_files::is_possible()).then(|| secret_files::LACKS.into());
+    let lacks = (!secret_files::is_supported()).then(|| secret_files::NO_TMPFS_MESSAGE.into());
     Capability { name: capability::SECRETS.into(), found: "".into(), lacks }
 }
 

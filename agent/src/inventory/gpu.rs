@@ -16,7 +16,7 @@ const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
 /// Where the list of GPUs comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GpuFinding {
+pub enum GpuDetection {
     /// NVML listed the GPUs.
     Nvml,
     /// There is no NVML: no driver, so no GPUs.
@@ -31,15 +31,15 @@ pub enum GpuFinding {
     Fake,
 }
 
-impl fmt::Display for GpuFinding {
+impl fmt::Display for GpuDetection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            GpuFinding::Nvml => f.write_str("NVML"),
-            GpuFinding::NoLibrary => f.write_str("no NVML: no GPUs"),
-            GpuFinding::NoDriver => f.write_str("NVML without a driver: no GPUs"),
-            GpuFinding::Failed(why) => write!(f, "NVML fails: {why}"),
-            GpuFinding::TimedOut => f.write_str("NVML does not respond"),
-            GpuFinding::Fake => f.write_str("fake"),
+            GpuDetection::Nvml => f.write_str("NVML"),
+            GpuDetection::NoLibrary => f.write_str("no NVML: no GPUs"),
+            GpuDetection::NoDriver => f.write_str("NVML without a driver: no GPUs"),
+            GpuDetection::Failed(why) => write!(f, "NVML fails: {why}"),
+            GpuDetection::TimedOut => f.write_str("NVML does not respond"),
+            GpuDetection::Fake => f.write_str("fake"),
         }
     }
 }
@@ -56,18 +56,18 @@ pub(crate) fn fake(count: u16, node: &str) -> Vec<GpuDevice> {
     (0..usize::from(count).min(NODE_DEVICES_MAX)).map(device).collect()
 }
 
-impl GpuFinding {
+impl GpuDetection {
     /// Classifies an error from loading NVML. A missing driver is not a failure.
-    pub(crate) fn of(error: &NvmlError) -> GpuFinding {
+    pub(crate) fn from_load_error(error: &NvmlError) -> GpuDetection {
         match error {
-            NvmlError::DriverNotLoaded | NvmlError::LibraryNotFound => GpuFinding::NoDriver,
-            error => GpuFinding::Failed(error.to_string()),
+            NvmlError::DriverNotLoaded | NvmlError::LibraryNotFound => GpuDetection::NoDriver,
+            error => GpuDetection::Failed(error.to_string()),
         }
     }
 
     /// Whether the node has no driver, and thus no usable GPUs.
-    pub(crate) fn is_none(&self) -> bool {
-        matches!(self, GpuFinding::NoLibrary | GpuFinding::NoDriver)
+    pub(crate) fn has_no_driver(&self) -> bool {
+        matches!(self, GpuDetection::NoLibrary | GpuDetection::NoDriver)
     }
 }
 

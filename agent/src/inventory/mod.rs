@@ -6,7 +6,7 @@ pub(crate) mod hardware;
 mod memory;
 mod network;
 
-pub use gpu::GpuFinding;
+pub use gpu::GpuDetection;
 
 use crate::file_server;
 use hardware::Hardware;
@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use sysinfo::System;
 use thiserror::Error;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::process;
 use yard_agent_images as images;
 use yard_common::gpu::GpuDevice;
@@ -109,9 +109,9 @@ pub enum InventoryError {
 ///
 /// # Errors
 /// If a required value cannot be read.
-pub fn take(
+pub fn collect(
     options: &Options,
-    cgroups: &Support,
+    cgroups: &CgroupSupport,
     devices: Vec<GpuDevice>,
     gpu_nodes: &[u32],
 ) -> Result<Facts, InventoryError> {
@@ -124,7 +124,7 @@ pub fn take(
     let cpus = std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
     let memory = memory::detect(options.memory_reserve, gpu_nodes).ok_or(InventoryError::Memory)?;
     // Memory that was allocated before the reserve grew stays available until it is released.
-    let for_jobs = memory.for_jobs(cgroups.promised_memory());
+    let for_jobs = memory.for_jobs(cgroups.granted_memory_bytes());
     let offered = options.offered;
     let amounts = Amounts {
         cpu_milli: offered.cpus.map_or(cpus * 1_000, |cpus| cpus.0.into()).min(NODE_CPU_MILLI_MAX),
@@ -133,8 +133,8 @@ pub fn take(
     };
     let mut others = network::detect(options.address.as_deref());
     others.push(capability::gang(&options.peer_port));
-    others.push(capability::egress(cgroups.programs));
-    others.push(file_server::ability(&options.peer_port));
+    others.push(capability::egress(cgroups.has_device_bpf));
+    others.push(file_server::detect_capability(&options.peer_port));
     others.extend(capability::mounts(&options.volume_programs));
     let program = options.program.iter();
     others.extend(program.flat_map(|program| images::root::capabilities(&options.root, program)));
@@ -220,7 +220,7 @@ mod tests {
             volume_programs: Vec::new(),
         };
         let devices = gpu::fake(2, "n1");
-        let facts = take(&options, &Support::none(), devices, &[]).unwrap();
+        let facts = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();
         let amounts = facts.inventory.amounts;
         assert!(amounts.cpu_milli >= 1_000 && amounts.memory_bytes > 1 << 20, "{amounts:?}");
         assert_eq!(facts.memory_reserved, 1 << 20);

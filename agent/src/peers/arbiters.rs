@@ -55,7 +55,7 @@ impl Arbiter {
     }
 
     /// Applies and stores terms that a leader has sent, and returns the receipt for them.
-    pub(crate) async fn learn(&self, received: &Terms) -> Result<Receipt, NodeFilesError> {
+    pub(crate) async fn accept_terms(&self, received: &Terms) -> Result<Receipt, NodeFilesError> {
         let merged = received.after(self.terms.borrow().as_ref());
         let receipt = received.receipt(&merged);
         if self.terms.borrow().as_ref() != Some(&merged) {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use yard_agent_base::cache::{self, Kind};
-use yard_agent_base::download::Readable;
+use yard_agent_base::download::SharedDownload;
 use yard_agent_images::Images;
 use yard_common::id::NodeId;
 use yard_proto::internal::TreePiece;
@@ -61,7 +61,7 @@ impl BlobRequest {
     }
 
     /// Waits for the download to start, and sends an empty piece every second as a keepalive.
-    async fn open(&self, outbound: &PieceSender) -> Result<Readable, Status> {
+    async fn open(&self, outbound: &PieceSender) -> Result<SharedDownload, Status> {
         let started_at = Instant::now();
         let mut last_keepalive_at = Instant::now();
         let mut is_admitted = false;
@@ -73,8 +73,8 @@ impl BlobRequest {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
-            let is_gang_blob =
-                is_admitted && cache::answers(&self.shim_dir, Kind::Images).contains(&self.key);
+            let is_gang_blob = is_admitted
+                && cache::read_response(&self.shim_dir, Kind::Images).contains(&self.key);
             match is_gang_blob.then(|| self.images.open(&self.key)) {
                 Some(Some(readable)) => return Ok(readable),
                 None if started_at.elapsed() > DOWNLOAD_START_TIMEOUT => {

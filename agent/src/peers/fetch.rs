@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
-use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::download::{Progress, SharedDownload};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
@@ -39,7 +39,7 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum FetchError {
     /// No connection could be opened, perhaps because of a firewall.
     #[error("the node is unreachable")]
-    Unreached,
+    Unreachable,
     /// The node is busy, lacks the content, or denies access.
     #[error("{0}")]
     Refused(String),
@@ -70,7 +70,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
     call: impl FnOnce(PeerServiceClient<Channel>) -> F,
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
-    let address = host_and_port(&source.address, port).ok_or(FetchError::Unreached)?;
+    let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
     let expect = Expect::Only(Principal::Node(NodeId(source.node_id)));
     let is_connected = Arc::new(AtomicBool::new(false));
     let connected_flag = Arc::clone(&is_connected);
@@ -86,7 +86,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
     let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
     let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
     let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
-        Err(_) if !is_connected.load(Ordering::Relaxed) => return Err(FetchError::Unreached),
+        Err(_) if !is_connected.load(Ordering::Relaxed) => return Err(FetchError::Unreachable),
         // The node is reachable, but may be too busy with its ranks to respond quickly.
         Err(_) => timeout(RESPONSE_TIMEOUT, pending_call).await,
         result => result,
@@ -97,7 +97,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
 
 /// Sends content to another node.
 pub(super) struct ContentSender {
-    pub(super) content: Readable,
+    pub(super) content: SharedDownload,
     pub(super) offset: u64,
     /// Counts against the limit of concurrent readers.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -131,9 +131,9 @@ impl ContentSender {
     /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
     pub(super) async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         loop {
-            let Progress { held, size } = *self.content.progress.borrow_and_update();
-            if held > self.offset {
-                let data = match self.read(held).await {
+            let Progress { downloaded, size } = *self.content.progress.borrow_and_update();
+            if downloaded > self.offset {
+                let data = match self.read(downloaded).await {
                     Ok(data) => data,
                     Err(error) => return Some(Err(Status::unavailable(error.to_string()))),
                 };

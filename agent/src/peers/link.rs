@@ -44,7 +44,8 @@ pub(super) struct Parent {
 impl Parent {
     /// Returns an assignment's parent, or `None` if no link is needed or the parent has no address.
     pub(super) fn of(allocation: AllocationId, assignment: &Assignment) -> Option<Parent> {
-        let node_rank = parent(assignment.node_rank).filter(|_| assignment.is_linked(false))?;
+        let node_rank =
+            parent(assignment.node_rank).filter(|_| assignment.needs_gang_link(false))?;
         let node = assignment.nodes.get(node_rank as usize)?;
         let id = AssignmentId { allocation, group: node.group };
         // Older coordinators send no agent address.
@@ -88,7 +89,7 @@ pub(super) async fn maintain(links: &Links, id: AssignmentId) {
                     let text = |why| format!("{node} cannot reach {name} at {address}: {why}");
                     let why = why.map(text);
                     tracing::debug!(assignment = %id, ?why, "gang link not established yet");
-                    let _ = send_to_shim(&mut shim, &Message::Unreached(why)).await;
+                    let _ = send_to_shim(&mut shim, &Message::ParentUnreachable(why)).await;
                 }
             }
         }
@@ -143,7 +144,7 @@ async fn call_through_coordinator(
     parent: &Parent,
 ) -> Result<LinkStreams, Option<String>> {
     let addresses: Vec<String> =
-        links.members.borrow().members.iter().map(|(_, address)| address.clone()).collect();
+        links.coordinators.borrow().members.iter().map(|(_, address)| address.clone()).collect();
     let mut last_error = Some("no coordinator is known".to_string());
     for address in addresses {
         let coordinator = client(&address, &links.tls, Expect::Any(PrincipalKind::Member));

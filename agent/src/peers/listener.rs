@@ -6,10 +6,10 @@ use super::fetch::ContentSender;
 use super::{
     Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_when_ready, read_orders, send_to_shim,
 };
+use crate::code_cache::CodeCache;
 use crate::limits::{
     IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
 };
-use crate::trees::Trees;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -84,7 +84,7 @@ impl Listener {
     pub(crate) async fn run(
         self,
         paths: Paths,
-        trees: Arc<Trees>,
+        trees: Arc<CodeCache>,
         images: Arc<Images>,
         arbiter: Arbiter,
         (identity_dir, certificate_changes): (PathBuf, watch::Receiver<u64>),
@@ -132,7 +132,7 @@ async fn reload_certificates(
 /// The gRPC service: connects links to shims, serves content, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
-    trees: Arc<Trees>,
+    trees: Arc<CodeCache>,
     images: Arc<Images>,
     arbiter: Arbiter,
     /// Limits the concurrent readers of content.

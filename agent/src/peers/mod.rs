@@ -57,7 +57,7 @@ pub(crate) struct Links {
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
     /// The coordinators, which relay a link if there is no direct connection.
-    pub(crate) members: watch::Receiver<Roster>,
+    pub(crate) coordinators: watch::Receiver<Roster>,
 }
 
 impl Links {
@@ -101,7 +101,11 @@ impl Links {
 
 /// Connects to an assignment's shim for a link that a coordinator relays from `node_rank`. Returns
 /// `None` if there is no such shim, or `node_rank` is not its child.
-pub(crate) async fn carried(paths: &Paths, id: AssignmentId, node_rank: u32) -> Option<UnixStream> {
+pub(crate) async fn connect_relayed_link(
+    paths: &Paths,
+    id: AssignmentId,
+    node_rank: u32,
+) -> Option<UnixStream> {
     let shim_dir = paths.shim(id);
     let orders = read_orders(&shim_dir).await?;
     let is_child = parent(node_rank) == Some(orders.assignment.node_rank);

@@ -4,8 +4,8 @@ use super::admission::{Refused, admit};
 use super::link::Parent;
 use super::{Arbiter, Links, Listener, fetch};
 use crate::cluster::roster::Roster;
+use crate::code_cache::CodeCache;
 use crate::limits::PEER_READERS_MAX;
-use crate::trees::Trees;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
-use yard_agent_base::cgroup::{GpuNodes, Support};
-use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
+use yard_agent_base::download::{Progress, SharedDownload};
 use yard_agent_base::lease_file::not_held;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
@@ -88,7 +88,7 @@ fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
         code_dir: None,
         submit_dir: None,
         last_cause: None,
-        shown: Vec::new(),
+        display_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
         level: FeatureLevel(0),
@@ -115,8 +115,8 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
         root_logins: Vec::new(),
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuNodes::default(),
-        lacks_holes: false,
+        gpu_nodes: GpuDeviceFiles::default(),
+        lacks_hole_punching: false,
         volume_programs: Vec::new(),
         packages: Default::default(),
         cache_bytes: None,
@@ -196,7 +196,7 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         let (assigned, assigned_rx) = mpsc::channel(1);
         let replaced = watch::Sender::new(0);
         let certificate = (directory.path().to_path_buf(), replaced.subscribe());
-        let trees = Arc::new(Trees::new(&paths));
+        let trees = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
             trees,
@@ -207,8 +207,8 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         ));
         let node = format!("n{number}");
         let tls = ClientTls::new(&node_identity).unwrap();
-        let (_, members) = watch::channel(Roster::default());
-        let links = Links { node, paths: paths.clone(), tls, members };
+        let (_, coordinators) = watch::channel(Roster::default());
+        let links = Links { node, paths: paths.clone(), tls, coordinators };
         tokio::spawn(links.run(assigned_rx, stop.clone()));
         let gang = Gang::new((number, count), Some(gang_socket), None);
         let _directory = directory;
@@ -234,7 +234,7 @@ async fn shims_exchange_bytes_through_their_agents() {
         assert!(Instant::now() < deadline, "only {shared:?}");
         for (node, shared) in nodes.iter_mut().zip(&mut shared) {
             node.gang.poll_peers();
-            *shared = shared.take().or_else(|| node.gang.take().pop());
+            *shared = shared.take().or_else(|| node.gang.take_events().pop());
         }
         tokio::task::yield_now().await;
     }
@@ -258,11 +258,13 @@ async fn start_content_server(
     let port = listener.port().into();
     let paths = Paths::new(Path::new("/nowhere"));
     let file = tempfile::tempfile().unwrap();
-    let trees = Arc::new(Trees::new(&paths));
+    let trees = Arc::new(CodeCache::new(&paths));
     let progress = watch::Sender::default();
-    let readable =
-        Readable { file: Arc::new(file.try_clone().unwrap()), progress: progress.subscribe() };
-    trees.show([7; 32], readable);
+    let readable = SharedDownload {
+        file: Arc::new(file.try_clone().unwrap()),
+        progress: progress.subscribe(),
+    };
+    trees.share_partial([7; 32], readable);
     let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
@@ -285,7 +287,7 @@ async fn content_is_served_while_it_is_still_downloading() {
     let size = bytes.len() as u64;
     let download_up_to = |held: usize| {
         file.write_all_at(&bytes[..held], 0).unwrap();
-        progress.send_replace(Progress { held: held as u64, size });
+        progress.send_replace(Progress { downloaded: held as u64, size });
     };
     let tls = ClientTls::new(&identity(&authority, Principal::Node(NodeId(11)))).unwrap();
     let mut pieces = fetch(&tls, &source, 5).await.unwrap();
@@ -304,7 +306,7 @@ async fn content_is_served_while_it_is_still_downloading() {
 
     let mut pieces = fetch(&tls, &source, size - 1).await.unwrap();
     assert_eq!(pieces.message().await.unwrap().unwrap().data, bytes[bytes.len() - 1..]);
-    progress.send_replace(Progress { held: 1, size });
+    progress.send_replace(Progress { downloaded: 1, size });
     let mut pieces = fetch(&tls, &source, 1).await.unwrap();
     drop(progress);
     assert_eq!(pieces.message().await.unwrap_err().code(), tonic::Code::Aborted);
@@ -335,5 +337,5 @@ async fn content_is_served_only_to_a_few_nodes_that_know_its_name() {
 }
 
 fn images(paths: &Paths) -> Arc<Images> {
-    Images::new(paths, "yard".into(), images::Settings::default(), Support::none())
+    Images::new(paths, "yard".into(), images::Settings::default(), CgroupSupport::none())
 }

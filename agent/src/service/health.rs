@@ -2,7 +2,7 @@
 
 use crate::driver::{Check, Checks};
 use crate::health;
-use crate::limits::{CHECK_WORDS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX};
+use crate::limits::{CHECK_ARGUMENTS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,15 +37,15 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     section.about("Path of the NVML library; default: the system's library search path");
     options.library = section.optional::<PathBuf>("nvml", expected);
     section.about("Interval between GPU health checks, in milliseconds");
-    let every_ms = u64::try_from(options.every.as_millis()).unwrap_or(u64::MAX);
-    options.every = Duration::from_millis(section.number("every_ms", every_ms, EVERY_MS));
+    let every_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
+    options.probe_interval = Duration::from_millis(section.number("every_ms", every_ms, EVERY_MS));
     section.about("Timeout for NVML calls, in milliseconds");
     let timeout_ms = section.number("timeout_ms", GPU_PROBE_MS, TIMEOUT_MS);
-    options.patience = Duration::from_millis(timeout_ms);
+    options.hang_timeout = Duration::from_millis(timeout_ms);
     section.about("Whether GPUs are checked before each job that uses them");
     options.before_jobs = section.flag("before_jobs", true);
     section.about("Custom health check to run before each job: a program and its arguments");
-    options.command = section.list("command", CHECK_WORDS_MAX, "a program and its arguments");
+    options.command = section.list("command", CHECK_ARGUMENTS_MAX, "a program and its arguments");
     section.about("Overrides of the default action for each XID error");
     let rules = section.list::<XidRule>("xids", XID_RULES_MAX, "\"13=restart\"");
     section.about("Path from which kernel messages are read");
@@ -67,7 +67,7 @@ pub(super) fn checks(
     has_fake_gpus: bool,
 ) -> (Option<Checks>, mpsc::Receiver<Check>) {
     let (queue, requests) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
-    let all = !options.command.is_empty();
+    let checks_all_jobs = !options.command.is_empty();
     let checks_gpu_jobs = options.before_jobs && !has_fake_gpus;
-    ((all || checks_gpu_jobs).then_some(Checks { all, queue }), requests)
+    ((checks_all_jobs || checks_gpu_jobs).then_some(Checks { checks_all_jobs, queue }), requests)
 }

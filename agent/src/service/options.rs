@@ -7,7 +7,7 @@ use crate::limits::{
     REBOOT_ARGUMENTS_MAX, REFUSED_ADDRESSES_MAX, ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
 };
 use crate::peers::Listener;
-use crate::session::Visits;
+use crate::session::TemporaryMounts;
 use crate::{accounts, cloud, driver, inventory, setup, staging};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use yard_agent_base::account::AccountPolicy;
 use yard_agent_base::cache;
-use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
 use yard_agent_base::dropped_groups::ROOT_EQUIVALENT;
 use yard_agent_base::node_files::NodeFile;
 use yard_agent_base::paths::Paths;
@@ -290,7 +290,7 @@ impl Options {
     pub(super) fn driver(
         &self,
         node: &NodeFile,
-        cgroups: &Support,
+        cgroups: &CgroupSupport,
         checks: Option<driver::Checks>,
         stages: mpsc::Sender<driver::StageOrder>,
     ) -> driver::Options {
@@ -310,8 +310,8 @@ impl Options {
             root_logins: self.root_logins.clone(),
             dropped_groups: self.dropped_groups(node),
             is_managed: node.is_managed,
-            gpu_nodes: GpuNodes::default(),
-            begin: (node.fence(), Sequence(0)),
+            gpu_nodes: GpuDeviceFiles::default(),
+            initial_state: (node.fence(), Sequence(0)),
             checks,
             stages: Some(driver::Stages { applies, queue: stages }),
             packages: self.packages.clone(),
@@ -320,11 +320,11 @@ impl Options {
     }
 
     /// The manager of the cache of packages and inputs.
-    pub(super) fn cache(&self) -> cache::Keeper {
-        cache::Keeper::new(&Paths::new(&self.directory), self.cache_size.map(|size| size.0))
+    pub(super) fn cache(&self) -> cache::CacheManager {
+        cache::CacheManager::new(&Paths::new(&self.directory), self.cache_size.map(|size| size.0))
     }
 
-    pub(super) fn images(&self, cgroups: &Support) -> Arc<Images> {
+    pub(super) fn images(&self, cgroups: &CgroupSupport) -> Arc<Images> {
         let paths = Paths::new(&self.directory);
         Images::new(&paths, self.program.clone(), self.images.clone(), cgroups.clone())
     }
@@ -339,28 +339,29 @@ impl Options {
     }
 
     /// Temporary mounts for users' access to volumes, under the same accounts as their jobs.
-    pub(super) fn visits(&self, node: &NodeFile, cgroups: &Support) -> Visits {
+    pub(super) fn visits(&self, node: &NodeFile, cgroups: &CgroupSupport) -> TemporaryMounts {
         let as_agent = self.jobs_as_agent;
-        let roots = self.root_logins.clone();
+        let root_logins = self.root_logins.clone();
         let dropped_groups = self.dropped_groups(node);
-        let policy = AccountPolicy { node: node.name.clone(), as_agent, roots, dropped_groups };
-        Visits::new(policy, cgroups.clone(), self.volume_programs.clone())
+        let policy =
+            AccountPolicy { node: node.name.clone(), as_agent, root_logins, dropped_groups };
+        TemporaryMounts::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
 
-    pub(super) fn cgroups(&self, node: &NodeFile) -> Support {
+    pub(super) fn cgroups(&self, node: &NodeFile) -> CgroupSupport {
         let mut cgroups = self.all_cgroups(Some(&node.name));
         if !self.cpus_bound {
-            cgroups.forget_cpus();
+            cgroups.disable_cpusets();
         }
-        cgroups.refuse(&self.refused_addresses);
+        cgroups.block_addresses(&self.refused_addresses);
         cgroups
     }
 
     /// The cgroup hierarchies available to the agent of `node`, including controllers that its
     /// settings leave unused.
     #[must_use]
-    pub fn all_cgroups(&self, node: Option<&str>) -> Support {
-        self.group_name(node).map_or_else(Support::none, |name| Support::detect(&name))
+    pub fn all_cgroups(&self, node: Option<&str>) -> CgroupSupport {
+        self.group_name(node).map_or_else(CgroupSupport::none, |name| CgroupSupport::detect(&name))
     }
 
     /// The name of the agent's cgroup; `None` if cgroups are disabled, or the name depends on a
@@ -641,7 +642,7 @@ mod tests {
         let labels =
             [("disk", "fast"), ("rack", "7")].map(|(key, value)| (key.into(), value.into()));
         assert_eq!((options.labels, options.gpus_fake), (labels.into(), Some(2)));
-        assert_eq!(options.health.every.as_millis(), 500);
+        assert_eq!(options.health.probe_interval.as_millis(), 500);
         assert_eq!(options.health.command, ["/c", "-x"]);
         let rules = Rules::new([(13, Action::Restart)]).unwrap();
         assert_eq!(options.health.rules, rules);

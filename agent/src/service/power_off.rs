@@ -111,7 +111,7 @@ async fn monitor(shared: &Shared, options: &Options) {
     let mut seen_lease_ms = 0;
     let mut last_decision = Decision::Wait;
     let mut outage = || {
-        let lease = *shared.held.borrow();
+        let lease = *shared.lease.borrow();
         if held_now(&lease).is_some() || lease.strict_ms > seen_lease_ms {
             observed_since = Instant::now();
         }
@@ -156,7 +156,7 @@ fn stored_lease_ms(shared: &Shared) -> u64 {
 }
 
 async fn holdings(shared: &Shared) -> Holdings {
-    match shared.driver.shares().await {
+    match shared.driver.statuses().await {
         Ok((_, statuses)) if statuses.is_empty() => {
             Holdings { assignments: 0, only_copy: output::only_copy(shared).await }
         }

@@ -30,7 +30,7 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
         let Some(node) = node_files.node()? else { return Err(ServiceError::NotJoined(directory)) };
         let killed = kill_all(&directory, &options.all_cgroups(Some(&node.name)))?;
         let boot = process::boot_id().map_err(ServiceError::Boot)?;
-        node_files.save_boot(&BootFile { boot, told: boot.renamed(rand::random()) })?;
+        node_files.save_boot(&BootFile { boot, reported: boot.renamed(rand::random()) })?;
         // The agent may have requested maintenance after the backup; the next one must end it.
         node_files.save_away()?;
         let store = Paths::new(&directory).store();

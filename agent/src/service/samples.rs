@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use yard_agent_shim::samples::{Gpu, Gpus, Running};
+use yard_agent_shim::samples::{Gpu, Gpus, RunningAssignment};
 use yard_common::limits::STUCK_TOLD_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
@@ -31,22 +31,22 @@ pub(super) async fn run(
             () = sleep(delay) => {}
         }
         // Another task reports that the driver has stopped.
-        let Ok((_, statuses)) = shared.driver.shares().await else { return };
+        let Ok((_, statuses)) = shared.driver.statuses().await else { return };
         publish_delays(&shared, &statuses);
         let running = |status: &AssignmentStatus| {
             let is_running = status.state == AssignmentState::Running;
-            is_running.then_some(Running {
+            is_running.then_some(RunningAssignment {
                 id: status.id,
                 position: status.ended,
-                silent: status.silent,
+                is_reported_stalled: status.is_stalled,
             })
         };
-        let running: Vec<Running> = statuses.iter().filter_map(running).collect();
+        let running: Vec<RunningAssignment> = statuses.iter().filter_map(running).collect();
         let gpus = gpus(&shared.facts.borrow());
         let paths = shared.paths.clone();
         let samples = shared.samples.clone();
         let taken = tokio::task::spawn_blocking(move || {
-            (samples.take(&paths, &running, &gpus), samples.all(&gpus))
+            (samples.sample_all(&paths, &running, &gpus), samples.latest_of_all(&gpus))
         });
         let (taken, reports) = match taken.await {
             Ok(taken) => taken,
@@ -57,7 +57,7 @@ pub(super) async fn run(
             }
         };
         let _ = series.try_send(Sampled { reports, wall_ms: yard_agent_sys::wall_ms() });
-        for (id, position, report) in taken.news {
+        for (id, position, report) in taken.stall_reports {
             match report {
                 StallReport::Silent(for_ms) => {
                     tracing::info!(assignment = %id, for_ms, "job stalled: its ranks are inactive");
@@ -69,11 +69,11 @@ pub(super) async fn run(
                     );
                 }
             }
-            if shared.driver.silence(id, position, report).await.is_err() {
+            if shared.driver.report_stall(id, position, report).await.is_err() {
                 return;
             }
         }
-        delay = taken.next;
+        delay = taken.next_delay;
     }
 }
 
@@ -119,7 +119,10 @@ fn gpus(facts: &v1::NodeFacts) -> Gpus {
     let usage_by_uuid = |gpu: &v1::GpuFacts| {
         let busy_percent = gpu.busy_percent;
         let used_bytes = gpu.memory_used_bytes;
-        (gpu.uuid.clone(), Gpu { busy_percent, used_bytes, is_part: !gpu.parent_uuid.is_empty() })
+        (
+            gpu.uuid.clone(),
+            Gpu { busy_percent, used_bytes, is_partition: !gpu.parent_uuid.is_empty() },
+        )
     };
     facts.gpus.iter().map(usage_by_uuid).collect()
 }

@@ -1,12 +1,13 @@
 //! Starts the parts of an agent and connects them.
 
 use super::{
-    Handle, Options, Service, ServiceError, health, leaving, load_identity, power_off, samples,
+    Handle, Options, Service, ServiceError, health, load_identity, planned_stop, power_off, samples,
 };
 use crate::accounts::Accounts;
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
 use crate::cluster::roster::Rosters;
+use crate::code_cache::CodeCache;
 use crate::driver::{self, Check, Driver, StageOrder};
 use crate::fatal::Fatal;
 use crate::file_server::{self, FileServer};
@@ -16,19 +17,20 @@ use crate::limits::SAMPLE_ROUNDS_MAX;
 use crate::peers::{Arbiter, Links, Listener};
 use crate::pool_images::PoolImages;
 use crate::session::certificate::Renewer;
-use crate::session::health::{Findings, Observer, conditions_of, judged, with_setup};
-use crate::session::lease::{LeaseRenewer, times_of};
+use crate::session::health::{
+    Findings, HealthMonitor, add_setup_status, conditions_of, evaluate_health,
+};
+use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics;
 use crate::session::node_facts::{self, MachineInfo};
 use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
 use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
 use crate::staging;
-use crate::trees::Trees;
 use crate::volume_health::{self, VolumeStatus, Volumes, Watcher};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::lease_file::not_held;
 use yard_agent_base::node_files::{NodeFile, NodeFiles};
 use yard_agent_base::paths::Paths;
@@ -64,7 +66,7 @@ impl Service {
     pub async fn start(options: Options) -> Result<Handle, ServiceError> {
         let node_files = NodeFiles::new(&options.directory);
         let node = node_files.node()?.ok_or(ServiceError::NotJoined(options.directory.clone()))?;
-        let lock = FolderLock::take(node_files.folder()).map_err(ServiceError::InUse)?;
+        let lock = FolderLock::take(node_files.directory()).map_err(ServiceError::InUse)?;
         let identity = load_identity(&node_files, &node)?;
         let seeds = [options.coordinators.clone(), node.addresses.clone()].concat();
         let rosters = Rosters::load(node_files.clone(), seeds)?;
@@ -96,7 +98,7 @@ impl Service {
         );
         let lease = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
 
-        let self_check = watch::Sender::new(startup.node_files.asked()?);
+        let self_check = watch::Sender::new(startup.node_files.requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status = StatusChannels::default();
         let Inspection { observer, setup_status } = startup
@@ -106,7 +108,7 @@ impl Service {
         if let Err(error) = metrics::prepare(&paths, &options.program) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
-        let trees = Arc::new(Trees::new(&paths));
+        let trees = Arc::new(CodeCache::new(&paths));
         let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
         let shared = Arc::new(Shared {
             name: startup.node.name.clone(),
@@ -118,31 +120,31 @@ impl Service {
             cache: Arc::new(options.cache()),
             images: options.images(&startup.cgroups),
             accounts: Accounts::new(&options.accounts),
-            visits: options.visits(&startup.node, &startup.cgroups),
+            temporary_mounts: options.visits(&startup.node, &startup.cgroups),
             node_files: startup.node_files.clone(),
             inventory: observer.inventory.subscribe(),
             facts: observer.facts.subscribe(),
             findings: observer.findings.clone(),
-            held: lease.held,
+            lease: lease.held,
             new_leases: lease.new_leases,
             arbiter: lease.arbiter,
             certificate: startup.certificates.subscribe(),
             leader_relay,
-            fence: watch::Sender::new(startup.driver.found_fence()),
+            fence: watch::Sender::new(startup.driver.recovered_fence()),
             setup: watch::Sender::new(SetupRequest {
-                wanted: setup_file.wanted.clone(),
+                desired: setup_file.desired.clone(),
                 is_confirmed: false,
             }),
             delays: status.delays,
-            late_output: status.late_output,
+            late_exports: status.late_output,
             evacuation: output::Evacuations::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
             self_check,
             path_checks: watch::Sender::new(None),
             volumes: Arc::new(Volumes::new(status.volumes, options.volume_proxy.clone())),
             file_server: Arc::new(FileServer {
-                wanted: watch::Sender::new(None),
-                told: status.served.subscribe(),
+                desired: watch::Sender::new(None),
+                status_rx: status.served.subscribe(),
             }),
             cloud: options.cloud.clone(),
             linked,
@@ -172,7 +174,7 @@ impl Service {
         startup.spawn_fallible("certificate", renewer.run(stop));
 
         let mut maintenance = Tasks::default();
-        let task = leaving::manage_maintenance(shared.clone(), maintenance.token());
+        let task = planned_stop::manage_maintenance(shared.clone(), maintenance.token());
         maintenance.spawn("return", report_fatal(startup.fatal.clone(), task));
 
         Ok(Handle {
@@ -189,7 +191,7 @@ impl Service {
     }
 }
 
-/// The channels on which parts of the agent publish their status to the health [`Observer`].
+/// The channels on which parts of the agent publish their status to the health [`HealthMonitor`].
 #[derive(Default)]
 struct StatusChannels {
     delays: watch::Sender<Delays>,
@@ -202,7 +204,7 @@ struct StatusChannels {
 
 /// The health observer, and the channel on which it expects the status of the pool's setup.
 struct Inspection {
-    observer: Observer,
+    observer: HealthMonitor,
     setup_status: watch::Sender<SetupStatus>,
 }
 
@@ -217,7 +219,7 @@ struct LeaseHandles {
 struct Startup {
     node: NodeFile,
     node_files: NodeFiles,
-    cgroups: Support,
+    cgroups: CgroupSupport,
     tls: Arc<ClientTls>,
     driver: Arc<driver::Handle>,
     tasks: Tasks,
@@ -244,14 +246,14 @@ impl Startup {
         cluster: &Arc<Cluster>,
         leader_relay: watch::Receiver<Option<LeaderRelay>>,
     ) -> Result<LeaseHandles, ServiceError> {
-        let fence = self.driver.found_fence();
+        let fence = self.driver.recovered_fence();
         let stored = self.node_files.lease()?.map(|file| file.lease_at(fence));
         let lease = stored.unwrap_or(self.node.lease);
         let (held_sender, held) = watch::channel(not_held(lease));
         let arbiter = Arbiter::load(self.node_files.clone(), held.clone())?;
         let (new_leases, queue) = mpsc::channel(1);
         let renewer = LeaseRenewer {
-            holder: LeaseHolder::new(self.node.node, lease, times_of(self.node.lease_ms)),
+            holder: LeaseHolder::new(self.node.node, lease, lease_times(self.node.lease_ms)),
             cluster: cluster.clone(),
             terms: arbiter.watch(),
             leader_relay,
@@ -289,8 +291,8 @@ impl Startup {
         let probe =
             inventory_report::probe(&settings, &options.health, options.own_processes(&self.node));
         let probe = probe.map_err(ServiceError::Threads)?;
-        let round = probe.watch().fresh().await;
-        let gpu_nodes = round.found.numa_nodes();
+        let round = probe.watch().fresh_round().await;
+        let gpu_nodes = round.scan.numa_nodes();
         let scan = inventory_report::scan(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
         let node = &self.node.name;
         let gpus = round.finding.to_string();
@@ -318,11 +320,11 @@ impl Startup {
         status.paths.send_replace(base.looked.clone().unwrap_or_default());
         let previous = previous.unwrap_or_else(|| base.clone());
         let conditions = conditions_of(&previous, base.boot);
-        let mut judge = ConditionTracker::new(options.health.rules.clone(), conditions);
+        let mut tracker = ConditionTracker::new(options.health.rules.clone(), conditions);
         let findings = Findings::new();
         let setup_status = watch::Sender::new(setup_file.initial_status(base.boot));
-        with_setup(&mut base, &mut findings.clone(), &setup_status.borrow());
-        let inventory = judged(&mut judge, &previous, base.clone(), &round, &findings);
+        add_setup_status(&mut base, &mut findings.clone(), &setup_status.borrow());
+        let inventory = evaluate_health(&mut tracker, &previous, base.clone(), &round, &findings);
         // The previous file is good enough for now: a full disk must not keep the agent from
         // managing the jobs that run here.
         if let Err(error) = self.node_files.save_inventory(&inventory) {
@@ -336,27 +338,27 @@ impl Startup {
             }
         };
         let setup_reported = setup_status.borrow().clone();
-        let observer = Observer {
+        let observer = HealthMonitor {
             options: settings,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
             driver: self.driver.clone(),
             probe,
             xids,
-            judge,
-            wanted: check_requests,
-            before_jobs: options.health.before_jobs,
+            tracker,
+            check_requests,
+            probes_before_jobs: options.health.before_jobs,
             command: Arc::new(Command::new(options.health.command.clone())),
             findings: watch::Sender::new(findings),
             delays: status.delays.subscribe(),
-            late: status.late_output.subscribe(),
+            late_exports: status.late_output.subscribe(),
             setup: setup_status.subscribe(),
             setup_reported,
-            looked: status.paths.subscribe(),
+            path_results: status.paths.subscribe(),
             volumes: status.volumes.subscribe(),
             served: status.served.subscribe(),
             pool_images: status.pool_images.subscribe(),
-            asked: self_check,
+            requested_check: self_check,
             base,
             inventory: watch::Sender::new(inventory),
             facts: watch::Sender::new(node_facts::facts(&machine, &round)),
@@ -374,8 +376,8 @@ impl Startup {
     ) {
         let cgroups = self.cgroups.clone();
         let port = self.peer_port();
-        let wanted = shared.file_server.wanted.subscribe();
-        let keeper = file_server::Keeper::new(&shared.paths, cgroups, &port, wanted, status);
+        let wanted = shared.file_server.desired.subscribe();
+        let keeper = file_server::Supervisor::new(&shared.paths, cgroups, &port, wanted, status);
         self.tasks.spawn("file server", keeper.run(self.tasks.token()));
     }
 
@@ -389,7 +391,7 @@ impl Startup {
         let checker = PathChecker {
             program: options.program.clone(),
             directories: options.job_path.clone(),
-            dropped_groups: shared.visits.policy.dropped_groups.clone(),
+            dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
             requested: shared.path_checks.subscribe(),
             results,
         };
@@ -415,9 +417,9 @@ impl Startup {
             context,
             node_files: self.node_files.clone(),
             file,
-            heard: shared.setup.subscribe(),
-            asked: shared.self_check.subscribe(),
-            told: status,
+            request_rx: shared.setup.subscribe(),
+            check_rx: shared.self_check.subscribe(),
+            status_tx: status,
         };
         self.spawn_fallible("setup", runner.run(self.tasks.token()));
     }
@@ -426,7 +428,7 @@ impl Startup {
     fn spawn_peers(
         &mut self,
         shared: &Shared,
-        trees: Arc<Trees>,
+        trees: Arc<CodeCache>,
         new_gang_members: mpsc::Receiver<AssignmentId>,
     ) {
         let stop = self.tasks.token();
@@ -436,7 +438,7 @@ impl Startup {
                 trees,
                 shared.images.clone(),
                 shared.arbiter.clone(),
-                (self.node_files.folder().to_path_buf(), self.certificates.subscribe()),
+                (self.node_files.directory().to_path_buf(), self.certificates.subscribe()),
                 stop.clone(),
             );
             self.tasks.spawn("peers", serving);
@@ -445,7 +447,7 @@ impl Startup {
             node: shared.name.clone(),
             paths: shared.paths.clone(),
             tls: self.tls.clone(),
-            members: shared.cluster.rosters.watch(),
+            coordinators: shared.cluster.rosters.watch(),
         };
         self.tasks.spawn("links", links.run(new_gang_members, stop));
     }
@@ -453,7 +455,7 @@ impl Startup {
     fn spawn_staging(
         &mut self,
         shared: &Shared,
-        trees: Arc<Trees>,
+        trees: Arc<CodeCache>,
         orders: mpsc::Receiver<StageOrder>,
     ) {
         let context = Arc::new(staging::Context {
@@ -464,7 +466,7 @@ impl Startup {
             driver: shared.driver.clone(),
             trees,
             accounts: shared.accounts.clone(),
-            dropped_groups: shared.visits.policy.dropped_groups.clone(),
+            dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
             images: shared.images.clone(),
             volumes: shared.volumes.clone(),
             file_server: shared.file_server.clone(),
@@ -492,8 +494,11 @@ impl Startup {
     ) {
         let stop = self.tasks.token();
         let images = shared.images.clone();
-        let eviction =
-            cache::enforce_budget(shared.cache.clone(), move || images.spared(), stop.clone());
+        let eviction = cache::enforce_budget(
+            shared.cache.clone(),
+            move || images.protected_entries(),
+            stop.clone(),
+        );
         self.tasks.spawn("cache", eviction);
         let images = shared.images.clone();
         let cluster = shared.cluster.clone();
@@ -517,7 +522,7 @@ async fn forward_deadlines(
                 let lease = *held.borrow_and_update();
                 driver.lease(lease).await.map_err(|_| Fatal::Driver)?;
             }
-            () = driver.gone() => return Err(Fatal::Driver),
+            () = driver.stopped() => return Err(Fatal::Driver),
         }
     }
 }

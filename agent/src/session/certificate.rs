@@ -68,7 +68,7 @@ pub(crate) enum CertificateError {
 
 /// Combines a key and its issued certificate into an identity. A trust bundle in the message must
 /// belong to the same cluster as the current `trust`.
-pub(crate) fn complete(
+pub(crate) fn build_identity(
     key: KeyRequest,
     message: &AgentCertificate,
     trust: &Trust,
@@ -159,7 +159,7 @@ impl Renewer {
         let response = timeout(RESPONSE_TIMEOUT, client.renew_certificate(request)).await;
         let response = response.map_err(|_| CertificateError::TimedOut)?;
         let message = response.map_err(|status| CertificateError::Status(Box::new(status)))?;
-        let identity = complete(key, message.get_ref(), self.identity.trust())?;
+        let identity = build_identity(key, message.get_ref(), self.identity.trust())?;
         let found = identity.peer().principal;
         let expected = self.identity.peer().principal;
         if found != expected {
@@ -175,7 +175,7 @@ impl Renewer {
     /// disk than the coordinators have seen.
     async fn install(&mut self, identity: Identity) -> Result<(), Fatal> {
         save(&self.shared.node_files, &identity).await?;
-        if let Err(error) = use_it(&self.shared.cluster.tls, &self.generation, &identity) {
+        if let Err(error) = activate(&self.shared.cluster.tls, &self.generation, &identity) {
             tracing::warn!(%error, "cannot use the new certificate yet");
         }
         self.identity = identity;
@@ -184,7 +184,7 @@ impl Renewer {
 }
 
 /// Uses an identity for all new connections.
-pub(crate) fn use_it(
+pub(crate) fn activate(
     tls: &ClientTls,
     generation: &watch::Sender<u64>,
     identity: &Identity,
@@ -197,7 +197,7 @@ pub(crate) fn use_it(
 }
 
 async fn save(node_files: &NodeFiles, identity: &Identity) -> Result<(), Fatal> {
-    let directory = node_files.folder().to_path_buf();
+    let directory = node_files.directory().to_path_buf();
     let identity = identity.clone();
     let saved = tokio::task::spawn_blocking(move || identity.save(&directory)).await;
     Ok(saved.expect("writing a file does not panic").map_err(NodeFilesError::from)?)

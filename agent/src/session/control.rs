@@ -126,7 +126,7 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
     let mut node = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        fatal = keep(&shared.cluster, &mut node) => Err(fatal),
+        fatal = maintain_stream(&shared.cluster, &mut node) => Err(fatal),
     };
     node.calls.stop().await;
     // The driver may already have exited.
@@ -153,7 +153,7 @@ impl StreamHandler for Node<'_> {
 }
 
 /// Opens one stream after another, each to the coordinator that is most likely the leader.
-pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
+pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
     let pacing = &cluster.connections.pacing;
     let mut candidates = Candidates::default();
     let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
@@ -170,7 +170,7 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
             reset_backoff_if_stable(&mut backoff, since.elapsed());
             // A large fleet asks the others first, since the leader may be restarting.
             let try_last =
-                matches!(error, StreamError::Silent) || cluster.connections.is_large_fleet();
+                matches!(error, StreamError::TimedOut) || cluster.connections.is_large_fleet();
             candidates.on_welcome(&route, &addresses, try_last);
         }
         let address = route.to_string();
@@ -210,7 +210,8 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
             }
             error => {
                 tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
-                let is_unreachable = matches!(error, StreamError::Silent | StreamError::Status(_));
+                let is_unreachable =
+                    matches!(error, StreamError::TimedOut | StreamError::Status(_));
                 if is_unreachable && candidates.fall_back_to_relay(route) {
                     continue;
                 }

@@ -3,7 +3,7 @@
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_shim::launch::{Assignment, GangNode, ShownTasks, TaskParams};
+use yard_agent_shim::launch::{Assignment, GangNode, TaskIndexRun, TaskParams};
 use yard_common::ExitCause;
 use yard_common::egress::Policy;
 use yard_common::gpu::GPU_PARTS;
@@ -75,7 +75,7 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
         job: JobId(detail.job_id),
         amounts: amounts.into(),
         last_cause: last_cause(&detail.tasks)?,
-        shown: shown(&detail.tasks)?,
+        display_indexes: shown(&detail.tasks)?,
         params: params(detail.tasks)?,
         gpus: gpus(detail.gpu_uuids, inventory)?,
         group,
@@ -185,12 +185,12 @@ fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 
 /// The task ranges whose user-visible index differs from their position. The offset is constant
 /// within a range.
-fn shown(tasks: &[DetailTask]) -> Result<Vec<ShownTasks>> {
+fn shown(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
     let mut renumbered = Vec::new();
     for task in tasks {
         let range = range(task)?;
         if task.shown_first != range.first {
-            renumbered.push(ShownTasks { tasks: range, first: task.shown_first });
+            renumbered.push(TaskIndexRun { tasks: range, first: task.shown_first });
         }
     }
     Ok(renumbered)
@@ -311,9 +311,13 @@ mod tests {
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
         let parsed = assignment(detail, &inventory()).unwrap();
-        let shown: Vec<u32> = (3..7).map(|task| parsed.shown(task)).collect();
+        let shown: Vec<u32> = (3..7).map(|task| parsed.display_index(task)).collect();
         assert_eq!(shown, [3, 8, 9, 12]);
-        assert_eq!(parsed.shown.len(), 2, "indexes that equal their position are not stored");
+        assert_eq!(
+            parsed.display_indexes.len(),
+            2,
+            "indexes that equal their position are not stored"
+        );
     }
 
     #[test]

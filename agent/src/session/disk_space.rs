@@ -31,7 +31,7 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
             _ = ticks.tick() => {}
         }
         let paths = shared.paths.clone();
-        let agent_dir = shared.node_files.folder().to_path_buf();
+        let agent_dir = shared.node_files.directory().to_path_buf();
         let mut cleanup = last_cleanup.take();
         let check = move || {
             let why = check_space(&paths, &mut cleanup);
@@ -59,7 +59,7 @@ fn check_space(paths: &Paths, last_cleanup: &mut LastCleanup) -> Option<String> 
     shortage(root)?;
     if last_cleanup.as_ref().is_none_or(|(time, _)| time.elapsed() >= CLEANUP_INTERVAL) {
         let retention = Retention::new(paths);
-        match retention.by_share() {
+        match retention.remove_for_space() {
             Ok(freed) if freed.attempts > 0 => {
                 let attempts = freed.attempts;
                 let bytes = freed.bytes;
@@ -188,25 +188,25 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(temp.path());
         let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
-        node_files.save_asked(0).unwrap();
+        node_files.save_requested_check(0).unwrap();
         SetupFile::default().save(&node_files).unwrap();
-        reserved_space::keep(node_files.folder()).unwrap();
+        reserved_space::keep(node_files.directory()).unwrap();
         let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
         for check in 1..20 {
-            node_files.save_asked(check).unwrap();
+            node_files.save_requested_check(check).unwrap();
         }
         let name = |nth| format!("{nth:0>9}");
         let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - 9);
         let variables = (0..SETUP_VARIABLES_MAX).map(|nth| (name(nth), value.clone())).collect();
         let command = "x".repeat(SETUP_BYTES_MAX);
         let mut file = SetupFile::default();
-        file.wanted.setup = Some(Setup { command, variables, timeout_ms: 1 });
+        file.desired.setup = Some(Setup { command, variables, timeout_ms: 1 });
         for runs in 1..20 {
             file.runs = runs;
             file.save(&node_files).unwrap();
             assert_eq!(SetupFile::load(&node_files).unwrap(), file);
-            node_files.save_asked(runs).unwrap();
+            node_files.save_requested_check(runs).unwrap();
         }
     }
 }

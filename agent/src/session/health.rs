@@ -5,7 +5,7 @@
 //! health check delays the handling of the next Xid error.
 
 use super::Delays;
-use super::inventory_report::{scan, settled};
+use super::inventory_report::{merge_devices, scan};
 use super::node_facts::{self, MachineInfo};
 use crate::driver::{self, Check, DriverError, PreflightFailure, PreflightRequest};
 use crate::fatal::Fatal;
@@ -14,7 +14,7 @@ use crate::health::command::Command;
 use crate::health::preflight;
 use crate::health::probe::{Probe, ProbeResult};
 use crate::health::xids::{Xid, Xids};
-use crate::inventory::{self, GpuFinding};
+use crate::inventory::{self, GpuDetection};
 use crate::limits::CHECK_MS;
 use crate::pool_images;
 use crate::setup::SetupStatus;
@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::cause::PrepareStep;
@@ -48,32 +48,32 @@ pub(crate) type Findings = BTreeMap<ConditionKind, String>;
 
 /// The task that monitors the node's health.
 #[derive(Debug)]
-pub(crate) struct Observer {
+pub(crate) struct HealthMonitor {
     pub(crate) options: inventory::Options,
-    pub(crate) cgroups: Support,
+    pub(crate) cgroups: CgroupSupport,
     pub(crate) node_files: NodeFiles,
     pub(crate) driver: Arc<driver::Handle>,
     pub(crate) probe: Probe,
     pub(crate) xids: Xids,
-    pub(crate) judge: ConditionTracker,
+    pub(crate) tracker: ConditionTracker,
     /// The driver's requests for checks before a job and after a failure.
-    pub(crate) wanted: mpsc::Receiver<Check>,
+    pub(crate) check_requests: mpsc::Receiver<Check>,
     /// Whether GPUs are probed before each job.
-    pub(crate) before_jobs: bool,
+    pub(crate) probes_before_jobs: bool,
     pub(crate) command: Arc<Command>,
     /// The problems found by the custom health check and by other parts of the agent.
     pub(crate) findings: watch::Sender<Findings>,
     /// The stuck processes and slow prepare steps of assignments.
     pub(crate) delays: watch::Receiver<Delays>,
     /// Log exports that are stalled or failing.
-    pub(crate) late: watch::Receiver<Vec<v1::LateOutput>>,
+    pub(crate) late_exports: watch::Receiver<Vec<v1::LateOutput>>,
     /// The current status of the pool's setup.
     pub(crate) setup: watch::Receiver<SetupStatus>,
     /// The published status of the setup. A success waits for a new scan of the node: the script
     /// may have installed drivers and tools, and a ready node's inventory describes its shape.
     pub(crate) setup_reported: SetupStatus,
     /// The results of the path checks.
-    pub(crate) looked: watch::Receiver<Vec<PathResult>>,
+    pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
     /// The volumes of jobs, and whether they respond.
     pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
     /// The directories that this node exports to other nodes.
@@ -81,7 +81,7 @@ pub(crate) struct Observer {
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
     /// The number of the last self-check that the leader requested.
-    pub(crate) asked: watch::Receiver<u32>,
+    pub(crate) requested_check: watch::Receiver<u32>,
     /// The inventory without GPUs, as of the last scan.
     pub(crate) base: Inventory,
     pub(crate) inventory: watch::Sender<Inventory>,
@@ -106,7 +106,7 @@ pub(crate) enum CheckResult {
     Setup(SetupStatus),
 }
 
-impl Observer {
+impl HealthMonitor {
     /// Monitors the node until it is stopped.
     ///
     /// # Errors
@@ -116,16 +116,16 @@ impl Observer {
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         rescans.tick().await;
         let mut findings = self.findings.subscribe();
-        let mut litter = self.driver.litter();
+        let mut litter = self.driver.cleanup_failure();
         self.start_requested_check();
         loop {
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xids.next() => self.on_xid(&xid).await,
-                Some(check) = self.wanted.recv() => {
+                Some(check) = self.check_requests.recv() => {
                     match check {
-                        Check::Before(request) => self.check_before(request),
-                        Check::After(id) => self.check_after(id),
+                        Check::Preflight(request) => self.check_before(request),
+                        Check::AfterFailure(id) => self.check_after(id),
                     }
                     continue;
                 }
@@ -136,7 +136,7 @@ impl Observer {
                         Err(_) => continue,
                     },
                 },
-                changed = self.asked.changed() => {
+                changed = self.requested_check.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -149,13 +149,13 @@ impl Observer {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
-                changed = self.late.changed() => {
+                changed = self.late_exports.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
                     Ok(())
                 }
-                changed = self.looked.changed() => {
+                changed = self.path_results.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -184,7 +184,7 @@ impl Observer {
 
     /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
-        let gpu_nodes = self.probe.now().found.numa_nodes();
+        let gpu_nodes = self.probe.current().scan.numa_nodes();
         match scan(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
             Ok(facts) => {
                 let checked = self.base.checked;
@@ -212,21 +212,21 @@ impl Observer {
         }
         let mut rounds = self.probe.watch();
         self.checks.spawn(async move {
-            rounds.fresh().await;
+            rounds.fresh_round().await;
             CheckResult::Setup(status)
         });
     }
 
     /// Starts the last self-check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
-        let asked = *self.asked.borrow_and_update();
+        let asked = *self.requested_check.borrow_and_update();
         if asked <= self.inventory.borrow().checked {
             return;
         }
         let mut rounds = self.probe.watch();
         let command = self.command.clone();
         self.checks.spawn(async move {
-            let round = rounds.fresh().await;
+            let round = rounds.fresh_round().await;
             let timed_out =
                 || Err("the custom health check timed out waiting for another run".to_string());
             let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, command.run()).await;
@@ -235,7 +235,7 @@ impl Observer {
     }
 
     fn check_before(&mut self, request: PreflightRequest) {
-        let gpus = self.before_jobs;
+        let gpus = self.probes_before_jobs;
         let mut rounds = self.probe.watch();
         let command = self.command.clone();
         let fault = self.known_gpu_fault(&request);
@@ -250,14 +250,14 @@ impl Observer {
 
     /// Checks the node after a task has failed. The probe's result is published as usual.
     fn check_after(&mut self, id: AssignmentId) {
-        let gpus = self.before_jobs;
+        let gpus = self.probes_before_jobs;
         let mut rounds = self.probe.watch();
         let command = self.command.clone();
         self.checks.spawn(async move {
             if gpus {
-                rounds.fresh().await;
+                rounds.fresh_round().await;
             }
-            CheckResult::After(id, command.run_anew().await)
+            CheckResult::After(id, command.run_uncached().await)
         });
     }
 
@@ -317,14 +317,14 @@ impl Observer {
             CheckResult::Requested(check_number, round, outcome) => {
                 self.record_custom_check(outcome.as_ref());
                 let devices = self.inventory.borrow().devices.clone();
-                if self.judge.check(&devices, &round.found.readings) {
+                if self.tracker.check(&devices, &round.scan.readings) {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
                 self.base.checked = self.base.checked.max(check_number);
                 // Retrying quarantined leftovers may block the node again, so publish the check
                 // first.
                 self.publish();
-                self.driver.clean_all().await?;
+                self.driver.retry_cleanup().await?;
             }
         }
         Ok(())
@@ -332,7 +332,7 @@ impl Observer {
 
     /// Raises or clears the finding of the custom health check, if one is configured.
     fn record_custom_check(&self, outcome: Result<&(), &String>) {
-        if !self.command.is_there() {
+        if !self.command.is_configured() {
             return;
         }
         set_finding(&self.findings, ConditionKind::CheckFailed, outcome.err().cloned());
@@ -340,8 +340,8 @@ impl Observer {
 
     /// Handles an Xid error from the GPU driver.
     async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
-        let round = self.probe.now();
-        let instances = round.found.details.iter().filter(|detail| detail.parent == xid.gpu);
+        let round = self.probe.current();
+        let instances = round.scan.details.iter().filter(|detail| detail.parent == xid.gpu);
         let instances: Vec<&str> = instances.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
@@ -352,7 +352,7 @@ impl Observer {
         let mut stops_jobs = false;
         let mut blamed = Vec::new();
         for (position, device) in affected {
-            let verdict = self.judge.xid(position, xid.number, boot_ms());
+            let verdict = self.tracker.xid(position, xid.number, boot_ms());
             stops_jobs |= verdict.ends;
             if verdict.blames_gpu {
                 blamed.push(device.uuid.clone());
@@ -361,7 +361,7 @@ impl Observer {
         // Publish first: stopping jobs frees the GPU, and no new job may be placed on it.
         self.publish();
         // The GPU driver may now recommend another recovery action.
-        self.probe.look();
+        self.probe.request_round();
         if blamed.is_empty() {
             return Ok(());
         }
@@ -370,13 +370,13 @@ impl Observer {
 
     /// Publishes the node's facts and inventory, if they have changed.
     fn publish(&mut self) {
-        let round = self.probe.now();
+        let round = self.probe.current();
         let Delays { stuck, preparing } = self.delays.borrow().clone();
-        let late = self.late.borrow().clone();
+        let late = self.late_exports.borrow().clone();
         let volumes = self.volumes.borrow().clone();
-        let litter = self.driver.litter().borrow().as_ref().map(node_facts::litter);
+        let litter = self.driver.cleanup_failure().borrow().as_ref().map(node_facts::litter);
         let served = self.served.borrow().clone();
-        let conditions = litter.into_iter().chain(volume_health::away(&volumes));
+        let conditions = litter.into_iter().chain(volume_health::conditions(&volumes));
         let pool_images = self.pool_images.borrow().clone();
         let conditions = conditions.chain(pool_images::conditions(&pool_images));
         let conditions = conditions.chain(file_server::conditions(&served)).collect();
@@ -398,12 +398,14 @@ impl Observer {
         });
         let before = self.inventory.borrow().clone();
         let mut findings = self.findings.borrow().clone();
-        with_setup(&mut self.base, &mut findings, &self.setup_reported);
-        self.base.looked = Some(self.looked.borrow().clone()).filter(|looked| !looked.is_empty());
-        let capabilities = volume_health::with_away(self.base.capabilities.clone(), &volumes);
+        add_setup_status(&mut self.base, &mut findings, &self.setup_reported);
+        self.base.looked =
+            Some(self.path_results.borrow().clone()).filter(|looked| !looked.is_empty());
+        let capabilities =
+            volume_health::with_unavailable_volumes(self.base.capabilities.clone(), &volumes);
         let base = Inventory { capabilities, ..self.base.clone() };
-        let new = judged(&mut self.judge, &before, base, &round, &findings);
-        self.probe.let_go(may_be_reset(&new, &round.found.readings));
+        let new = evaluate_health(&mut self.tracker, &before, base, &round, &findings);
+        self.probe.set_nvml_released(may_be_reset(&new, &round.scan.readings));
         if new == before {
             return;
         }
@@ -451,7 +453,11 @@ fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
 }
 
 /// Adds the status of the pool's setup to the inventory and the findings.
-pub(crate) fn with_setup(base: &mut Inventory, findings: &mut Findings, status: &SetupStatus) {
+pub(crate) fn add_setup_status(
+    base: &mut Inventory,
+    findings: &mut Findings,
+    status: &SetupStatus,
+) {
     base.setup = status.report;
     findings.extend(status.why.clone().map(|why| (ConditionKind::Setup, why)));
 }
@@ -469,36 +475,36 @@ pub(crate) fn set_finding(
 }
 
 /// Builds the inventory to publish after a GPU probe, with its conditions and device health.
-pub(crate) fn judged(
+pub(crate) fn evaluate_health(
     judge: &mut ConditionTracker,
     before: &Inventory,
     base: Inventory,
     round: &ProbeResult,
     findings: &Findings,
 ) -> Inventory {
-    let mut probed = Inventory { devices: round.found.devices.clone(), ..base };
+    let mut probed = Inventory { devices: round.scan.devices.clone(), ..base };
     // A label from the configuration takes precedence.
-    if let Some(domain) = &round.found.nvlink_domain
+    if let Some(domain) = &round.scan.nvlink_domain
         && let Err(index) = probed.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
         && probed.labels.len() < yard_common::limits::LABELS_MAX
     {
         probed.labels.insert(index, ("nvlink".into(), domain.clone()));
     }
-    let mut new = settled(Some(before), probed, &round.finding);
+    let mut new = merge_devices(Some(before), probed, &round.finding);
     let driver = match &round.finding {
-        GpuFinding::Nvml | GpuFinding::Fake => None,
+        GpuDetection::Nvml | GpuDetection::Fake => None,
         // A node without a GPU driver is healthy if it never had GPUs.
-        finding if finding.is_none() && new.devices.is_empty() => None,
+        finding if finding.has_no_driver() && new.devices.is_empty() => None,
         finding => Some(finding.to_string()),
     };
     let mut others: Vec<_> = findings.iter().map(|(kind, why)| (*kind, why.clone())).collect();
     // A GPU that was never listed cannot be reported as missing, so report a driver problem.
-    if let Some(why) = round.found.unusable.as_ref().or(round.found.unread.first()) {
+    if let Some(why) = round.scan.unusable.as_ref().or(round.scan.unreadable.first()) {
         others.push((ConditionKind::Driver, why.clone()));
     }
     let seen = Seen {
         devices: &new.devices,
-        readings: if driver.is_some() { &[] } else { round.found.readings.as_slice() },
+        readings: if driver.is_some() { &[] } else { round.scan.readings.as_slice() },
         driver: driver.as_deref(),
         others: &others,
         before: conditions_of(before, new.boot),
@@ -509,7 +515,7 @@ pub(crate) fn judged(
     for (position, device) in (0..).zip(&mut new.devices) {
         // MIG instances of an unknown profile are unusable, whatever the conditions are.
         let usable =
-            round.found.devices.iter().find(|probed_device| probed_device.uuid == device.uuid);
+            round.scan.devices.iter().find(|probed_device| probed_device.uuid == device.uuid);
         let usable = usable.map_or(device.healthy, |probed_device| probed_device.healthy);
         device.healthy = usable && !judged.barred.contains(&position);
     }

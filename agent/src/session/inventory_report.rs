@@ -5,8 +5,8 @@
 
 use crate::health::probe::Probe;
 use crate::health::{self, OwnProcesses};
-use crate::inventory::{self, GpuFinding, gpu};
-use yard_agent_base::cgroup::Support;
+use crate::inventory::{self, GpuDetection, gpu};
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_common::gpu::GpuDevice;
 use yard_common::limits::NODE_DEVICES_MAX;
 use yard_core::command::Inventory;
@@ -28,13 +28,13 @@ pub(crate) fn probe(
 
 /// Merges scanned devices into the earlier list of this boot, keeping their positions. Health
 /// conditions are evaluated separately.
-pub(crate) fn settled(
+pub(crate) fn merge_devices(
     before: Option<&Inventory>,
     mut scanned: Inventory,
-    gpus: &GpuFinding,
+    gpus: &GpuDetection,
 ) -> Inventory {
     let Some(before) = before.filter(|before| before.boot == scanned.boot) else { return scanned };
-    let answered = matches!(gpus, GpuFinding::Nvml | GpuFinding::Fake);
+    let answered = matches!(gpus, GpuDetection::Nvml | GpuDetection::Fake);
     let mut devices = before.devices.clone();
     for device in &mut devices {
         match scanned.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
@@ -55,13 +55,13 @@ pub(crate) fn settled(
 /// If the node's hardware cannot be read.
 pub(crate) async fn scan(
     options: &inventory::Options,
-    cgroups: &Support,
+    cgroups: &CgroupSupport,
     devices: Vec<GpuDevice>,
     gpu_nodes: Vec<u32>,
 ) -> Result<inventory::Facts, inventory::InventoryError> {
     let options = options.clone();
     let cgroups = cgroups.clone();
-    let take = move || inventory::take(&options, &cgroups, devices, &gpu_nodes);
+    let take = move || inventory::collect(&options, &cgroups, devices, &gpu_nodes);
     let task = tokio::task::spawn_blocking(take);
     task.await.expect("looking at the machine does not panic")
 }
@@ -108,26 +108,29 @@ mod tests {
     fn devices_keep_their_positions_until_the_next_boot() {
         let before = inventory(1, &["a", "b", "c"]);
         for (boot, found, gpus, expected) in [
-            (1, &["c", "b", "a"][..], GpuFinding::Nvml, "a b c"),
-            (1, &["c", "a"], GpuFinding::Nvml, "a b! c"),
-            (1, &["x", "c", "a", "b"], GpuFinding::Nvml, "a b c x"),
-            (1, &[], GpuFinding::TimedOut, "a b c"),
-            (1, &[], GpuFinding::NoDriver, "a b c"),
-            (1, &[], GpuFinding::Nvml, "a! b! c!"),
-            (2, &["c", "a"], GpuFinding::Nvml, "c a"),
+            (1, &["c", "b", "a"][..], GpuDetection::Nvml, "a b c"),
+            (1, &["c", "a"], GpuDetection::Nvml, "a b! c"),
+            (1, &["x", "c", "a", "b"], GpuDetection::Nvml, "a b c x"),
+            (1, &[], GpuDetection::TimedOut, "a b c"),
+            (1, &[], GpuDetection::NoDriver, "a b c"),
+            (1, &[], GpuDetection::Nvml, "a! b! c!"),
+            (2, &["c", "a"], GpuDetection::Nvml, "c a"),
         ] {
-            let new = settled(Some(&before), inventory(boot, found), &gpus);
+            let new = merge_devices(Some(&before), inventory(boot, found), &gpus);
             assert_eq!(describe(&new), expected);
         }
-        assert_eq!(describe(&settled(None, inventory(1, &["z"]), &GpuFinding::Nvml)), "z");
+        assert_eq!(describe(&merge_devices(None, inventory(1, &["z"]), &GpuDetection::Nvml)), "z");
     }
 
     #[test]
     fn a_device_that_comes_back_is_healthy_again() {
-        let before =
-            settled(Some(&inventory(1, &["a", "b"])), inventory(1, &["b"]), &GpuFinding::Nvml);
+        let before = merge_devices(
+            Some(&inventory(1, &["a", "b"])),
+            inventory(1, &["b"]),
+            &GpuDetection::Nvml,
+        );
         assert_eq!(describe(&before), "a! b");
-        let restored = settled(Some(&before), inventory(1, &["a", "b"]), &GpuFinding::Nvml);
+        let restored = merge_devices(Some(&before), inventory(1, &["a", "b"]), &GpuDetection::Nvml);
         assert_eq!(describe(&restored), "a b");
     }
 }

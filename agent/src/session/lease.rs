@@ -34,7 +34,7 @@ const TOO_LONG_RETRY: Duration = Duration::from_secs(60);
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The lease times for a duration, or the defaults if the duration is invalid.
-pub(crate) fn times_of(lease_ms: u64) -> LeaseTimes {
+pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
     // Six renewals per lease, as in the default times: two may be lost.
     LeaseTimes::new(lease_ms, lease_ms / 6, KILL_MS).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
@@ -167,7 +167,7 @@ impl LeaseRenewer {
             .values()
             .filter_map(|task| task.longest)
             .filter(|(_, until)| *until > Instant::now());
-        times_of(
+        lease_times(
             limits
                 .map(|(ms, _)| ms)
                 .fold(pool_lease_ms.unwrap_or(self.holder.times().lease_ms()), u64::min),

@@ -33,7 +33,7 @@ mod renewal_call;
 mod report_queue;
 pub(crate) mod stream;
 
-pub(crate) use data::Visits;
+pub(crate) use data::TemporaryMounts;
 pub(crate) use data::file_access_main;
 
 use crate::accounts::Accounts;
@@ -80,9 +80,9 @@ pub(crate) struct Shared {
     /// Images of jobs.
     pub(crate) images: Arc<Images>,
     /// The node's cache of data for later jobs of an account.
-    pub(crate) cache: Arc<cache::Keeper>,
+    pub(crate) cache: Arc<cache::CacheManager>,
     /// Temporary volume mounts for users' file requests.
-    pub(crate) visits: Visits,
+    pub(crate) temporary_mounts: TemporaryMounts,
     /// Creates the accounts of jobs; `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
     pub(crate) node_files: NodeFiles,
@@ -91,7 +91,7 @@ pub(crate) struct Shared {
     /// Current details of the node, for display.
     pub(crate) facts: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
-    pub(crate) held: watch::Receiver<Lease>,
+    pub(crate) lease: watch::Receiver<Lease>,
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// This node's promises as an arbiter of other nodes' leases.
     pub(crate) arbiter: Arbiter,
@@ -105,7 +105,7 @@ pub(crate) struct Shared {
     pub(crate) findings: watch::Sender<health::Findings>,
     pub(crate) delays: watch::Sender<Delays>,
     /// Log exports that are stalled or failing.
-    pub(crate) late_output: watch::Sender<Vec<v1::LateOutput>>,
+    pub(crate) late_exports: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the answer.
     pub(crate) evacuation: output::Evacuations,
     /// The logs that the coordinators have requested again.

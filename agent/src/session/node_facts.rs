@@ -1,7 +1,7 @@
 //! Current details of the node, which the coordinator shows to users. No decision depends on them,
 //! and they are not stored.
 
-use crate::driver::Litter;
+use crate::driver::CleanupFailure;
 use crate::health::Detail;
 use crate::health::probe::ProbeResult;
 use crate::inventory::hardware::Hardware;
@@ -36,7 +36,7 @@ pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts
         bytes: disk.bytes,
         free_bytes: disk.free_bytes,
     });
-    let versions = &round.found.versions;
+    let versions = &round.scan.versions;
     v1::NodeFacts {
         told_wall_ms: wall_ms(),
         hostname: machine.hostname.clone(),
@@ -58,24 +58,24 @@ pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts
         served: Vec::new(),
         pool_images: Vec::new(),
         memory_reserved_bytes: machine.memory_reserved,
-        gpus: round.found.details.iter().map(|detail| gpu(detail, round)).collect(),
+        gpus: round.scan.details.iter().map(|detail| gpu(detail, round)).collect(),
     }
 }
 
 /// The health condition for job files that could not be deleted.
-pub(crate) fn litter(litter: &Litter) -> v1::HealthCondition {
+pub(crate) fn litter(litter: &CleanupFailure) -> v1::HealthCondition {
     let kind = ConditionKind::Litter;
     v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
         since_wall_ms: litter.since_wall_ms,
-        why: litter.why.clone(),
+        why: litter.reason.clone(),
         ..v1::HealthCondition::default()
     }
 }
 
 fn gpu(detail: &Detail, round: &ProbeResult) -> v1::GpuFacts {
-    let reading = round.found.readings.iter().find(|reading| reading.uuid == detail.uuid);
+    let reading = round.scan.readings.iter().find(|reading| reading.uuid == detail.uuid);
     let gpu_facts = v1::GpuFacts {
         uuid: detail.uuid.clone(),
         name: detail.name.clone(),

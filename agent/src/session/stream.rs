@@ -12,9 +12,9 @@ use crate::cluster::Cluster;
 use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
 use crate::fatal::Fatal;
-use crate::file_server::Wanted;
+use crate::file_server::DesiredExports;
 use crate::limits::{
-    CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
+    CLOCK_SKEW_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
     STREAM_QUEUE_LEN_MAX,
 };
 use crate::setup::SetupRequest;
@@ -53,9 +53,9 @@ use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::Expect;
 
 /// The minimum interval between two reports of the node's facts.
-pub(crate) const FACTS: Duration = Duration::from_secs(5);
+pub(crate) const FACTS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
-pub(crate) const SILENT_INTERVALS: u32 = 3;
+pub(crate) const TIMEOUT_INTERVALS: u32 = 3;
 
 /// Why a stream ended.
 #[derive(Debug, Error)]
@@ -71,7 +71,7 @@ pub(crate) enum StreamError {
     Goodbye(Goodbye),
     /// The leader sent no message within the timeout.
     #[error("the leader does not respond")]
-    Silent,
+    TimedOut,
     /// The stream or one of the agent's channels was closed.
     #[error("the stream was closed")]
     Closed,
@@ -216,7 +216,7 @@ impl Subscriptions {
         // The facts and the cache contents are sent after the welcome.
         let mut facts = shared.facts.clone();
         facts.mark_changed();
-        let mut kept = shared.cache.kept();
+        let mut kept = shared.cache.subscribe_contents();
         kept.mark_changed();
         let evacuation = shared.evacuation.answer.subscribe();
         Subscriptions { inventory, certificate, facts, kept, evacuation }
@@ -272,10 +272,10 @@ impl Stream<'_> {
                     // Set after handling: a slow local disk must not look like a dead leader.
                     last_received = Instant::now();
                 }
-                () = sleep_until(last_received + SILENT_INTERVALS * longest_interval),
+                () = sleep_until(last_received + TIMEOUT_INTERVALS * longest_interval),
                     if applying.is_none() =>
                 {
-                    return Err(StreamError::Silent);
+                    return Err(StreamError::TimedOut);
                 }
                 permit = out.reserve(), if self.batch.is_some() => {
                     let permit = permit.map_err(|_| StreamError::Closed)?;
@@ -365,7 +365,8 @@ impl Stream<'_> {
             }
             In::Terms(terms) => {
                 let terms = Terms::from_payload(&terms.payload)?;
-                let receipt = self.shared.arbiter.learn(&terms).await.map_err(Fatal::from)?;
+                let receipt =
+                    self.shared.arbiter.accept_terms(&terms).await.map_err(Fatal::from)?;
                 let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
                 self.out
                     .send(agent_message(Out::Receipt(receipt)))
@@ -375,8 +376,8 @@ impl Stream<'_> {
             In::FileServer(message) => {
                 let (exports, clients) =
                     file_server_told(message).map_err(StreamError::FileServer)?;
-                let wanted = Some(Wanted { exports, clients });
-                self.shared.file_server.wanted.send_if_modified(|current| {
+                let wanted = Some(DesiredExports { exports, clients });
+                self.shared.file_server.desired.send_if_modified(|current| {
                     let is_new = *current != wanted;
                     *current = wanted;
                     is_new
@@ -428,7 +429,7 @@ impl Stream<'_> {
     /// either clock.
     fn compare_clocks(&self, coordinator_wall_ms: u64) {
         let off_ms = wall_ms().abs_diff(coordinator_wall_ms);
-        let is_off = coordinator_wall_ms > 0 && off_ms > CLOCK_OFF_MS;
+        let is_off = coordinator_wall_ms > 0 && off_ms > CLOCK_SKEW_MS;
         let why = format!("the clock differs from the coordinator's by {} s", off_ms / 1_000);
         health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
     }
@@ -450,11 +451,11 @@ impl Stream<'_> {
         self.shared.images.set_default(message.default_image.clone());
         let pool = message.pool.clone();
         let (id, setup) = setup_told(message).map_err(StreamError::Setup)?;
-        let before = self.shared.setup.borrow().wanted.clone();
-        let after = before.after(self.incarnation, id, setup, pool);
+        let before = self.shared.setup.borrow().desired.clone();
+        let after = before.updated(self.incarnation, id, setup, pool);
         match after.map_err(StreamError::Protocol)? {
-            Some(wanted) => {
-                self.shared.setup.send_replace(SetupRequest { wanted, is_confirmed: true });
+            Some(desired) => {
+                self.shared.setup.send_replace(SetupRequest { desired, is_confirmed: true });
             }
             None => tracing::debug!(%id, "ignoring an outdated setup"),
         }
@@ -463,7 +464,7 @@ impl Stream<'_> {
 
     /// Withdraws all exports, once the node no longer belongs to the cluster whose nodes it serves.
     fn stop_file_server(&self) {
-        self.shared.file_server.wanted.send_replace(Some(Wanted::default()));
+        self.shared.file_server.desired.send_replace(Some(DesiredExports::default()));
     }
 
     async fn learn(&self, members: &internal::Members) -> Result<(), StreamError> {
@@ -516,7 +517,7 @@ impl Stream<'_> {
 
     /// Whether the minimum interval since the last facts has passed.
     fn facts_due(&self) -> bool {
-        self.facts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= FACTS)
+        self.facts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= FACTS_INTERVAL)
     }
 
     fn hello(&self) -> Result<AgentMessage, StreamError> {
@@ -526,10 +527,10 @@ impl Stream<'_> {
             reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
-            held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),
+            held_lease_id: held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent: self.sent,
             agent_version: inventory.version,
-            setup: Some(self.shared.setup.borrow().wanted.id.to_proto()),
+            setup: Some(self.shared.setup.borrow().desired.id.to_proto()),
             through_member_id: self
                 .route
                 .through
@@ -541,7 +542,7 @@ impl Stream<'_> {
     /// Sends a heartbeat. If the queue is full, the queued messages serve as one.
     fn ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
-            held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),
+            held_lease_id: held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent: self.sent,
             fence: self.shared.fence.borrow().to_payload()?,
         };
@@ -560,7 +561,7 @@ pub(crate) async fn open(
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
     let expect = Expect::Any(PrincipalKind::Member);
-    let limit = SILENT_INTERVALS * connections.interval();
+    let limit = TIMEOUT_INTERVALS * connections.interval();
     let (mut client, limit) = match &route.through {
         None => (connections.to(&route.address)?, limit),
         Some(through) => {
@@ -569,7 +570,7 @@ pub(crate) async fn open(
         }
     };
     let opened = timeout(limit, client.control(ReceiverStream::new(queue))).await;
-    let opened = opened.map_err(|_| StreamError::Silent)?;
+    let opened = opened.map_err(|_| StreamError::TimedOut)?;
     cluster.control.send_replace(opened.is_ok().then_some(client));
     Ok(opened.map(tonic::Response::into_inner))
 }
@@ -606,12 +607,12 @@ async fn apply_desired(
     let check = set.check;
     let obeyed = *shared.fence.borrow();
     let is_newer = fence > obeyed;
-    let before = shared.held.borrow().id;
-    let has_new_lease = is_newer && lease > before;
+    let previous = shared.lease.borrow().id;
+    let has_new_lease = is_newer && lease > previous;
     if has_new_lease {
         // Save the lease first, so that after a crash it is known for the set that was applied.
         let node_files = shared.node_files.clone();
-        let file = LeaseFile { fence, lease, before };
+        let file = LeaseFile { fence, lease, previous };
         let saved = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         saved.expect("writing a file does not panic").map_err(Fatal::from)?;
     }
@@ -623,10 +624,11 @@ async fn apply_desired(
     if is_newer && check > *shared.self_check.borrow() {
         // Save the request first: the leader does not resend a set that the agent has applied.
         let node_files = shared.node_files.clone();
-        let saved = tokio::task::spawn_blocking(move || node_files.save_asked(check)).await;
+        let saved =
+            tokio::task::spawn_blocking(move || node_files.save_requested_check(check)).await;
         saved.expect("writing a file does not panic").map_err(Fatal::from)?;
     }
-    let linked = details.iter().filter(|(_, assignment)| assignment.is_linked(false));
+    let linked = details.iter().filter(|(_, assignment)| assignment.needs_gang_link(false));
     let linked: Vec<AssignmentId> = linked.map(|(id, _)| *id).collect();
     shared.driver.desired(set, details).await?;
     for id in linked {

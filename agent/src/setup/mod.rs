@@ -26,7 +26,7 @@ use run::{Failure, Outcome, Run};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_agent_base::paths::Paths;
 use yard_agent_sys::wall_ms;
@@ -57,7 +57,7 @@ impl Default for Options {
 pub(crate) struct DesiredSetup {
     /// The cluster's incarnation when it was received.
     #[n(0)]
-    pub(crate) life: u32,
+    pub(crate) incarnation: u32,
     /// The revision and hash of the setup.
     #[n(1)]
     pub(crate) id: SetupId,
@@ -75,7 +75,7 @@ impl DesiredSetup {
     ///
     /// # Errors
     /// If the update names a new setup, but lacks its script.
-    pub(crate) fn after(
+    pub(crate) fn updated(
         &self,
         incarnation: Incarnation,
         id: SetupId,
@@ -83,7 +83,7 @@ impl DesiredSetup {
         pool: String,
     ) -> Result<Option<DesiredSetup>, &'static str> {
         let incarnation = incarnation.0;
-        if (incarnation, id.revision) < (self.life, self.id.revision) {
+        if (incarnation, id.revision) < (self.incarnation, self.id.revision) {
             return Ok(None);
         }
         let setup = match setup {
@@ -92,14 +92,14 @@ impl DesiredSetup {
             None => return Err("the setup script is missing"),
             setup => setup,
         };
-        Ok(Some(DesiredSetup { life: incarnation, id, setup, pool }))
+        Ok(Some(DesiredSetup { incarnation, id, setup, pool }))
     }
 }
 
 /// The desired setup, and whether a coordinator has confirmed it since the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SetupRequest {
-    pub(crate) wanted: DesiredSetup,
+    pub(crate) desired: DesiredSetup,
     pub(crate) is_confirmed: bool,
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct Done {
 pub(crate) struct SetupFile {
     /// The last desired setup that was received.
     #[n(0)]
-    pub(crate) wanted: DesiredSetup,
+    pub(crate) desired: DesiredSetup,
     /// The last success.
     #[n(1)]
     pub(crate) done: Option<Done>,
@@ -174,7 +174,7 @@ pub(crate) struct SetupContext {
     pub(crate) options: Options,
     pub(crate) node: String,
     pub(crate) paths: Paths,
-    pub(crate) cgroups: Support,
+    pub(crate) cgroups: CgroupSupport,
     pub(crate) boot: BootId,
 }
 
@@ -185,11 +185,11 @@ pub(crate) struct Runner {
     pub(crate) node_files: NodeFiles,
     pub(crate) file: SetupFile,
     /// Receives the desired setup.
-    pub(crate) heard: watch::Receiver<SetupRequest>,
+    pub(crate) request_rx: watch::Receiver<SetupRequest>,
     /// The number of the last health check that was requested. A new one retries a failed setup.
-    pub(crate) asked: watch::Receiver<u32>,
+    pub(crate) check_rx: watch::Receiver<u32>,
     /// Publishes the status.
-    pub(crate) told: watch::Sender<SetupStatus>,
+    pub(crate) status_tx: watch::Sender<SetupStatus>,
 }
 
 /// The retry schedule after failures, with exponential backoff.
@@ -228,14 +228,14 @@ impl Runner {
             let is_exhausted = is_due && self.file.reboots > SETUP_REBOOTS_MAX;
             let retry_at = retry.at.filter(|_| is_due && !is_exhausted);
             if is_exhausted {
-                let id = self.file.wanted.id;
+                let id = self.file.desired.id;
                 let failure = too_many_reboots();
                 if !self.has_failed(id) {
                     tracing::warn!(%id, how = failure.how, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
             } else if is_due && self.context.options.allowed && retry_at.is_none() {
-                self.asked.mark_unchanged();
+                self.check_rx.mark_unchanged();
                 match self.run_once(&stop).await? {
                     Outcome::Done => retry = Retry::default(),
                     Outcome::Failed(_) => retry = retry.after_failure(),
@@ -246,7 +246,7 @@ impl Runner {
             }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                changed = self.heard.changed() => {
+                changed = self.request_rx.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -254,7 +254,7 @@ impl Runner {
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
                     retry.at = None;
                 }
-                changed = self.asked.changed(), if retry_at.is_some() || is_exhausted => {
+                changed = self.check_rx.changed(), if retry_at.is_some() || is_exhausted => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -279,23 +279,23 @@ impl Runner {
     /// Stores the latest request, and publishes any status that needs no run. Returns whether the
     /// desired setup has changed.
     async fn apply_request(&mut self) -> Result<bool, Fatal> {
-        let request = self.heard.borrow_and_update().clone();
-        let is_new = request.wanted.id != self.file.wanted.id;
+        let request = self.request_rx.borrow_and_update().clone();
+        let is_new = request.desired.id != self.file.desired.id;
         if is_new {
             self.file.unfinished_in = None;
             self.file.reboots = 0;
         }
-        if request.wanted != self.file.wanted {
-            self.file.wanted = request.wanted;
+        if request.desired != self.file.desired {
+            self.file.desired = request.desired;
             self.save().await?;
         }
         if !request.is_confirmed {
             return Ok(is_new);
         }
-        if !self.file.wanted.id.is_some() {
-            self.told.send_replace(SetupStatus::default());
+        if !self.file.desired.id.is_some() {
+            self.status_tx.send_replace(SetupStatus::default());
         } else if self.is_done() {
-            self.told.send_replace(self.file.initial_status(self.context.boot));
+            self.status_tx.send_replace(self.file.initial_status(self.context.boot));
         } else if !self.context.options.allowed {
             let why = "the node's agent.toml does not allow setups".to_string();
             self.publish(SetupStage::Refused, Some(why));
@@ -305,17 +305,17 @@ impl Runner {
 
     fn is_done(&self) -> bool {
         let done = self.file.done.filter(|done| done.boot == self.context.boot);
-        done.is_some_and(|done| done.id == self.file.wanted.id)
+        done.is_some_and(|done| done.id == self.file.desired.id)
     }
 
     fn is_due(&self) -> bool {
-        let is_desired = self.file.wanted.id.is_some() && self.heard.borrow().is_confirmed;
+        let is_desired = self.file.desired.id.is_some() && self.request_rx.borrow().is_confirmed;
         is_desired && !self.is_done()
     }
 
     /// Runs the script once, and records and reports the outcome.
     async fn run_once(&mut self, stop: &CancellationToken) -> Result<Outcome, Fatal> {
-        let DesiredSetup { id, setup: Some(setup), pool, .. } = self.file.wanted.clone() else {
+        let DesiredSetup { id, setup: Some(setup), pool, .. } = self.file.desired.clone() else {
             return Ok(Outcome::Interrupted);
         };
         self.file.runs = self.file.runs.wrapping_add(1).max(1);
@@ -330,7 +330,7 @@ impl Runner {
         tracing::info!(%id, run = number, "pool setup started");
         let run = Run { context: &self.context, number, setup: &setup, pool: &pool };
         let started = SystemTime::now();
-        let outcome = run.finish(interrupted(self.heard.clone(), id, stop)).await;
+        let outcome = run.finish(interrupted(self.request_rx.clone(), id, stop)).await;
         let outcome = self.follow_reboot(outcome, started, stop).await;
         self.file.is_running = false;
         if outcome != Outcome::Interrupted {
@@ -344,7 +344,7 @@ impl Runner {
         match &outcome {
             Outcome::Done => {
                 tracing::info!(%id, run = number, "pool setup succeeded");
-                self.told.send_replace(self.file.initial_status(self.context.boot));
+                self.status_tx.send_replace(self.file.initial_status(self.context.boot));
             }
             Outcome::Failed(failure) => {
                 let how = failure.how.as_str();
@@ -382,18 +382,18 @@ impl Runner {
                 return Outcome::Failed(Failure::of(how));
             }
         }
-        let id = self.file.wanted.id;
+        let id = self.file.desired.id;
         tracing::info!(%id, "pool setup is rebooting the node");
         self.publish(SetupStage::Running, Some(format!("{id} is rebooting the node")));
         let wait = Duration::from_millis(SETUP_REBOOT_MS);
-        match timeout(wait, interrupted(self.heard.clone(), id, stop)).await {
+        match timeout(wait, interrupted(self.request_rx.clone(), id, stop)).await {
             Ok(()) => Outcome::Interrupted,
             Err(_) => Outcome::Failed(Failure::of("a reboot that did not happen")),
         }
     }
 
     fn has_failed(&self, id: SetupId) -> bool {
-        let report = self.told.borrow().report;
+        let report = self.status_tx.borrow().report;
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
 
@@ -402,7 +402,7 @@ impl Runner {
     fn report_failure(&self, id: SetupId, failure: &Failure) {
         let prefix = format!("{id} failed with {}", failure.how);
         let is_reported =
-            self.told.borrow().why.as_ref().is_some_and(|why| why.starts_with(&prefix));
+            self.status_tx.borrow().why.as_ref().is_some_and(|why| why.starts_with(&prefix));
         if self.has_failed(id) && is_reported {
             return;
         }
@@ -414,8 +414,8 @@ impl Runner {
     }
 
     fn publish(&self, stage: SetupStage, why: Option<String>) {
-        let id = self.file.wanted.id;
-        self.told.send_if_modified(|status| {
+        let id = self.file.desired.id;
+        self.status_tx.send_if_modified(|status| {
             let is_same_stage =
                 status.report.is_some_and(|report| (report.id, report.stage) == (id, stage));
             if is_same_stage && status.why == why {
@@ -444,7 +444,7 @@ async fn interrupted(
     stop: &CancellationToken,
 ) {
     tokio::select! {
-        _ = requests.wait_for(|request| request.wanted.id != id) => {}
+        _ = requests.wait_for(|request| request.desired.id != id) => {}
         () = stop.cancelled() => {}
     }
 }

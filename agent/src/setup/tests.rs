@@ -52,7 +52,7 @@ impl TestNode {
             options: self.options.clone(),
             node: "n1".into(),
             paths: Paths::new(self.path("agent")),
-            cgroups: Support::none(),
+            cgroups: CgroupSupport::none(),
             boot: BootId::from_u128(self.boot),
         }
     }
@@ -62,7 +62,7 @@ impl TestNode {
         let node_files = self.node_files();
         let context = self.context();
         let file = SetupFile::load(&node_files).unwrap();
-        let request = SetupRequest { wanted: file.wanted.clone(), is_confirmed: false };
+        let request = SetupRequest { desired: file.desired.clone(), is_confirmed: false };
         self.request_tx.send_replace(request);
         let status_tx = watch::Sender::new(file.initial_status(context.boot));
         let status_rx = status_tx.subscribe();
@@ -70,9 +70,9 @@ impl TestNode {
             context,
             node_files,
             file,
-            heard: self.request_tx.subscribe(),
-            asked: self.check_tx.subscribe(),
-            told: status_tx,
+            request_rx: self.request_tx.subscribe(),
+            check_rx: self.check_tx.subscribe(),
+            status_tx,
         };
         let stop = CancellationToken::new();
         let task = tokio::spawn(runner.run(stop.clone()));
@@ -95,8 +95,8 @@ impl TestNode {
         let setup = Some(setup).filter(|_| !script.is_empty());
         let before = SetupId { revision: revision - 1, hash: 1 };
         let id = before.next(setup.as_ref());
-        let wanted = DesiredSetup { life: 1, id, setup, pool: "gpu".into() };
-        self.request_tx.send_replace(SetupRequest { wanted, is_confirmed: true });
+        let desired = DesiredSetup { incarnation: 1, id, setup, pool: "gpu".into() };
+        self.request_tx.send_replace(SetupRequest { desired, is_confirmed: true });
     }
 
     /// Waits until the reported status matches.
@@ -156,8 +156,8 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     // A restarted agent reports the success, and does not run the script again.
     node.start_agent();
     node.wait_for_stage(1, SetupStage::Done).await;
-    let stored = SetupFile::load(&node.node_files()).unwrap().wanted;
-    node.request_tx.send_replace(SetupRequest { wanted: stored.clone(), is_confirmed: true });
+    let stored = SetupFile::load(&node.node_files()).unwrap().desired;
+    node.request_tx.send_replace(SetupRequest { desired: stored.clone(), is_confirmed: true });
     node.set_setup(2, &format!("{count}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.log().as_str(), node.line_count("count")), ("two\n", 2));
@@ -352,14 +352,15 @@ async fn a_node_may_refuse_setups() {
 fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
     let setup = || Setup { command: "true".into(), variables: Vec::new(), timeout_ms: SETUP_MS };
     let id = |revision| SetupId { revision, hash: 7 };
-    let current = DesiredSetup { life: 2, id: id(5), setup: Some(setup()), pool: "a".into() };
-    let after = |life, id, setup| current.after(Incarnation(life), id, setup, "b".into());
+    let current =
+        DesiredSetup { incarnation: 2, id: id(5), setup: Some(setup()), pool: "a".into() };
+    let after = |life, id, setup| current.updated(Incarnation(life), id, setup, "b".into());
     assert_eq!(after(2, id(4), Some(setup())).unwrap(), None, "from a former leader");
     let same = after(2, id(5), None).unwrap().unwrap();
     assert_eq!((same.setup, same.pool.as_str()), (Some(setup()), "b"));
     assert!(after(2, id(6), None).is_err(), "the script is missing");
     let restored = after(3, id(4), Some(setup())).unwrap().unwrap();
-    assert_eq!((restored.life, restored.id), (3, id(4)));
+    assert_eq!((restored.incarnation, restored.id), (3, id(4)));
     let none = after(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
     assert_eq!(none.setup, None);
 }

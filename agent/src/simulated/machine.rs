@@ -127,7 +127,7 @@ impl Machine {
             usage: Default::default(),
             rates: Some(Rates::default()),
             gpu: Some(GpuUse { busy_percent: Some(90), ..GpuUse::default() }),
-            silent_ms: 0,
+            idle_ms: 0,
             ranks: Vec::new(),
         };
         self.shims.entry(assignment.id).or_insert(Shim {

@@ -9,7 +9,7 @@ mod stream;
 
 use crate::cluster::roster::Rosters;
 use crate::cluster::{Cluster, link};
-use crate::session::lease::{LeaseRenewer, times_of};
+use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics::{sample_delay, system::SystemSeries, upload::Uploader};
 use crate::session::{certificate, control};
 use machine::Machine;
@@ -77,7 +77,7 @@ impl SimulatedAgent {
             let attempt = async {
                 let (channel, pinned) = first_contact(address, token.fingerprint).await?;
                 Ok::<_, Error>((
-                    link::bounded(channel).join(request.clone()).await?.into_inner(),
+                    link::client_with_limits(channel).join(request.clone()).await?.into_inner(),
                     pinned,
                 ))
             };
@@ -87,7 +87,8 @@ impl SimulatedAgent {
             }
         };
         let trust = pinned.learned().ok_or("the coordinator presented no authority")?;
-        let identity = certificate::complete(key, &joined.certificate.unwrap_or_default(), &trust)?;
+        let identity =
+            certificate::build_identity(key, &joined.certificate.unwrap_or_default(), &trust)?;
         let rosters = Rosters::load(NodeFiles::create(directory)?, Vec::new())?;
         rosters.learn(&joined.members.unwrap_or_default()).await?;
         let cluster =
@@ -95,7 +96,7 @@ impl SimulatedAgent {
         let holder = LeaseHolder::new(
             NodeId(joined.node_id),
             LeaseId(joined.lease_id),
-            times_of(joined.lease_ms),
+            lease_times(joined.lease_ms),
         );
         Ok(SimulatedAgent { cluster, holder, inventory })
     }
@@ -122,7 +123,7 @@ impl SimulatedAgent {
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(renewer.run(CancellationToken::new()));
         tasks.spawn(upload_samples(cluster.clone(), running));
-        format!("{:?}", control::keep(&cluster, &mut node).await).into()
+        format!("{:?}", control::maintain_stream(&cluster, &mut node).await).into()
     }
 }
 

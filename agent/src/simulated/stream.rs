@@ -4,7 +4,7 @@ use super::machine::Machine;
 use crate::cluster::{Cluster, link::Route};
 use crate::limits::{REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::session::control::StreamHandler;
-use crate::session::stream::{self, FACTS, SILENT_INTERVALS, StreamError};
+use crate::session::stream::{self, FACTS_INTERVAL, StreamError, TIMEOUT_INTERVALS};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -87,12 +87,12 @@ impl Node<'_> {
                 }
                 Ok(()) = heartbeats.changed() => {
                     let pinged = Instant::now();
-                    if pinged > received + SILENT_INTERVALS * interval {
-                        return Err(StreamError::Silent);
+                    if pinged > received + TIMEOUT_INTERVALS * interval {
+                        return Err(StreamError::TimedOut);
                     }
                     stream.send(Out::Ping(self.ping(stream.sent)?)).await?;
                     if pinged >= facts_due {
-                        facts_due = pinged + FACTS;
+                        facts_due = pinged + FACTS_INTERVAL;
                         let facts = Some(self.machine.facts());
                         stream.send(Out::Facts(internal::Facts { facts })).await?;
                     }

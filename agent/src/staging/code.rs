@@ -3,16 +3,16 @@
 
 use super::{Context, Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
+use crate::code_cache::part::Part;
 use crate::driver::PreflightFailure;
 use crate::peers::{self, FetchError};
-use crate::trees::part::Part;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
-use yard_agent_base::shim_dir::STREAM;
+use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, MemberId};
 use yard_core::launch::LaunchSpec;
@@ -59,7 +59,7 @@ impl Stage for Code {
         Box::pin(async move {
             let Some(code) = &staged.launch.code else { return Ok(()) };
             let job = staged.orders.assignment.job;
-            let destination = staged.shim_path.join(STREAM);
+            let destination = staged.shim_path.join(CODE_BUNDLE);
             provide_code(&staged.context, job, code.tree, &destination).await.map_err(|failure| {
                 let (step, why) = match failure {
                     Failure::Lost(why) => (PrepareStep::CodeLost, why),
@@ -171,7 +171,8 @@ impl Download<'_> {
         address: &str,
     ) -> Result<(TreePiece, Streaming<TreePiece>), Failure> {
         let relay = self.context.cluster.relay_for(address);
-        let client = link::client_by(relay.as_deref(), member, address, &self.context.cluster.tls);
+        let client =
+            link::client_for_member(relay.as_deref(), member, address, &self.context.cluster.tls);
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
             job_id: self.job.0,
@@ -199,7 +200,7 @@ impl Download<'_> {
         coordinator: &mut Streaming<TreePiece>,
     ) -> Result<(), String> {
         let response = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
-        if let Err(FetchError::Unreached) = response {
+        if let Err(FetchError::Unreachable) = response {
             self.context.trees.avoid_peers();
         }
         let mut pieces = response.map_err(|error| error.to_string())?;

@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use yard_agent_base::output_record::{KeptOutput, Record, Undeclared};
 use yard_agent_base::output_size::is_empty;
 use yard_agent_base::task_files::make_dir;
-use yard_agent_data::outputs::{Notes, PLAN, Plan, collects, has_work, kept};
+use yard_agent_data::outputs::{Notes, PLAN, Plan, has_work, kept_outputs, needs_collection};
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
 
@@ -24,7 +24,7 @@ impl Stage for Collect {
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
-        collects(launch)
+        needs_collection(launch)
     }
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
@@ -56,7 +56,7 @@ async fn collect(staged: &StagedAssignment) {
         let directory = Path::new(&plan.destination).join(&plan.undeclared_name);
         let mut notes = run_collector(staged, &plan, &directory).await.unwrap_or_else(|error| {
             let names = plan.outputs.iter().map(|output| &output.name);
-            let names = names.chain(plan.searched.as_ref().map(|_| &plan.undeclared_name));
+            let names = names.chain(plan.search_root.as_ref().map(|_| &plan.undeclared_name));
             names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
         });
         let mut note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
@@ -91,7 +91,7 @@ pub(super) fn new_record(staged: &StagedAssignment) -> Record {
         until_wall_ms: wall_ms().saturating_add(staged.launch.output.keep_ms.min(ENDED_LIFE_MS)),
         assignment: staged.orders.id,
         login: staged.orders.assignment.login.clone(),
-        outputs: kept(&staged.launch).map(output).collect(),
+        outputs: kept_outputs(&staged.launch).map(output).collect(),
         undeclared: None,
     }
 }

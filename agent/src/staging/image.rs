@@ -8,7 +8,7 @@ use yard_agent_base::account::{Account, AccountPolicy, account_of};
 use yard_agent_base::cache::Kind;
 use yard_agent_base::shim_dir::STAGED_IMAGE;
 use yard_agent_images::root::StagedImage;
-use yard_agent_images::{Asker, Blame, Failure, Helper, Login, Parent, Pull};
+use yard_agent_images::{Blame, Failure, Helper, Login, PeerSource, Pull, Requester};
 use yard_agent_shim::launch::Assignment;
 use yard_common::cause::PrepareStep;
 use yard_common::id::FeatureLevel;
@@ -79,9 +79,10 @@ async fn account(staged: &StagedAssignment) -> Result<Account, PreflightFailure>
     let settings = &staged.orders.settings;
     let login = staged.orders.assignment.login.clone();
     let node = settings.node.clone();
-    let roots = settings.root_logins.clone();
+    let root_logins = settings.root_logins.clone();
     let dropped_groups = settings.dropped_groups.clone();
-    let policy = AccountPolicy { node, as_agent: settings.jobs_as_agent, roots, dropped_groups };
+    let policy =
+        AccountPolicy { node, as_agent: settings.jobs_as_agent, root_logins, dropped_groups };
     // The account lookup can block.
     match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
         Ok(account) => {
@@ -124,16 +125,16 @@ async fn pull_image(
         }
     };
     let identity = account.identity.clone();
-    let parent = parent(staged);
+    let peer = parent(staged);
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
     };
     let workspace = uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let login = Box::new(login);
-    let asker = Asker { name, workspace, login, identity, volume, pull: image.pull, parent };
+    let asker = Requester { name, workspace, login, identity, volume, pull: image.pull, peer };
     let claims = staged.shim_path.join(Kind::Images.name());
-    let mut pull = Pull::new(&staged.context.images, reference, asker).of_assignment(id, claims);
+    let mut pull = Pull::new(&staged.context.images, reference, asker).for_assignment(id, claims);
     let digest = digest(staged, image, &mut pull, host.is_none()).await?;
     *is_authorized = true;
     if host.is_some() && kept_digest(image) == Some(digest) {
@@ -168,7 +169,7 @@ async fn digest(
         known => known,
     };
     if let Some(digest) = known.filter(|_| !is_file) {
-        image.digest.into_iter().for_each(|earlier| pull.keep_to(earlier));
+        image.digest.into_iter().for_each(|earlier| pull.pin_digest(earlier));
         return Ok(digest);
     }
     let resolved = match kept_digest(image) {
@@ -202,8 +203,9 @@ async fn pin(
         async move { client.pin_image(request).await }
     };
     for _ in 0..PIN_WAITS {
-        let response =
-            link::ask_quickly(&staged.context.cluster, &call).await.map_err(Failure::of_node)?;
+        let response = link::call_on_control_connection(&staged.context.cluster, &call)
+            .await
+            .map_err(Failure::of_node)?;
         if !response.is_awaited {
             return Ok(<[u8; 32]>::try_from(&*response.digest).ok().map(Digest));
         }
@@ -214,8 +216,8 @@ async fn pin(
 /// The name of the credentials in the node's records. It is stable across password changes.
 fn login_name(login: Option<&ImageLogin>, assignment: &Assignment, account: &Account) -> String {
     match login {
-        None => Pull::OF_ALL[0].into(),
-        Some(ImageLogin::Cluster) => Pull::OF_ALL[1].into(),
+        None => Pull::SHARED_LOGIN_NAMES[0].into(),
+        Some(ImageLogin::Cluster) => Pull::SHARED_LOGIN_NAMES[1].into(),
         Some(ImageLogin::Secret(name)) => format!("secret {}/{name}", assignment.workspace),
         Some(ImageLogin::DockerConfig) => format!("account {}", account.uid),
     }
@@ -262,7 +264,7 @@ async fn login(
 
 /// The node from which this one downloads layers. A gang's nodes form a binary tree ordered by node
 /// id, not by rank, so no two nodes wait for each other even if they share several gangs.
-fn parent(staged: &StagedAssignment) -> Option<Parent> {
+fn parent(staged: &StagedAssignment) -> Option<PeerSource> {
     let assignment = &staged.orders.assignment;
     let own_id = assignment.node()?.node?;
     let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.port > 0).collect();

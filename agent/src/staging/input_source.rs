@@ -89,7 +89,8 @@ impl<'a> Coordinators<'a> {
         let member = members.get(self.index.get() % members.len().max(1));
         let (id, address) = member.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
         let relay = self.context.cluster.relay_for(address);
-        let client = link::client_by(relay.as_deref(), *id, address, &self.context.cluster.tls);
+        let client =
+            link::client_for_member(relay.as_deref(), *id, address, &self.context.cluster.tls);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(self.client.borrow_mut().insert(client).clone())
     }

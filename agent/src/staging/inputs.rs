@@ -201,8 +201,9 @@ impl Source<'_> {
             }
             entry => entry?,
         };
-        let free =
-            destination.parent().map(|parent| disk::free_beyond(parent, DISK_RESERVE_PERCENT));
+        let free = destination
+            .parent()
+            .map(|parent| disk::free_above_reserve(parent, DISK_RESERVE_PERCENT));
         let options = Options { for_job: true, bytes_max: free };
         if entry.kind != Kind::Directory {
             let mut destination = destination.to_path_buf();

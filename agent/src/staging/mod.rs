@@ -23,9 +23,9 @@ pub(crate) use run::run;
 
 use crate::accounts::Accounts;
 use crate::cluster::Cluster;
+use crate::code_cache::CodeCache;
 use crate::driver::{self, PreflightFailure};
 use crate::file_server::FileServer;
-use crate::trees::Trees;
 use crate::volume_health::Volumes;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -73,7 +73,7 @@ pub(crate) struct Context {
     pub(crate) program: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
-    pub(crate) trees: Arc<Trees>,
+    pub(crate) trees: Arc<CodeCache>,
     /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
     /// The groups that jobs do not get.

@@ -11,8 +11,8 @@ use yard_agent_base::paths::tag;
 use yard_agent_base::secret_files::Values;
 use yard_agent_images::OnVolume;
 use yard_agent_volumes::mounts::{
-    BINDS, Bind, Binds, Failure, GROUP, MountRequest, Order, ROOT, Source, Task, client_errors,
-    flush, key, kind_of, let_go, limitation, pending_files,
+    BINDS, Bind, Binds, CLIENT_CGROUP, Failure, HelperRequest, MountRequest, Operation, ROOT,
+    Source, client_errors, flush, kind_of, limitation, mount_key, pending_files, release,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
@@ -61,8 +61,8 @@ impl Stage for Mounts {
                 Values(Vec::new())
             };
             let result = mount_volumes(staged, secrets).await;
-            result.map_err(|Failure { why, is_of_job }| {
-                let step = if is_of_job { PrepareStep::Setup } else { PrepareStep::Mount };
+            result.map_err(|Failure { why, is_job_fault }| {
+                let step = if is_job_fault { PrepareStep::Setup } else { PrepareStep::Mount };
                 PreflightFailure { step, why }
             })
         })
@@ -115,10 +115,10 @@ impl Stage for Mounts {
             // Without the record of binds, nothing was mounted.
             let Some(binds) = read_binds(&staged.shim_path) else { return };
             let user = tag(staged.orders.id);
-            for bind in binds.all.iter().rev() {
+            for bind in binds.mounts.iter().rev() {
                 if let Source::Volume(directory) = &bind.source {
-                    let is_silent = staged.context.volumes.is_silent(directory);
-                    let_go(&staged.context.program, directory, &user, is_silent).await;
+                    let is_silent = staged.context.volumes.is_unresponsive(directory);
+                    release(&staged.context.program, directory, &user, is_silent).await;
                 }
             }
         })
@@ -149,7 +149,7 @@ fn lost_files(directory: &str) -> Option<String> {
 
 /// The assignment's binds of volumes that the node mounts, each with its volume's directory.
 fn mounted(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
-    let binds = read_binds(&staged.shim_path).into_iter().flat_map(|binds| binds.all);
+    let binds = read_binds(&staged.shim_path).into_iter().flat_map(|binds| binds.mounts);
     binds.filter_map(|bind| match &bind.source {
         Source::Volume(directory) => {
             let directory = directory.clone();
@@ -188,7 +188,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(),
     let requested: Vec<&str> = requested.map(|mount| mount.path.as_str()).collect();
     let mut volumes = Vec::new();
     let mut binds =
-        Binds { owner, groups, scratch: scratch.to_string_lossy().into(), all: Vec::new() };
+        Binds { owner, groups, scratch: scratch.to_string_lossy().into(), mounts: Vec::new() };
     for spec in &staged.launch.mounts {
         let failed = |why| format!("mounts: {}: {why}", spec.target);
         let (source, order) = source_of(staged, spec, owner, &secrets).map_err(failed)?;
@@ -197,7 +197,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(),
             context.file_server.check(directory, context.paths.root()).await.map_err(failed)?;
         }
         volumes.extend(order.map(|order| (&spec.target, order)));
-        binds.all.push(bind(spec, source, requested.contains(&&*spec.target)));
+        binds.mounts.push(bind(spec, source, requested.contains(&&*spec.target)));
     }
     // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
@@ -219,9 +219,9 @@ fn source_of(
     spec: &MountSpec,
     owner: (u32, u32),
     secrets: &Values,
-) -> Result<(Source, Option<Order>), String> {
+) -> Result<(Source, Option<HelperRequest>), String> {
     let kind = kind_of(&spec.kind)?;
-    if !kind.is_of_node() {
+    if !kind.is_node_wide() {
         let size = spec.options.iter().find(|(name, _)| **name == *"size");
         let source = match kind.name {
             "tmpfs" => Source::Memory(size.map(|(_, value)| value.to_string())),
@@ -230,23 +230,23 @@ fn source_of(
         return Ok((source, None));
     }
     let credentials = credentials(spec, secrets)?;
-    let exclusive_owner = kind.is_of_user.then_some(owner);
-    let exclusive_assignment = kind.uploads_late(spec).then(|| tag(staged.orders.id));
-    let key = key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
+    let exclusive_owner = kind.is_per_user.then_some(owner);
+    let exclusive_assignment = kind.is_write_back(spec).then(|| tag(staged.orders.id));
+    let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
     let paths = &staged.context.paths;
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = staged.orders.settings.volume_programs.iter();
     let program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let program = program.map(|(_, path)| path.clone());
-    let groups = staged.orders.settings.cgroups().group(GROUP, &GroupLimits::default());
-    let groups = groups.map_err(|error| error.to_string())?;
-    let groups = groups.v2().into_iter().chain(groups.v1());
-    let groups = groups.map(|path| path.to_string_lossy().into_owned()).collect();
+    let cgroups = staged.orders.settings.cgroups().group(CLIENT_CGROUP, &GroupLimits::default());
+    let cgroups = cgroups.map_err(|error| error.to_string())?;
+    let cgroups = cgroups.v2().into_iter().chain(cgroups.v1());
+    let cgroups = cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let request = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
-    let task = Task::Mount(Box::new(request));
-    let order = Order { directory: directory.clone(), user: tag(staged.orders.id), task };
+    let request = MountRequest { spec, owner, credentials, cgroups, cache, program, proxy: None };
+    let task = Operation::Mount(Box::new(request));
+    let order = HelperRequest { directory: directory.clone(), user: tag(staged.orders.id), task };
     Ok((Source::Volume(directory), Some(order)))
 }
 
@@ -270,7 +270,7 @@ fn bind(spec: &MountSpec, source: Source, is_required: bool) -> Bind {
 
 /// The volume that holds `path`, as the job sees it; `None` if no mount covers it, or a tmpfs does.
 pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<OnVolume> {
-    let mut binds = read_binds(&staged.shim_path)?.all.into_iter();
+    let mut binds = read_binds(&staged.shim_path)?.mounts.into_iter();
     let Bind { source, sub, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let sub = sub.as_deref().unwrap_or(".");

@@ -27,7 +27,7 @@ use tonic::{Code, Status};
 use yard_agent_base::account::helper_argument;
 use yard_agent_base::output_record::{KeptOutput, Record};
 use yard_agent_base::output_size::{DirectorySize, size_of};
-use yard_agent_data::outputs::kept;
+use yard_agent_data::outputs::kept_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::log_replica_members;
 use yard_core::launch::LaunchSpec;
@@ -62,7 +62,7 @@ impl Stage for Outputs {
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
-        kept(launch).next().is_some()
+        kept_outputs(launch).next().is_some()
     }
 
     /// The caller drops this future at the save deadline.
@@ -221,7 +221,7 @@ async fn send(
     archive: &Arc<File>,
 ) -> Result<(), Status> {
     let relay = context.cluster.relay_for(address);
-    let client = link::client_by(relay.as_deref(), member, address, &context.cluster.tls);
+    let client = link::client_for_member(relay.as_deref(), member, address, &context.cluster.tls);
     let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
     let archive = Arc::clone(archive);
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);

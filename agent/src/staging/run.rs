@@ -73,7 +73,7 @@ impl Runner {
     fn start_order(&mut self, order: StageOrder) {
         let context = self.context.clone();
         match order {
-            StageOrder::Bring(id) => {
+            StageOrder::Fetch(id) => {
                 let cancel = CancellationToken::new();
                 let (done_tx, done_rx) = oneshot::channel();
                 self.fetching.insert(id, (cancel.clone(), done_rx));
@@ -83,7 +83,7 @@ impl Runner {
                         () = cancel.cancelled() => {}
                         outcome = fetch(&context, id) => {
                             // An error means that the driver has stopped.
-                            let _ = context.driver.brought(id, outcome).await;
+                            let _ = context.driver.fetched(id, outcome).await;
                         }
                     }
                 });
@@ -101,7 +101,7 @@ impl Runner {
                     let _ = context.driver.saved(id, lost).await;
                 });
             }
-            StageOrder::LetGo(id) => {
+            StageOrder::Release(id) => {
                 self.saving.remove(&id);
                 let fetching = self.fetching.remove(&id);
                 self.tasks.spawn(async move {
@@ -111,7 +111,7 @@ impl Runner {
                         let _ = done_rx.await;
                     }
                     release(&context, id).await;
-                    let _ = context.driver.let_go(id).await;
+                    let _ = context.driver.stages_released(id).await;
                 });
             }
         }
@@ -131,7 +131,7 @@ async fn fetch(context: &Arc<Context>, id: AssignmentId) -> Result<(), Preflight
         match timeout(SLOW_STAGE, &mut pending).await {
             Ok(outcome) => outcome?,
             Err(_) => {
-                let _ = context.driver.brings(id, stage.name(), since_ms).await;
+                let _ = context.driver.stage_slow(id, stage.name(), since_ms).await;
                 pending.await?;
             }
         }
@@ -185,7 +185,7 @@ fn load_assignment(
 ) -> Result<StagedAssignment, PreflightFailure> {
     let shim_path = context.paths.shim(id);
     let loaded =
-        read_orders(&shim_path).and_then(|orders| Ok((orders.assignment.launch()?, orders)));
+        read_orders(&shim_path).and_then(|orders| Ok((orders.assignment.launch_spec()?, orders)));
     let (launch, orders) =
         loaded.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })?;
     Ok(StagedAssignment { orders, launch, shim_path, context: context.clone() })

@@ -6,7 +6,7 @@
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
 use crate::driver::PreflightFailure;
-use yard_agent_base::secret_files::{self, LACKS, Place, Value, Values};
+use yard_agent_base::secret_files::{self, NO_TMPFS_MESSAGE, SecretDirectory, Value, Values};
 use yard_common::cause::PrepareStep;
 use yard_core::feature;
 use yard_core::launch::LaunchSpec;
@@ -45,8 +45,8 @@ impl Stage for Secrets {
 
 async fn store_secrets(staged: &StagedAssignment) -> Result<(), PreflightFailure> {
     let failed = |why: String| PreflightFailure { step: PrepareStep::Secret, why };
-    let place = Place::of(staged.context.paths.root(), staged.orders.id);
-    let place = place.ok_or_else(|| failed(LACKS.into()))?;
+    let place = SecretDirectory::of(staged.context.paths.root(), staged.orders.id);
+    let place = place.ok_or_else(|| failed(NO_TMPFS_MESSAGE.into()))?;
     let mut values = fetch_all(staged, PrepareStep::Secret).await?;
     // The job must not see the credentials of its volumes or its image.
     let wanted = &staged.launch.secrets;
@@ -66,7 +66,7 @@ pub(super) async fn fetch_all(
     let request = SecretsRequest { allocation_id, group, volumes_only: false };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     let response =
-        link::ask_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
+        link::call_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
             // Below this feature level, an older agent may have to read this attempt's record.
             let is_step_supported = staged.orders.assignment.level >= feature::OPERATIONS;
             let is_key_lost = is_step_supported && status.code() == tonic::Code::DataLoss;

@@ -55,5 +55,5 @@ async fn fetch(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> 
     let group = id.group.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: true };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
-    link::ask_quickly(cluster, call).await.ok().map(|response| response.secrets)
+    link::call_on_control_connection(cluster, call).await.ok().map(|response| response.secrets)
 }

@@ -11,5 +11,5 @@ mod server;
 mod watcher;
 
 pub(crate) use notices::{JobLog, describe_error};
-pub(crate) use report::{VolumeStatus, away, with_away};
+pub(crate) use report::{VolumeStatus, conditions, with_unavailable_volumes};
 pub(crate) use watcher::{Context, Volumes, Watcher};

@@ -137,7 +137,9 @@ impl JobLog {
     pub(crate) fn tail_contains(&self, text: &str) -> bool {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK);
-        let Ok(file) = yard_agent_sys::open_given(&self.path, &options) else { return false };
+        let Ok(file) = yard_agent_sys::open_as_root_or_owner(&self.path, &options) else {
+            return false;
+        };
         let length = file.metadata().map_or(0, |metadata| metadata.len());
         let mut tail = [0; TAIL_BYTES];
         let read = file.read_at(&mut tail, length.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);

@@ -3,7 +3,8 @@
 
 use super::server::Server;
 use crate::limits::{
-    CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNT_USES_BYTES_MAX, MOUNTS_TOLD_MAX, VOLUMES_AWAY_MAX,
+    CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNT_USES_BYTES_MAX, MOUNTS_REPORTED_MAX,
+    VOLUMES_UNREACHABLE_MAX,
 };
 use yard_common::condition::ConditionKind;
 use yard_core::agent::AssignmentId;
@@ -60,7 +61,7 @@ pub(super) fn facts(
 /// Cuts the report to its size limits, and drops healthy volumes and their uses first.
 pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
     volumes.sort_by_key(|volume| volume.facts.problem.is_empty());
-    volumes.truncate(MOUNTS_TOLD_MAX);
+    volumes.truncate(MOUNTS_REPORTED_MAX);
     let mut bytes_left = MOUNT_USES_BYTES_MAX;
     for volume in volumes {
         volume.facts.uses.retain(|mount_use| {
@@ -83,7 +84,7 @@ fn unavailable_reason(volume: &VolumeStatus) -> String {
 
 /// Returns a health condition for each volume with a problem. All users can read conditions, so
 /// they omit the volume's source.
-pub(crate) fn away(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
+pub(crate) fn conditions(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
     let failed = volumes.iter().filter(|volume| !volume.facts.problem.is_empty());
     failed.map(move |volume| v1::HealthCondition {
@@ -96,7 +97,7 @@ pub(crate) fn away(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthC
 }
 
 /// Adds a missing capability for each volume whose unresponsive server blocks jobs.
-pub(crate) fn with_away(
+pub(crate) fn with_unavailable_volumes(
     capabilities: Option<Box<[Capability]>>,
     volumes: &[VolumeStatus],
 ) -> Option<Box<[Capability]>> {
@@ -111,7 +112,8 @@ pub(crate) fn with_away(
     // A volume is mounted once per user account.
     lacks.dedup_by(|a, b| a.name == b.name);
     // Coordinators reject the whole report if it exceeds the limit.
-    lacks.truncate(VOLUMES_AWAY_MAX.min(CAPABILITIES_MAX.saturating_sub(capabilities.len())));
+    lacks
+        .truncate(VOLUMES_UNREACHABLE_MAX.min(CAPABILITIES_MAX.saturating_sub(capabilities.len())));
     capabilities.append(&mut lacks);
     capabilities.sort_by(|a, b| a.name.cmp(&b.name));
     Some(capabilities.into())
@@ -177,13 +179,17 @@ mod tests {
     fn an_unresponsive_volume_raises_a_condition_and_removes_a_capability() {
         let healthy = volume_status("nas:/a", 1, false);
         let unresponsive = volume_status("nas:/b", 1, true);
-        assert_eq!(away(std::slice::from_ref(&healthy)).count(), 0);
-        assert_eq!(with_away(agent_capabilities(1), &[healthy]), agent_capabilities(1));
-        let conditions: Vec<_> = away(std::slice::from_ref(&unresponsive)).collect();
+        assert_eq!(conditions(std::slice::from_ref(&healthy)).count(), 0);
+        assert_eq!(
+            with_unavailable_volumes(agent_capabilities(1), &[healthy]),
+            agent_capabilities(1)
+        );
+        let conditions: Vec<_> = conditions(std::slice::from_ref(&unresponsive)).collect();
         assert_eq!(conditions[0].why, "a volume of kind nfs does not answer");
         // The mounts of two accounts count as one volume.
         let reported =
-            with_away(agent_capabilities(1), &[unresponsive.clone(), unresponsive]).unwrap();
+            with_unavailable_volumes(agent_capabilities(1), &[unresponsive.clone(), unresponsive])
+                .unwrap();
         assert_eq!(reported.len(), 2);
         assert_eq!(&*reported[1].name, "volume.nas:/b");
         assert_eq!(reported[1].lacks.as_deref(), Some("nas:/b does not answer"));
@@ -193,7 +199,7 @@ mod tests {
     fn many_hung_volumes_do_not_exceed_the_capability_limit() {
         let unresponsive: Vec<_> =
             (0..20).map(|index| volume_status(&format!("nas:/{index:02}"), 1, true)).collect();
-        let reported = with_away(agent_capabilities(60), &unresponsive).unwrap();
+        let reported = with_unavailable_volumes(agent_capabilities(60), &unresponsive).unwrap();
         assert_eq!((reported.len(), check_capabilities(&reported)), (CAPABILITIES_MAX, Ok(())));
     }
 

@@ -25,8 +25,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, from_tag, tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, Failure, MOUNT_TIMEOUT, Order, PROBE_TIMEOUT, Rotation, SPEC_FILE, Task,
-    UNRESPONSIVE, client_errors, let_go, mount, run_helper_with, table,
+    Capacity, Failure, HelperRequest, MOUNT_TIMEOUT, Operation, PROBE_TIMEOUT, Rotation, SPEC_FILE,
+    UNRESPONSIVE, client_errors, mount, release, run_helper_with, table,
 };
 use yard_agent_volumes::proxy::Proxy;
 use yard_core::agent::AssignmentId;
@@ -58,7 +58,7 @@ const WATCHER_USER: &str = "watcher";
 
 /// The last mount request for a volume. It contains credentials, so it is never written to disk.
 struct LastMount {
-    order: Order,
+    order: HelperRequest,
     since: Instant,
     /// Whether the first mount has succeeded or timed out.
     is_done: bool,
@@ -96,9 +96,9 @@ impl Volumes {
     ///
     /// # Errors
     /// The mount client's error, and how to fix it.
-    pub(crate) async fn mount(&self, program: &Path, order: &Order) -> Result<(), Failure> {
+    pub(crate) async fn mount(&self, program: &Path, order: &HelperRequest) -> Result<(), Failure> {
         let mut order = order.clone();
-        if let Task::Mount(request) = &mut order.task {
+        if let Operation::Mount(request) = &mut order.task {
             request.proxy = Some(self.proxy.clone());
         }
         let since = Instant::now();
@@ -123,7 +123,7 @@ impl Volumes {
     }
 
     /// Whether the server of a volume is unresponsive.
-    pub(crate) fn is_silent(&self, directory: &str) -> bool {
+    pub(crate) fn is_unresponsive(&self, directory: &str) -> bool {
         self.seen
             .borrow()
             .iter()
@@ -213,7 +213,7 @@ impl Watcher {
                 continue;
             }
             // If the driver has stopped, the task that awaits it reports that.
-            let Ok((_, assignments)) = self.context.driver.shares().await else { continue };
+            let Ok((_, assignments)) = self.context.driver.statuses().await else { continue };
             self.abort_mounts_of_killed_jobs(&assignments);
             self.notify_jobs(&assignments);
             self.publish(&assignments);
@@ -238,7 +238,7 @@ impl Watcher {
             last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.timed_out)
         {
             last_mount.timed_out = false;
-            let Task::Mount(request) = &last_mount.order.task else { continue };
+            let Operation::Mount(request) = &last_mount.order.task else { continue };
             let new_volume = || Volume::new(request.spec.clone(), Vec::new());
             let volume = self.volumes.entry(directory.clone()).or_insert_with(new_volume);
             volume.record(ProbeOutcome::NoResponse, last_mount.since);
@@ -396,7 +396,7 @@ impl Watcher {
                 let directory = directory.clone();
                 let user = tag(*id);
                 self.abort_tasks
-                    .spawn(async move { let_go(&program, &directory, &user, true).await });
+                    .spawn(async move { release(&program, &directory, &user, true).await });
             }
         }
     }
@@ -496,7 +496,7 @@ impl Volume {
 /// Whether an assignment is stopping, and its killed processes do not exit. A process that one task
 /// of a chain left behind says nothing about the next task.
 fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
-    assignment.stops && assignment.stuck.is_some()
+    assignment.is_stopping && assignment.stuck.is_some()
 }
 
 /// Whether a killed job's mount may be aborted after the server was unresponsive for this long.
@@ -541,7 +541,8 @@ fn uses_of(directory: &Path) -> Uses {
 
 /// Probes a volume's server, and waits until the probe process exits.
 async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
-    let order = Order { directory: directory.into(), user: String::new(), task: Task::Probe };
+    let order =
+        HelperRequest { directory: directory.into(), user: String::new(), task: Operation::Probe };
     match run_helper_with(program, &order, PROBE_KILL_TIMEOUT, true).await {
         Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
@@ -551,18 +552,18 @@ async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
 }
 
 /// Probes an unused volume by mounting it, and then releases it.
-async fn probe_by_mounting(program: &Path, order: Order) -> ProbeOutcome {
-    let order = Order { user: WATCHER_USER.into(), ..order };
+async fn probe_by_mounting(program: &Path, order: HelperRequest) -> ProbeOutcome {
+    let order = HelperRequest { user: WATCHER_USER.into(), ..order };
     let outcome = match mount(program, &order).await {
         Some(Ok(())) => match probe(program, &order.directory).await {
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
             outcome => outcome,
         },
         // The server responds. The next job gets the error, or succeeds with another secret.
-        Some(Err(failure)) if failure.is_of_job => ProbeOutcome::Responsive(Capacity::default()),
+        Some(Err(failure)) if failure.is_job_fault => ProbeOutcome::Responsive(Capacity::default()),
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
-    let_go(program, &order.directory, WATCHER_USER, outcome == ProbeOutcome::NoResponse).await;
+    release(program, &order.directory, WATCHER_USER, outcome == ProbeOutcome::NoResponse).await;
     outcome
 }
 
@@ -617,15 +618,15 @@ mod tests {
 
     #[test]
     fn only_a_stopping_assignment_loses_its_volume() {
-        let assignment = |stops, stuck: Option<&str>| AssignmentStatus {
+        let assignment = |is_stopping, stuck: Option<&str>| AssignmentStatus {
             id: ID,
             job: JobId(8),
             state: AssignmentState::Running,
             started: 2,
             ended: 1,
             connected: true,
-            stops,
-            silent: false,
+            is_stopping,
+            is_stalled: false,
             stuck: stuck.map(String::from),
             preparing: None,
         };

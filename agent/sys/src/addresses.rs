@@ -63,7 +63,7 @@ fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
 }
 
 /// Blocks these addresses for a v2 cgroup and its descendants. Replaces any earlier blocklist.
-pub fn refuse_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
+pub fn block_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
     for (kind, code) in programs(addresses) {
         let program = (!addresses.is_empty()).then(|| bpf::load(kind, &code)).transpose()?;
         bpf::replace(group, program.as_ref(), kind)?;

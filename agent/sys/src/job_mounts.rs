@@ -4,7 +4,7 @@
 //! replace a file that root reads or executes. It receives the job's namespace as a descriptor, and
 //! enters it only to open or mount the paths that the job names.
 
-use crate::KEPT_FD;
+use crate::EXTRA_FD;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
 use std::io;
@@ -16,8 +16,8 @@ pub struct JobMounts(File);
 impl JobMounts {
     /// Takes the descriptor over, so that programs started from here do not inherit it.
     pub fn take() -> io::Result<JobMounts> {
-        let namespace = File::open(format!("/proc/self/fd/{KEPT_FD}"))?;
-        nix::unistd::close(KEPT_FD)?;
+        let namespace = File::open(format!("/proc/self/fd/{EXTRA_FD}"))?;
+        nix::unistd::close(EXTRA_FD)?;
         Ok(JobMounts(namespace))
     }
 

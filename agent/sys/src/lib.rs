@@ -11,8 +11,8 @@ mod bpf;
 mod command_lines;
 mod cpu_share;
 mod devices;
-mod disguise;
 mod egress;
+mod fs_identity;
 mod job_mounts;
 mod mounts;
 mod nvml;
@@ -20,18 +20,19 @@ mod pmix;
 mod spawn;
 mod start;
 
-pub use addresses::refuse_addresses;
+pub use addresses::block_addresses;
 pub use command_lines::command_lines;
 pub use cpu_share::CpuShare;
 pub use devices::{DeviceRule, can_filter_devices, filter_devices};
-pub use disguise::{Disguise, open_given};
 pub use egress::EgressFilter;
+pub use fs_identity::{FsIdentityGuard, open_as_root_or_owner};
 pub use job_mounts::JobMounts;
 pub use mounts::{make_read_only, map_ids};
 pub use nvml::{gpu_memory_before_510, nvlink_domain};
-pub use pmix::{Answer, Event, PmixError, Server, Space, is_known_pmix};
+pub use pmix::{Event, Namespace, PmixError, Reply, Server, is_known_pmix};
 pub use start::{
-    Entrance, Identity, KEPT_FD, ProcessLimit, Program, SessionKind, StartError, StartStep, start,
+    CgroupHandle, EXTRA_FD, Identity, ProcessLimit, Program, SessionKind, StartError, StartStep,
+    start,
 };
 
 use nix::libc;
@@ -69,11 +70,11 @@ pub enum WaitStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitResult {
     /// The child with this PID has terminated.
-    Ended(i32, WaitStatus),
+    Terminated(i32, WaitStatus),
     /// No child has terminated.
     Running,
     /// There is no such child.
-    Nobody,
+    NoChild,
 }
 
 /// Polls one child, or any child if `pid` is `None`, without blocking. With `reap`, the child is
@@ -93,7 +94,7 @@ pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
     if result != 0 {
         let error = io::Error::last_os_error();
         return match error.raw_os_error() {
-            Some(libc::ECHILD) => Ok(WaitResult::Nobody),
+            Some(libc::ECHILD) => Ok(WaitResult::NoChild),
             Some(libc::EINTR) => Ok(WaitResult::Running),
             _ => Err(error),
         };
@@ -102,8 +103,8 @@ pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
     let (pid, status) = unsafe { (info.si_pid(), info.si_status()) };
     Ok(match (pid, info.si_code) {
         (0, _) => WaitResult::Running,
-        (pid, libc::CLD_EXITED) => WaitResult::Ended(pid, WaitStatus::Exited(status)),
-        (pid, _) => WaitResult::Ended(pid, WaitStatus::Signaled(status)),
+        (pid, libc::CLD_EXITED) => WaitResult::Terminated(pid, WaitStatus::Exited(status)),
+        (pid, _) => WaitResult::Terminated(pid, WaitStatus::Signaled(status)),
     })
 }
 
@@ -127,7 +128,7 @@ pub fn ignore(signal: nix::sys::signal::Signal) -> nix::Result<()> {
 }
 
 /// Makes a descriptor non-blocking, and registers it with the Tokio runtime.
-pub fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
+pub fn register_async(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL)?);
     fcntl(&fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;

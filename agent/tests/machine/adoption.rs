@@ -1,14 +1,14 @@
 //! Killing agents and shims: ranks keep running, exit statuses stay exact, and a task whose status
 //! cannot be known is reported as lost.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, HOST, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set,
     eventually, id, is_alive, need_cgroups, options, output, shim_directory, single_task,
 };
 use std::path::Path;
 use std::process::Command;
 use yard_agent::driver::{Driver, DriverError};
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::shim::record::History;
@@ -189,7 +189,7 @@ fn a_shim_that_dies_leaves_nothing_behind_as_root() {
     for cgroup in [None, Some("none")] {
         let root = Root::new();
         need_cgroups(root.path(), &[]);
-        let name = crate::machine::world::group_name(root.path());
+        let name = crate::machine::harness::group_name(root.path());
         let mut agent = Agent::with_cgroup(root.path(), cgroup.unwrap_or(&name));
         let yaml = "command: 'setsid sleep 1000 & echo $!; sleep 1000'\narray: 0-2";
         let desired = desired_set(1, vec![desired_entry(1, chain(3), DesiredPhase::Run)]);
@@ -239,10 +239,10 @@ fn a_shim_that_died_while_no_agent_ran_is_found() {
 /// `YARD_ASSIGNMENT` mark counts only without cgroups, since any process can set it.
 #[test]
 fn kill_all_finds_processes_that_the_directory_does_not_know_as_root() {
-    let none = Support::none();
+    let none = CgroupSupport::none();
     for (is_grouped, command) in [(true, "exec env -i sleep 1000"), (false, "exec sleep 1000")] {
         let root = Root::new();
-        let name = crate::machine::world::group_name(root.path());
+        let name = crate::machine::harness::group_name(root.path());
         let groups = if is_grouped { need_cgroups(root.path(), &[]) } else { none.clone() };
         let mut agent = Agent::with_cgroup(root.path(), if is_grouped { &name } else { "none" });
         agent.lease(LONG_MS);
@@ -276,7 +276,7 @@ fn kill_all_finds_processes_that_the_directory_does_not_know_as_root() {
 async fn an_unreported_job_reveals_a_restored_directory_as_root() {
     let root = Root::new();
     let cgroups = need_cgroups(root.path(), &[]);
-    let name = crate::machine::world::group_name(root.path());
+    let name = crate::machine::harness::group_name(root.path());
     let mut agent = Agent::with_cgroup(root.path(), &name);
     agent.lease(LONG_MS);
     let detail = assignment("command: sleep 1000");
@@ -295,7 +295,10 @@ async fn an_unreported_job_reveals_a_restored_directory_as_root() {
         handle.shutdown().await
     };
     let result = connect().await;
-    assert!(matches!(result, Err(DriverError::Older { heard: Sequence(0) })), "{result:?}");
+    assert!(
+        matches!(result, Err(DriverError::StaleState { last_received: Sequence(0) })),
+        "{result:?}"
+    );
     yard_agent::kill_all(root.path(), &cgroups).unwrap();
     connect().await.unwrap();
 }
@@ -325,8 +328,8 @@ fn the_shim_record_lists_the_started_processes() {
 #[tokio::test]
 async fn a_directory_has_one_agent() {
     let node = Node::start().await;
-    let cgroups = yard_agent_base::cgroup::Support::none();
-    let options = crate::machine::world::options(node.root.path(), "n2", cgroups);
+    let cgroups = yard_agent_base::cgroup::CgroupSupport::none();
+    let options = crate::machine::harness::options(node.root.path(), "n2", cgroups);
     let second = yard_agent::driver::Driver::start(options).await;
     assert!(matches!(second, Err(yard_agent::driver::DriverError::InUse { .. })), "{second:?}");
 }

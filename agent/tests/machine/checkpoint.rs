@@ -1,6 +1,6 @@
 //! A checkpoint is requested before the time limit expires.
 
-use crate::machine::world::{Node, assignment, desired_entry, id, output};
+use crate::machine::harness::{Node, assignment, desired_entry, id, output};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};

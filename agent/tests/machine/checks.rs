@@ -1,6 +1,8 @@
 //! The checks that the driver requests: before an assignment is prepared, and after one has failed.
 
-use crate::machine::world::{Node, Root, TIMEOUT, desired_entry, id, shim_directory, single_task};
+use crate::machine::harness::{
+    Node, Root, TIMEOUT, desired_entry, id, shim_directory, single_task,
+};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
 use yard_agent::driver::{Check, Checks, Options};
@@ -11,7 +13,8 @@ use yard_core::agent::{AssignmentId, DesiredPhase};
 /// A node that checks every assignment, and the receiver of its check requests.
 async fn node(root: Root) -> (Node, Receiver<Check>) {
     let (queue, checks) = mpsc::channel(16);
-    let change = |options: &mut Options| options.checks = Some(Checks { all: true, queue });
+    let change =
+        |options: &mut Options| options.checks = Some(Checks { checks_all_jobs: true, queue });
     (Node::with(root, "n1", change).await, checks)
 }
 
@@ -22,7 +25,7 @@ async fn next_check(checks: &mut Receiver<Check>) -> Check {
 /// Waits for the request to check an assignment before its start.
 async fn next_check_before_start(checks: &mut Receiver<Check>) -> AssignmentId {
     match next_check(checks).await {
-        Check::Before(request) => request.id,
+        Check::Preflight(request) => request.id,
         other => panic!("{other:?}"),
     }
 }
@@ -41,7 +44,7 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
     handle.shutdown().await.unwrap();
     let (mut new, mut checks) = node(root).await;
     assert_eq!(next_check_before_start(&mut checks).await, id(1));
-    let (_, shares) = new.handle.shares().await.unwrap();
+    let (_, shares) = new.handle.statuses().await.unwrap();
     assert!(shares.iter().all(|share| !share.connected && share.started == 0), "{shares:?}");
     assert!(!shim_directory(new.root.path(), 1).join("record").exists(), "it has no shim yet");
     new.handle.checked(id(1), Ok(())).await.unwrap();
@@ -88,7 +91,7 @@ async fn after_a_failure_the_machine_is_checked_once_and_after_a_stop_it_is_not(
         node.handle.checked(id(job), Ok(())).await.unwrap();
         node.wait_until(|received| received.is_reaped(id(job))).await;
         if job == 2 {
-            assert_eq!(next_check(&mut checks).await, Check::After(id(2)));
+            assert_eq!(next_check(&mut checks).await, Check::AfterFailure(id(2)));
         }
     }
     assert!(checks.try_recv().is_err(), "consecutive failures share one check");

@@ -1,6 +1,6 @@
 //! The forms of a job's command: argument lists, shell lines and script files.
 
-use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
+use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;

@@ -1,6 +1,6 @@
 //! A node's disk: per-job quotas, and the reserve of free space.
 
-use crate::machine::world::{Node, Root, assignment, desired_entry, id, is_alive, single_task};
+use crate::machine::harness::{Node, Root, assignment, desired_entry, id, is_alive, single_task};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
 use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Writer};

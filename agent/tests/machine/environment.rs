@@ -3,7 +3,7 @@
 //!
 //! `UPDATE=1` rewrites the file, so that you can review the diff.
 
-use crate::machine::world::{Node, Root, assignment, desired_entry, id, single_task, variables};
+use crate::machine::harness::{Node, Root, assignment, desired_entry, id, single_task, variables};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

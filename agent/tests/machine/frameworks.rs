@@ -1,7 +1,7 @@
 //! How frameworks are started on the second node of a gang. Fakes of their programs print their
 //! arguments.
 
-use crate::machine::world::{Node, Root, assignment, desired_entry, eventually, id, single_task};
+use crate::machine::harness::{Node, Root, assignment, desired_entry, eventually, id, single_task};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::Options;
 use yard_agent_base::cgroup::GrantedGpu;

@@ -1,6 +1,6 @@
 //! Gangs of several nodes, all on this machine.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Node, Root, assignment, desired_entry, eventually, id, single_task, variables,
 };
 use std::os::unix::fs::PermissionsExt;
@@ -290,5 +290,5 @@ async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
     nodes[0].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     nodes[0].wait_until(|received| received.is_reaped(id(1))).await;
     let pid = nodes[0].output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    eventually("rank 0 is gone", || !crate::machine::world::is_alive(pid));
+    eventually("rank 0 is gone", || !crate::machine::harness::is_alive(pid));
 }

@@ -2,7 +2,7 @@
 //! are hung or stopped.
 
 use crate::machine::adoption::shim_of;
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, Node, ReportLog, Root, TIMEOUT, assignment, desired_entry, desired_set,
     eventually, group_name, id, is_alive, lease, need_cgroups, shim_directory, single_task,
 };
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use tempfile::TempDir;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_shim::shim::record::History;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
@@ -126,7 +126,7 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     let poll_stuck = async {
         loop {
-            let (_, shares) = node.handle.shares().await.unwrap();
+            let (_, shares) = node.handle.statuses().await.unwrap();
             match shares.iter().find_map(|share| share.stuck.clone()) {
                 Some(stuck) => break stuck,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
@@ -275,7 +275,7 @@ fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     let before = format!("{}-before", group_name(root.path()));
     check_cleanup_after_cgroup_change(&root, &before);
     eventually("its groups are removed", || {
-        let groups = Support::detect(&before);
+        let groups = CgroupSupport::detect(&before);
         groups.remove();
         groups.v2.iter().chain(groups.v1.iter().map(|(_, path)| path)).all(|path| !path.exists())
     });

@@ -1,6 +1,6 @@
 //! Working directories below home directories that only their owners can access.
 
-use crate::machine::world::{HOST, Node, Root, assignment, desired_entry, id};
+use crate::machine::harness::{HOST, Node, Root, assignment, desired_entry, id};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use yard_agent_base::logs::{Kind, Writer};

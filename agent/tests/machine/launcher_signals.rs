@@ -1,7 +1,7 @@
 //! The checkpoint signal and the stop signal reach the training program, wherever it runs below
 //! the main process.
 
-use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, single_task};
+use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, single_task};
 use tempfile::TempDir;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
@@ -78,7 +78,7 @@ impl Job {
         let yaml =
             format!("workdir: {}\ncommand: |\n  {command}\n{fields}", scripts.path().display());
         let mut node = Node::start().await;
-        let mut detail = crate::machine::world::assignment(&yaml);
+        let mut detail = crate::machine::harness::assignment(&yaml);
         // With a notice of the same length, a checkpoint is requested at the start.
         detail.time_limit_ms = Some(600_000);
         node.send_desired(

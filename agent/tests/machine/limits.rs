@@ -1,17 +1,17 @@
 //! Resource limits of a job, and its isolation from other jobs.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Node, Root, assignment, desired_entry, eventually, id, need_cgroups, single_task,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
-use yard_agent_base::cgroup::{GpuNodes, GrantedGpu, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_shim::launch::Assignment;
 use yard_common::ExitCause;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
 /// Reads a controller file of assignment 1's cgroup. `v2` and `v1` are its names in each version.
-fn read(support: &Support, controller: &str, v2: &str, v1: &str) -> String {
+fn read(support: &CgroupSupport, controller: &str, v2: &str, v1: &str) -> String {
     let v1_root = support.v1.iter().find(|(name, _)| name == controller);
     let path = match v1_root {
         Some((_, root_path)) => root_path.join("1-0").join(v1),
@@ -125,7 +125,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
     }
     let directory = drivers.path().to_string_lossy().into_owned();
     // Of the memory devices, null, random and urandom stay accessible to all jobs.
-    let nodes = GpuNodes { directory, major: 1, common: vec![3, 8, 9] };
+    let nodes = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
     let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = nodes).await;
     let is_isolated = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not isolated");
     assert!(is_isolated, "this test needs the cgroup controller devices, or cgroup BPF programs");
@@ -169,13 +169,13 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
         closed = port(&refused),
         datagrams = datagrams.local_addr().unwrap().port(),
     );
-    support.refuse(&[refused.local_addr().unwrap().ip()]);
+    support.block_addresses(&[refused.local_addr().unwrap().ip()]);
     // As after a restart of the agent with other settings, and back.
     let kept = support.clone();
-    support.refuse(&[]);
-    support.refuse(&[refused.local_addr().unwrap().ip()]);
+    support.block_addresses(&[]);
+    support.block_addresses(&[refused.local_addr().unwrap().ip()]);
     assert_eq!(kept, support);
-    assert!(support.refuses, "this test needs cgroup v2 with BPF programs");
+    assert!(support.blocks_addresses, "this test needs cgroup v2 with BPF programs");
     let mut node = Node::with(root, "n1", |options| options.cgroups = support).await;
     assert_eq!(node.run_to_exit(1, &command).await, ExitCause::Exited(0));
     let out = node.output(0, Writer::Rank(0), Kind::Out);

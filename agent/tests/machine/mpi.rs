@@ -1,7 +1,7 @@
 //! MPI ranks with real libraries. Debian can install MPICH and Open MPI side by side.
 
 use crate::machine::gangs::{nodes, start};
-use crate::machine::world::{Node, desired_entry, id, single_task};
+use crate::machine::harness::{Node, desired_entry, id, single_task};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use yard_agent_base::logs::{Kind, Writer};

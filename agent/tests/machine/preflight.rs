@@ -1,7 +1,7 @@
 //! The preflight of a gang: whether it runs the all-reduce, and on which port.
 
 use crate::machine::gangs::{nodes, start};
-use crate::machine::world::id;
+use crate::machine::harness::id;
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;

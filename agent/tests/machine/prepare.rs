@@ -1,6 +1,6 @@
 //! Prepare steps and the job's `prepare` command: what runs before the ranks, and its cleanup.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, Node, ReportLog, Root, TIMEOUT, assignment, desired_entry, desired_set,
     eventually, id, is_alive, need_cgroups, shim_directory, single_task,
 };
@@ -188,7 +188,7 @@ async fn a_slow_step_is_reported() {
     node.run(1, "command: 'true'\nprepare: sleep 1000").await;
     let poll_step = async {
         loop {
-            let (_, shares) = node.handle.shares().await.unwrap();
+            let (_, shares) = node.handle.statuses().await.unwrap();
             match shares.iter().find_map(|share| share.preparing.clone()) {
                 Some(step) => break step,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
@@ -206,7 +206,7 @@ async fn a_slow_step_is_reported() {
 async fn a_step_that_takes_too_long_is_named() {
     let mut node = Node::start().await;
     node.run(1, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
-    while node.handle.shares().await.unwrap().1.iter().all(|share| share.preparing.is_none()) {
+    while node.handle.statuses().await.unwrap().1.iter().all(|share| share.preparing.is_none()) {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);

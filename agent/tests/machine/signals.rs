@@ -1,6 +1,6 @@
 //! Which processes receive the stop signal: the main processes, or all.
 
-use crate::machine::world::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
+use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;

@@ -1,7 +1,7 @@
 //! Staging: an assignment's data is fetched before its shim starts, and saved and released
 //! afterwards.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Node, Root, TIMEOUT, assignment, desired_entry, eventually, id, shim_directory, single_task,
 };
 use tokio::sync::mpsc::{self, Receiver};
@@ -39,24 +39,24 @@ async fn save(node: &mut Node, orders: &mut Receiver<StageOrder>) {
 async fn a_job_runs_after_staging_and_is_removed_after_its_release() {
     let (mut old, mut orders) = node(Root::new()).await;
     old.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
     let directory = shim_directory(old.root.path(), 1);
     assert!(!directory.join("record").exists(), "it has no shim yet");
-    old.handle.brings(id(1), "secrets", 5).await.unwrap();
-    let (_, shares) = old.handle.shares().await.unwrap();
+    old.handle.stage_slow(id(1), "secrets", 5).await.unwrap();
+    let (_, shares) = old.handle.statuses().await.unwrap();
     assert_eq!(shares[0].preparing, Some(("secrets".into(), 5)));
-    old.handle.brought(id(1), Ok(())).await.unwrap();
+    old.handle.fetched(id(1), Ok(())).await.unwrap();
     save(&mut old, &mut orders).await;
     old.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(old.received.causes(id(1)), [ExitCause::Exited(0)]);
-    assert_eq!(next_order(&mut orders).await, StageOrder::LetGo(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Release(id(1)));
     // If the agent stops before the release, the next agent repeats the order.
     let Node { root, handle, .. } = old;
     handle.shutdown().await.unwrap();
     let (new, mut orders) = node(root).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::LetGo(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Release(id(1)));
     assert!(directory.exists());
-    new.handle.let_go(id(1)).await.unwrap();
+    new.handle.stages_released(id(1)).await.unwrap();
     eventually("nothing is left", || !directory.exists());
     new.handle.shutdown().await.unwrap();
 }
@@ -65,15 +65,15 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_release() {
 async fn a_job_that_is_cancelled_waits_for_nothing() {
     let (mut node, mut orders) = node(Root::new()).await;
     node.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
     // A long grace period must not delay it.
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
     node.wait_until(|received| received.is_reaped(id(1))).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::LetGo(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Release(id(1)));
     // A late staging result starts nothing.
-    node.handle.brought(id(1), Ok(())).await.unwrap();
-    node.handle.let_go(id(1)).await.unwrap();
+    node.handle.fetched(id(1), Ok(())).await.unwrap();
+    node.handle.stages_released(id(1)).await.unwrap();
     node.run(2, "command: 'true'").await;
     node.wait_until(|received| received.is_reaped(id(2))).await;
     assert_eq!((node.received.started(id(1)), node.received.started(id(2))), (0, 1));
@@ -84,13 +84,17 @@ async fn a_job_that_is_cancelled_waits_for_nothing() {
 async fn a_staging_failure_is_reported() {
     let (mut node, mut orders) = node(Root::new()).await;
     node.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
     let failure = PreflightFailure { step: PrepareStep::Mount, why: "no such share".into() };
-    node.handle.brought(id(1), Err(failure)).await.unwrap();
+    node.handle.fetched(id(1), Err(failure)).await.unwrap();
     node.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::PrepareFailed(PrepareStep::Mount)]);
     assert_eq!(node.output(0, Writer::Prepare, Kind::Err), "no such share\n");
-    assert_eq!(next_order(&mut orders).await, StageOrder::LetGo(id(1)), "some of it may be there");
+    assert_eq!(
+        next_order(&mut orders).await,
+        StageOrder::Release(id(1)),
+        "some of it may be there"
+    );
     node.handle.shutdown().await.unwrap();
 }
 
@@ -99,8 +103,8 @@ async fn a_staging_failure_is_reported() {
 async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
     let (mut old, mut orders) = node(Root::new()).await;
     old.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
-    old.handle.brought(id(1), Ok(())).await.unwrap();
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
+    old.handle.fetched(id(1), Ok(())).await.unwrap();
     let asked = |within_ms| StageOrder::Save { id: id(1), within_ms };
     assert_eq!(next_order(&mut orders).await, asked(600_000));
     old.wait_until(|received| received.causes(id(1)) == [ExitCause::Exited(0)]).await;
@@ -111,7 +115,7 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
     handle.shutdown().await.unwrap();
     let (mut new, mut orders) = node(root).await;
     assert!(matches!(next_order(&mut orders).await, StageOrder::Save { .. }));
-    let (_, shares) = new.handle.shares().await.unwrap();
+    let (_, shares) = new.handle.statuses().await.unwrap();
     assert_eq!(shares[0].state, AssignmentState::Exited);
     new.handle.saved(id(1), vec!["outputs: model: no room".into()]).await.unwrap();
     new.wait_until(|received| received.is_reaped(id(1))).await;
@@ -124,9 +128,9 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
 async fn the_next_agent_saves_outputs_that_a_stopping_agent_could_not() {
     let (mut old, mut orders) = node(Root::new()).await;
     old.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
     drop(orders);
-    old.handle.brought(id(1), Ok(())).await.unwrap();
+    old.handle.fetched(id(1), Ok(())).await.unwrap();
     old.wait_until(|received| !received.causes(id(1)).is_empty()).await;
     let Node { root, handle, .. } = old;
     handle.shutdown().await.unwrap();
@@ -142,11 +146,11 @@ async fn a_recalled_task_does_not_wait_for_staging() {
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
     node.send_desired(vec![entry.clone()], vec![(id(1), assignment(JOB))]).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
     entry.keep = 1;
     node.send_desired(vec![entry], Vec::new()).await;
     node.wait_until(|received| received.recalled(id(1)) == 2).await;
-    node.handle.brought(id(1), Ok(())).await.unwrap();
+    node.handle.fetched(id(1), Ok(())).await.unwrap();
     save(&mut node, &mut orders).await;
     node.wait_until(|received| received.is_reaped(id(1))).await;
     assert_eq!(node.received.started(id(1)), 1);
@@ -157,8 +161,8 @@ async fn a_recalled_task_does_not_wait_for_staging() {
 async fn data_that_takes_too_long_is_named() {
     let (mut node, mut orders) = node(Root::new()).await;
     node.run(1, JOB).await;
-    assert_eq!(next_order(&mut orders).await, StageOrder::Bring(id(1)));
-    node.handle.brings(id(1), "code", 5).await.unwrap();
+    assert_eq!(next_order(&mut orders).await, StageOrder::Fetch(id(1)));
+    node.handle.stage_slow(id(1), "code", 5).await.unwrap();
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;

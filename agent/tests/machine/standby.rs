@@ -1,6 +1,6 @@
 //! Standby shims: they serve the next jobs, and never outlive their agent.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, ReportLog, Root, assignment, cgroups, desired_entry, desired_set, eventually,
     id, is_alive, need_cgroups, shim_directory, single_task,
 };

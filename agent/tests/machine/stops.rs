@@ -1,6 +1,6 @@
 //! How ranks are stopped: the stop signal, the grace period, the kill and the lease deadline.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set, eventually, id,
     is_alive, lease, single_task,
 };
@@ -58,7 +58,7 @@ async fn an_assignment_that_leaves_the_desired_set_is_removed_completely() {
     node.wait_until(|received| received.started(id(1)) == 1).await;
     node.send_desired(Vec::new(), Vec::new()).await;
     node.wait_until(|received| received.is_reaped(id(1))).await;
-    let (_, shares) = node.handle.shares().await.unwrap();
+    let (_, shares) = node.handle.statuses().await.unwrap();
     assert_eq!(shares, []);
     let shims = yard_agent_base::paths::Paths::new(node.root.path()).shims();
     assert_eq!(std::fs::read_dir(shims).unwrap().count(), 0);
@@ -82,7 +82,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     ];
     agent.send_desired(&desired_set(2, entries), &[(id(2), assignment("command: 'true'"))]);
     agent.wait_until(&mut received, |received| received.started(id(2)) == 1);
-    let out = || crate::machine::world::output(root.path(), 0, Writer::Rank(0), Kind::Out);
+    let out = || crate::machine::harness::output(root.path(), 0, Writer::Rank(0), Kind::Out);
     eventually("the rank runs", || out().ends_with('\n'));
     let pid = out().trim().parse().unwrap();
     agent.kill();
@@ -121,13 +121,13 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
 #[tokio::test]
 async fn nothing_starts_without_the_lease() {
     let root = Root::new();
-    let cgroups = crate::machine::world::cgroups(root.path());
-    let options = crate::machine::world::options(root.path(), "n1", cgroups);
+    let cgroups = crate::machine::harness::cgroups(root.path());
+    let options = crate::machine::harness::options(root.path(), "n1", cgroups);
     let handle = yard_agent::driver::Driver::start(options).await.unwrap();
     let mut reports = handle.connected(Sequence(0)).await.unwrap();
     let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
     handle.desired(desired, vec![(id(1), assignment("command: 'true'"))]).await.unwrap();
-    let record = crate::machine::world::shim_directory(root.path(), 1).join("record");
+    let record = crate::machine::harness::shim_directory(root.path(), 1).join("record");
     let prepared = || {
         let history = yard_agent_shim::shim::record::History::read(&record);
         history.is_ok_and(|history| history.prepared)
@@ -135,7 +135,7 @@ async fn nothing_starts_without_the_lease() {
     eventually("the shim is prepared", prepared);
     let history = yard_agent_shim::shim::record::History::read(&record).unwrap();
     assert!(!history.start_given && history.starting == 0, "{history:?}");
-    handle.lease(crate::machine::world::lease(LONG_MS)).await.unwrap();
+    handle.lease(crate::machine::harness::lease(LONG_MS)).await.unwrap();
     let mut received = ReportLog::default();
     while !received.is_reaped(id(1)) {
         received.record(reports.recv().await.unwrap());

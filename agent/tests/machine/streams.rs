@@ -1,6 +1,6 @@
 //! The ranks' stdout and stderr, including when programs reopen them by path.
 
-use crate::machine::world::{Node, assignment, desired_entry, id, single_task};
+use crate::machine::harness::{Node, assignment, desired_entry, id, single_task};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};

@@ -1,6 +1,8 @@
 //! A cluster of fake coordinators that share their certificate authority.
 
-use crate::session::member::{Behavior, Event, FakeCoordinator, SharedState, coordinator_message};
+use crate::session::fake_coordinator::{
+    Behavior, Event, FakeCoordinator, SharedState, coordinator_message,
+};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,7 @@
 //! Data calls: reading logs and files, and exec sessions.
 
 use crate::session::cluster::Cluster;
-use crate::session::member::Event;
+use crate::session::fake_coordinator::Event;
 use crate::session::node::{
     Root, assignment_ref, desired_message, desired_set, detail, join_cluster, start_agent,
 };

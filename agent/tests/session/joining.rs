@@ -1,7 +1,7 @@
 //! A machine joins the cluster as a node, exactly once.
 
 use crate::session::cluster::Cluster;
-use crate::session::member::Event;
+use crate::session::fake_coordinator::Event;
 use crate::session::node::{
     Root, desired_message, desired_set, detail, join_cluster, join_options, options,
 };
@@ -53,12 +53,12 @@ async fn a_retry_repeats_the_same_join_request() {
     let mut options = join_options(&root, cluster.token(), vec![cluster.address(1)]);
     // The first process gives up because the reply to its successful request is lost.
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
-    options.patience = Duration::ZERO;
+    options.retry_timeout = Duration::ZERO;
     let error = join(options.clone()).await.unwrap_err();
-    assert!(matches!(error, JoinError::Nobody { .. }), "{error}");
+    assert!(matches!(error, JoinError::TimedOut { .. }), "{error}");
     // The second process, with another node name, gets the reply at its second try.
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
-    options.patience = Duration::from_secs(30);
+    options.retry_timeout = Duration::from_secs(30);
     options.name = "other".into();
     let node = join(options).await.unwrap();
     assert_eq!((node.node, &*node.name), (NodeId(7), "n1"));
@@ -87,7 +87,7 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
     );
     // The first directory already belongs to a node, so even a new token is refused.
     let error = join(join_options(&first, cluster.token(), addresses)).await.unwrap_err();
-    assert!(matches!(error, JoinError::Taken { .. }), "{error}");
+    assert!(matches!(error, JoinError::AlreadyJoined { .. }), "{error}");
     let error = Service::start(options(&second)).await.unwrap_err();
     assert!(matches!(error, ServiceError::NotJoined(_)), "{error}");
     let shown = format!("{error:?}{error}");
@@ -117,7 +117,7 @@ async fn invalid_options_are_rejected_before_any_request() {
     let good = join_options(&root, cluster.token(), vec![cluster.address(1)]);
     let login = Token::mint(TokenKind::Login, good.token.fingerprint);
     let error = join(yard_agent::join::Options { token: login, ..good.clone() }).await.unwrap_err();
-    assert!(matches!(error, JoinError::OtherToken), "{error}");
+    assert!(matches!(error, JoinError::WrongTokenKind), "{error}");
     let error =
         join(yard_agent::join::Options { addresses: Vec::new(), ..good }).await.unwrap_err();
     assert!(matches!(error, JoinError::Addresses(0)), "{error}");

@@ -1,7 +1,7 @@
 //! Lease renewals, certificate rotation and planned agent restarts.
 
 use crate::session::cluster::{Cluster, TIMEOUT};
-use crate::session::member::Event;
+use crate::session::fake_coordinator::Event;
 use crate::session::node::{
     Root, desired_message, desired_set, detail, id, join_cluster, options, start_agent,
 };

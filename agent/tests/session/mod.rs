@@ -2,10 +2,10 @@
 
 mod cluster;
 mod data;
+mod fake_coordinator;
 mod joining;
 mod lease;
 mod log_export;
-mod member;
 mod node;
 mod streams;
 mod volumes;

@@ -61,7 +61,7 @@ pub(crate) fn join_options(root: &Root, token: Token, addresses: Vec<String>) ->
         gpus_fake: Some(2),
         offered: yard_agent::inventory::Offered::default(),
         health: yard_agent::health::Options::default(),
-        patience: Duration::from_secs(30),
+        retry_timeout: Duration::from_secs(30),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The control stream: desired sets, reports and reconnection.
 
 use crate::session::cluster::Cluster;
-use crate::session::member::Event;
+use crate::session::fake_coordinator::Event;
 use crate::session::node::{
     Root, desired_message, desired_set, detail, id, join_cluster, start_agent,
 };

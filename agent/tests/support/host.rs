@@ -5,7 +5,7 @@
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
 use yard_agent::driver::{Driver, Options};
-use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
 use yard_agent_shim::launch::Assignment;
 use yard_common::id::{LeaseId, Sequence};
 use yard_core::agent::{AssignmentId, Desired, Fence, Lease};
@@ -90,14 +90,14 @@ fn options(root: &str, group: &str) -> Options {
         job_path: Options::JOB_PATH.into(),
         volume_programs: Vec::new(),
         gang_dir: None,
-        cgroups: if group == "none" { Support::none() } else { Support::detect(group) },
+        cgroups: if group == "none" { CgroupSupport::none() } else { CgroupSupport::detect(group) },
         jobs_as_agent: false,
         cpus_bound: true,
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuNodes::default(),
-        begin: (Fence::NONE, Sequence(0)),
+        gpu_nodes: GpuDeviceFiles::default(),
+        initial_state: (Fence::NONE, Sequence(0)),
         checks: None,
         stages: None,
         packages: Default::default(),

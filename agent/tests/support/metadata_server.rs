@@ -53,7 +53,7 @@ impl MetadataServer {
 
     /// The requests so far that start with `prefix`, such as `POST /metadata/scheduledevents
     /// {...}`.
-    pub(crate) fn asked(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn requests(&self, prefix: &str) -> Vec<String> {
         let state = self.state.lock().expect("nobody panics");
         state.requests.iter().filter(|request| request.starts_with(prefix)).cloned().collect()
     }

@@ -7,4 +7,4 @@
 
 pub mod mounts;
 pub mod proxy;
-pub mod visits;
+pub mod temporary_mounts;

@@ -79,7 +79,7 @@ pub(crate) async fn enter(
         gpus_fake: options.gpus_fake,
         offered: options.offered,
         health: options.health.clone(),
-        patience,
+        retry_timeout: patience,
     };
     join::join(options).await.map_err(|error| Failure::local(&error, ""))
 }

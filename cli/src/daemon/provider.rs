@@ -114,7 +114,7 @@ pub(crate) fn kill_jobs(config: &Path) -> Result<(), String> {
 pub(crate) fn remove_agent(config: &Path) -> Result<(), String> {
     let options = agent_options(config)?;
     options.all_cgroups(None).remove();
-    yard_agent_base::tree::remove_whole(&options.directory).map_err(|error| chain(&error))
+    yard_agent_base::tree::remove_data_directory(&options.directory).map_err(|error| chain(&error))
 }
 
 fn agent_options(config: &Path) -> Result<Options, String> {

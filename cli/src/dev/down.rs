@@ -5,7 +5,7 @@ use super::{CONTEXT, process, providers};
 use futures_util::future::try_join_all;
 use std::path::PathBuf;
 use std::time::Duration;
-use yard_agent_base::cgroup::Support;
+use yard_agent_base::cgroup::CgroupSupport;
 use yard_cli::failure::Failure;
 use yard_cli::output::say;
 use yard_runtime::files::FolderLock;
@@ -47,9 +47,9 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
 }
 
 /// The control groups of a node.
-fn groups(layout: &Layout, node: &str) -> Support {
+fn groups(layout: &Layout, node: &str) -> CgroupSupport {
     let options = yard_agent::service::Options::read(&layout.settings(node), PathBuf::new());
-    options.map_or_else(|_| Support::none(), |options| options.all_cgroups(Some(node)))
+    options.map_or_else(|_| CgroupSupport::none(), |options| options.all_cgroups(Some(node)))
 }
 
 /// Removes its folder, and its context.
@@ -59,7 +59,7 @@ pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
         groups(layout, &node).remove();
     }
     drop(lock);
-    let removed = yard_agent_base::tree::remove_whole(layout.root());
+    let removed = yard_agent_base::tree::remove_data_directory(layout.root());
     removed.map_err(|error| Failure::local(&error, hint))?;
     let folder = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&folder)?;

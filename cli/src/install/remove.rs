@@ -59,7 +59,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         let cleared = yard_agent::kill_all(directory, &groups);
         cleared.map_err(|error| Failure::local(&error, "try again"))?;
     }
-    yard_agent::end_file_server(directory);
+    yard_agent::kill_file_server(directory);
     // Nothing runs in them.
     groups.remove();
     remove_unit(Daemon::Agent)?;
@@ -134,7 +134,7 @@ fn tell_purge(args: &UninstallArgs, settings: &Path, directory: &Path, what: &st
 
 fn purge(args: &UninstallArgs, settings: &Path, directory: &Path) -> Result<u8, Failure> {
     if args.purge {
-        let removed = yard_agent_base::tree::remove_whole(directory);
+        let removed = yard_agent_base::tree::remove_data_directory(directory);
         removed.map_err(|error| {
             Failure::local(&error, "fix the problem, and run the command again")
         })?;

@@ -49,8 +49,8 @@ fn on_n1(cluster: &Cluster, gate: &Gate, before: &str, flags: &[&str]) -> u64 {
 
 /// Waits until the agent has asked so often more: it has then acted on what it heard before.
 fn await_questions(server: &MetadataServer, more: usize) {
-    let before = server.asked("GET").len();
-    await_true("the agent asks on", || server.asked("GET").len() >= before + more);
+    let before = server.requests("GET").len();
+    await_true("the agent asks on", || server.requests("GET").len() >= before + more);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
     follow(&cluster, &server, "");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &[]);
-    assert_eq!(server.asked(""), [""; 0], "cloud is not set");
+    assert_eq!(server.requests(""), [""; 0], "cloud is not set");
     follow(&cluster, &server, "cloud = \"azure\"");
     let announce = |what, machines: &[&str]| {
         server.put(AZURE_EVENTS, &azure_events(&[azure_event(what, machines, "22:10:00", -1)]));
@@ -117,14 +117,14 @@ fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
     await_questions(&server, 2);
     server.put(AZURE_EVENTS, "<html>");
     await_questions(&server, 2);
-    assert_eq!((conditions(&cluster), server.asked("POST")), (vec!["Notice".into()], vec![]));
+    assert_eq!((conditions(&cluster), server.requests("POST")), (vec!["Notice".into()], vec![]));
     announce("Redeploy", &["vm"]);
-    await_true("it is approved", || !server.asked("POST").is_empty());
+    await_true("it is approved", || !server.requests("POST").is_empty());
     server.put(AZURE_EVENTS, &azure_events(&[]));
     assert_eq!(cluster.wait(cluster.submit(&["--set", "place.only_nodes=[n1]", "--", "true"])), 0);
     let approval =
         format!(r#"POST {AZURE_EVENTS} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
-    assert_eq!(server.asked("POST"), [approval]);
+    assert_eq!(server.requests("POST"), [approval]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(causes(&cluster, job), ["PlannedEvent", "Exited"]);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 /// The marker file of a complete entry. Its modification time is the entry's last use.
-pub const WHOLE: &str = "whole";
+pub const COMPLETE_MARKER: &str = "whole";
 
 /// How often a lock is polled while waiting for it with a deadline.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,12 +28,12 @@ pub struct Entry {
 impl Entry {
     /// Locks an entry exclusively, and creates it if it is missing. `on_wait` is called if another
     /// process holds the lock.
-    pub fn take(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<Entry> {
+    pub fn lock(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock, &File::lock), on_wait)
     }
 
-    /// Like [`Entry::take`], but fails with `TimedOut` if the lock is still held at `deadline`.
-    pub fn take_until(
+    /// Like [`Entry::lock`], but fails with `TimedOut` if the lock is still held at `deadline`.
+    pub fn lock_until(
         directory: &Path,
         key: &str,
         deadline: Instant,
@@ -54,9 +54,9 @@ impl Entry {
         Entry::open(directory, key, (File::try_lock, &lock), on_wait)
     }
 
-    /// Like [`Entry::take`], but with a shared lock, for entries that several processes may fill
+    /// Like [`Entry::lock`], but with a shared lock, for entries that several processes may fill
     /// concurrently.
-    pub fn share(directory: &Path, key: &str) -> io::Result<Entry> {
+    pub fn lock_shared(directory: &Path, key: &str) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock_shared, &File::lock_shared), || {})
     }
 
@@ -99,20 +99,20 @@ impl Entry {
     }
 
     /// Whether the entry was filled completely.
-    pub fn is_whole(&self) -> bool {
-        self.path.join(WHOLE).exists()
+    pub fn is_complete(&self) -> bool {
+        self.path.join(COMPLETE_MARKER).exists()
     }
 
     /// Records a use of the entry, which postpones its eviction. Also creates the completion
     /// marker.
     pub fn touch(&self) -> io::Result<()> {
-        File::create(self.path.join(WHOLE))?.set_modified(SystemTime::now())
+        File::create(self.path.join(COMPLETE_MARKER))?.set_modified(SystemTime::now())
     }
 
     /// Removes the contents of the entry.
     pub fn clear(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.path)? {
-            if let Removed::Refused(reason) = remove(&entry?.path(), &mut || true) {
+            if let Removed::Failed(reason) = remove(&entry?.path(), &mut || true) {
                 return Err(io::Error::other(reason));
             }
         }
@@ -122,7 +122,7 @@ impl Entry {
     /// Flushes the contents to disk, and then durably marks the entry as complete.
     pub fn finish(&self) -> io::Result<()> {
         nix::unistd::syncfs(&self.lock)?;
-        File::create(self.path.join(WHOLE))?.sync_all()?;
+        File::create(self.path.join(COMPLETE_MARKER))?.sync_all()?;
         self.lock.sync_all()
     }
 }
@@ -135,15 +135,15 @@ mod tests {
     #[test]
     fn the_lock_is_exclusive_and_only_finish_completes_an_entry() {
         let directory = tempfile::tempdir().unwrap();
-        let first = Entry::take(directory.path(), "a", || panic!("nobody has it")).unwrap();
+        let first = Entry::lock(directory.path(), "a", || panic!("nobody has it")).unwrap();
         fs::create_dir(first.path().join("env")).unwrap();
-        assert!(!first.is_whole());
+        assert!(!first.is_complete());
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let second = scope.spawn(|| {
                 let second =
-                    Entry::take(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
-                second.is_whole()
+                    Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
+                second.is_complete()
             });
             waiting_rx.recv().unwrap();
             first.finish().unwrap();
@@ -156,21 +156,21 @@ mod tests {
     fn waiting_for_the_lock_times_out_at_the_deadline() {
         let directory = tempfile::tempdir().unwrap();
         let deadline = Instant::now();
-        let first = Entry::take_until(directory.path(), "a", deadline, || {}).unwrap();
-        let second = Entry::take_until(directory.path(), "a", deadline, || {});
+        let first = Entry::lock_until(directory.path(), "a", deadline, || {}).unwrap();
+        let second = Entry::lock_until(directory.path(), "a", deadline, || {});
         assert_eq!(second.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
-        assert!(Entry::take_until(directory.path(), "a", deadline, || {}).is_ok());
+        assert!(Entry::lock_until(directory.path(), "a", deadline, || {}).is_ok());
     }
 
     #[test]
     fn an_incomplete_entry_can_be_cleared() {
         let directory = tempfile::tempdir().unwrap();
-        let entry = Entry::take(directory.path(), "a", || {}).unwrap();
+        let entry = Entry::lock(directory.path(), "a", || {}).unwrap();
         fs::create_dir_all(entry.path().join("env/lib")).unwrap();
         drop(entry);
-        let entry = Entry::take(directory.path(), "a", || {}).unwrap();
-        assert!(!entry.is_whole());
+        let entry = Entry::lock(directory.path(), "a", || {}).unwrap();
+        assert!(!entry.is_complete());
         entry.clear().unwrap();
         assert_eq!(fs::read_dir(entry.path()).unwrap().count(), 0);
     }
@@ -178,14 +178,14 @@ mod tests {
     #[test]
     fn an_entry_evicted_during_the_wait_for_its_lock_is_created_again() {
         let directory = tempfile::tempdir().unwrap();
-        let first = Entry::take(directory.path(), "a", || {}).unwrap();
+        let first = Entry::lock(directory.path(), "a", || {}).unwrap();
         first.finish().unwrap();
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let second = scope.spawn(|| {
                 let second =
-                    Entry::take(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
-                (second.is_whole(), second.path().exists())
+                    Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
+                (second.is_complete(), second.path().exists())
             });
             waiting_rx.recv().unwrap();
             fs::rename(first.path(), directory.path().join("trash")).unwrap();

@@ -25,7 +25,7 @@ pub(super) type Noted = Vec<(LocalityKey, PathBuf)>;
 
 /// Records the locality key of an entry. Without the record, the scheduler cannot prefer this node
 /// for jobs that need the entry.
-pub fn note(paths: &Paths, key: LocalityKey, entry: &Path) -> io::Result<()> {
+pub fn record_locality_key(paths: &Paths, key: LocalityKey, entry: &Path) -> io::Result<()> {
     let directory = paths.locality();
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     let relative = entry.strip_prefix(paths.cache()).map_err(io::Error::other)?;
@@ -89,9 +89,9 @@ mod tests {
         let paths = Paths::new(directory.path());
         let entry = |name: &str| paths.cache().join("inputs/1000").join(name);
         for (key, name) in [(1, "a"), (2, "b"), (3, "gone"), (4, "small"), (0xfe, "a")] {
-            note(&paths, LocalityKey(key), &entry(name)).unwrap();
+            record_locality_key(&paths, LocalityKey(key), &entry(name)).unwrap();
         }
-        note(&paths, LocalityKey(2), &entry("c")).unwrap();
+        record_locality_key(&paths, LocalityKey(2), &entry("c")).unwrap();
         let existing = [entry("a"), entry("b"), entry("c"), entry("small")];
         let bytes = existing.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
         let reported = |limits| {

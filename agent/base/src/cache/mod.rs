@@ -21,14 +21,14 @@
 //! follows no symlinks.
 
 mod entry;
-mod keeper;
+mod eviction;
 mod locality;
-mod order;
+mod request;
 
-pub use entry::{Entry, WHOLE};
-pub use keeper::{Keeper, enforce_budget};
-pub use locality::note;
-pub use order::{Answer, answers, ask, in_use, take_order};
+pub use entry::{COMPLETE_MARKER, Entry};
+pub use eviction::{CacheManager, enforce_budget};
+pub use locality::record_locality_key;
+pub use request::{ResponseWriter, in_use, read_request, read_response, write_request};
 
 use crate::account::Account;
 use crate::paths::Paths;
@@ -101,6 +101,6 @@ pub fn directory_of(paths: &Paths, kind: Kind, account: &Account) -> Result<Path
     make_dir(&parent, 0o711)?;
     let directory = parent.join(account.uid.to_string());
     make_dir(&directory, kind.mode())?;
-    account.give(&directory)?;
+    account.chown(&directory)?;
     Ok(directory)
 }

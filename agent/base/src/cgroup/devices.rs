@@ -1,6 +1,6 @@
 //! GPU isolation: the processes of an assignment may open only the device files of its own GPUs.
 
-use super::{CgroupError, Group};
+use super::{Cgroup, CgroupError};
 use minicbor::{Decode, Encode};
 use std::fs;
 use std::os::fd::AsFd;
@@ -10,7 +10,7 @@ use yard_common::limits::NODE_DEVICES_MAX;
 
 /// Where to find the GPU driver's mapping from GPUs to device files.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct GpuNodes {
+pub struct GpuDeviceFiles {
     /// Has one subdirectory per GPU, whose `information` file gives the UUID and the minor number.
     #[n(0)]
     pub directory: String,
@@ -19,14 +19,14 @@ pub struct GpuNodes {
     pub major: u32,
     /// The minor numbers of the driver's control devices, which every GPU program needs.
     #[n(2)]
-    pub common: Vec<u32>,
+    pub control_minors: Vec<u32>,
 }
 
-impl Default for GpuNodes {
+impl Default for GpuDeviceFiles {
     /// The values for NVIDIA's driver, whose control devices are `nvidia-modeset` and `nvidiactl`.
-    fn default() -> GpuNodes {
+    fn default() -> GpuDeviceFiles {
         let directory = "/proc/driver/nvidia/gpus".to_string();
-        GpuNodes { directory, major: 195, common: vec![254, 255] }
+        GpuDeviceFiles { directory, major: 195, control_minors: vec![254, 255] }
     }
 }
 
@@ -40,9 +40,9 @@ pub struct GpuNode {
     pub model: String,
 }
 
-impl GpuNodes {
+impl GpuDeviceFiles {
     /// Lists the GPUs that the driver reports.
-    pub fn found(&self) -> Vec<GpuNode> {
+    pub fn list(&self) -> Vec<GpuNode> {
         let entries = fs::read_dir(Path::new(&self.directory)).into_iter().flatten().flatten();
         let read = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("information")).ok()?;
@@ -61,19 +61,19 @@ impl GpuNodes {
     /// does not report a granted one. That is the case for MIG instances, which share the device
     /// file of their physical GPU.
     pub fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
-        let gpus = self.found();
+        let gpus = self.list();
         let minor = |gpu: &GrantedGpu| {
             gpus.iter().find(|node| node.uuid == gpu.uuid).map(|node| node.minor)
         };
         let mut allowed = granted.iter().map(minor).collect::<Option<Vec<u32>>>()?;
-        allowed.extend(&self.common);
+        allowed.extend(&self.control_minors);
         let present = gpus.iter().map(|node| node.minor).collect();
         let rule = DeviceRule { major: self.major, allowed, present };
         (!gpus.is_empty()).then_some(rule)
     }
 }
 
-impl Group {
+impl Cgroup {
     /// Applies a device rule: with a BPF program if `use_bpf` is set and cgroup v2 is available, or
     /// else with the v1 `devices` controller, if there is one.
     ///
@@ -83,7 +83,7 @@ impl Group {
         if let Some(path) = self.v2().filter(|_| use_bpf) {
             let failed = |source| CgroupError {
                 path: path.clone(),
-                what: "attach the device filter",
+                operation: "attach the device filter",
                 source,
             };
             let group = fs::File::open(path).map_err(failed)?;
@@ -97,7 +97,7 @@ impl Group {
             let denied = fs::write(&path, format!("c {}:{minor} rwm", rule.major));
             denied.map_err(|source| CgroupError {
                 path: path.clone(),
-                what: "deny access to a device",
+                operation: "deny access to a device",
                 source,
             })?;
         }
@@ -120,7 +120,7 @@ pub struct GrantedGpu {
 mod tests {
     use super::*;
 
-    fn machine() -> (tempfile::TempDir, GpuNodes) {
+    fn machine() -> (tempfile::TempDir, GpuDeviceFiles) {
         let directory = tempfile::tempdir().unwrap();
         for (bus, uuid, minor) in [("0000:01:00.0", "GPU-a", 0), ("0000:02:00.0", "GPU-b", 1)] {
             let gpu_directory = directory.path().join(bus);
@@ -132,7 +132,7 @@ mod tests {
             fs::write(gpu_directory.join("information"), text).unwrap();
         }
         let path = directory.path().to_string_lossy().into_owned();
-        (directory, GpuNodes { directory: path, ..GpuNodes::default() })
+        (directory, GpuDeviceFiles { directory: path, ..GpuDeviceFiles::default() })
     }
 
     fn gpu(uuid: &str) -> GrantedGpu {
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!((rule.major, rule.allowed), (195, vec![1, 254, 255]));
         assert_eq!(nodes.rule(&[]).unwrap().allowed, [254, 255]);
         assert_eq!(nodes.rule(&[gpu("GPU-b"), gpu("MIG-c")]), None);
-        let without_driver = GpuNodes { directory: "/nowhere".into(), ..nodes };
+        let without_driver = GpuDeviceFiles { directory: "/nowhere".into(), ..nodes };
         assert_eq!(without_driver.rule(&[]), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Writes a cgroup's resource limits, in the units of cgroup v1 or v2.
 
-use super::{CgroupError, CpuList, Group};
+use super::{Cgroup, CgroupError, CpuList};
 use std::fs;
 use std::path::PathBuf;
 
@@ -14,25 +14,25 @@ pub struct GroupLimits {
     /// Thousandths of a CPU, applied as a weight relative to other cgroups.
     pub cpu_milli: Option<u64>,
     /// The hard limit on CPU use.
-    pub cpus: CpuBound,
+    pub cpus: CpuLimit,
 }
 
 /// The kind of hard limit on a cgroup's CPU use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum CpuBound {
+pub enum CpuLimit {
     /// No hard limit: only the weight applies, when cgroups compete.
     #[default]
-    Free,
+    Unlimited,
     /// A CPU time quota of `cpu_milli`, on any CPUs.
-    Time,
+    Quota,
     /// Pinned to these CPUs.
-    Own(CpuList),
+    Pinned(CpuList),
 }
 
 /// The period of the CPU quota, in microseconds; the kernel's default.
 const PERIOD_US: u64 = 100_000;
 
-impl Group {
+impl Cgroup {
     /// This cgroup's directory in the hierarchy of a v1 controller.
     pub(super) fn controller(&self, name: &str) -> Option<&PathBuf> {
         self.v1.iter().find(|(controller, _)| controller == name).map(|(_, path)| path)
@@ -60,9 +60,9 @@ impl Group {
             }
         }
         match &limits.cpus {
-            CpuBound::Free => Ok(()),
-            CpuBound::Time => self.set_cpu_quota(limits.cpu_milli.unwrap_or(0)),
-            CpuBound::Own(cpus) => self.pin(cpus),
+            CpuLimit::Unlimited => Ok(()),
+            CpuLimit::Quota => self.set_cpu_quota(limits.cpu_milli.unwrap_or(0)),
+            CpuLimit::Pinned(cpus) => self.pin(cpus),
         }
     }
 
@@ -110,14 +110,14 @@ impl Group {
     ///
     /// # Errors
     /// If the setting cannot be written.
-    pub fn kill_singly(&self) -> Result<(), CgroupError> {
+    pub fn disable_oom_group(&self) -> Result<(), CgroupError> {
         self.v2_file("memory.oom.group").map_or(Ok(()), |path| set(path, 0))
     }
 
     /// Whether the cgroup supports `memory.oom.group`, with which an OOM kill takes all its
     /// processes.
     #[must_use]
-    pub fn ends_together(&self) -> bool {
+    pub fn has_oom_group(&self) -> bool {
         self.v2_file("memory.oom.group").is_some()
     }
 
@@ -133,14 +133,14 @@ impl Group {
 fn set(path: PathBuf, value: impl ToString) -> Result<(), CgroupError> {
     match fs::write(&path, value.to_string()) {
         Ok(()) => Ok(()),
-        Err(source) => Err(CgroupError { path, what: "set the limit", source }),
+        Err(source) => Err(CgroupError { path, operation: "set the limit", source }),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cgroup::Support;
+    use crate::cgroup::CgroupSupport;
 
     /// Applies limits to a fake cgroup with these control files. Returns a reader for them.
     fn apply_limits(files: &[&str], limits: &GroupLimits) -> impl Fn(&str) -> String {
@@ -150,7 +150,7 @@ mod tests {
         for name in files {
             fs::write(cgroup.join(name), "").unwrap();
         }
-        let support = Support { v2: Some(root.path().into()), ..Support::none() };
+        let support = CgroupSupport { v2: Some(root.path().into()), ..CgroupSupport::none() };
         support.group("57-0", limits).unwrap();
         move |name| {
             let _keep_alive = &root;
@@ -164,7 +164,7 @@ mod tests {
             memory_bytes: Some(1 << 30),
             pids: Some(64),
             cpu_milli: Some(2_000),
-            cpus: CpuBound::Own("4-5".parse().unwrap()),
+            cpus: CpuLimit::Pinned("4-5".parse().unwrap()),
         };
         let files = [
             "memory.max",
@@ -187,7 +187,7 @@ mod tests {
         for (milli, expected) in
             [(500, "50000 100000"), (2_500, "250000 100000"), (1, "1000 100000")]
         {
-            let cpus = CpuBound::Time;
+            let cpus = CpuLimit::Quota;
             let limits = GroupLimits { cpu_milli: Some(milli), cpus, ..GroupLimits::default() };
             assert_eq!(apply_limits(&["cpu.max", "cpuset.cpus"], &limits)("cpu.max"), expected);
         }
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn limits_without_a_controller_are_skipped() {
-        let cpus = CpuBound::Own("0".parse().unwrap());
+        let cpus = CpuLimit::Pinned("0".parse().unwrap());
         let limits = GroupLimits { memory_bytes: Some(1), pids: Some(1), cpu_milli: Some(1), cpus };
         let read = apply_limits(&["memory.max"], &limits);
         assert_eq!(read("memory.max"), "1");

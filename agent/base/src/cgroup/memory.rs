@@ -1,13 +1,13 @@
 //! Cgroup memory limits, and whether an OOM kill was due to the cgroup's limit or to the node.
 
-use super::{Group, Support, field};
+use super::{Cgroup, CgroupSupport, field};
 use std::fs;
 use std::path::PathBuf;
 use yard_common::limits::NODE_BYTES_MAX;
 
 /// The OOM counters of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OutOfMemory {
+pub struct OomCounters {
     /// The number of processes that the OOM killer has killed, for any reason.
     pub kills: u64,
     /// How often the cgroup reached its own limit and could not reclaim memory.
@@ -16,26 +16,26 @@ pub struct OutOfMemory {
 
 /// The cause of an OOM kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum OomCause {
     /// The cgroup reached its own limit.
     Limit,
     /// The node ran out of memory, and the kernel chose a process of this cgroup.
-    Machine,
+    Node,
 }
 
-impl OutOfMemory {
+impl OomCounters {
     /// The cause of the OOM kills since `before`; `None` if there were none.
     #[must_use]
-    pub fn since(self, before: OutOfMemory) -> Option<Lack> {
-        let cause = if self.at_limit > before.at_limit { Lack::Limit } else { Lack::Machine };
+    pub fn since(self, before: OomCounters) -> Option<OomCause> {
+        let cause = if self.at_limit > before.at_limit { OomCause::Limit } else { OomCause::Node };
         (self.kills > before.kills).then_some(cause)
     }
 }
 
-impl Support {
+impl CgroupSupport {
     /// The sum of the memory limits of this agent's cgroups: memory that is granted and not yet
     /// released.
-    pub fn promised_memory(&self) -> u64 {
+    pub fn granted_memory_bytes(&self) -> u64 {
         let v1 = self.v1.iter().find(|(name, _)| name == "memory").map(|(_, path)| path);
         let roots = [(self.v2.as_ref(), "memory.max"), (v1, "memory.limit_in_bytes")];
         let promised = roots.into_iter().map(|(root, file)| {
@@ -54,22 +54,22 @@ impl Support {
     }
 }
 
-impl Group {
+impl Cgroup {
     /// Reads the cgroup's OOM counters.
     #[must_use]
-    pub fn out_of_memory(&self) -> OutOfMemory {
+    pub fn out_of_memory(&self) -> OomCounters {
         let read = |path: PathBuf| crate::process::read_kernel_file(path).unwrap_or_default();
         if let Some(events) =
             self.v2().map(|path| path.join("memory.events")).filter(|path| path.exists())
         {
             let events = read(events);
             let count = |name: &str| field(&events, name).unwrap_or(0);
-            return OutOfMemory { kills: count("oom_kill "), at_limit: count("oom ") };
+            return OomCounters { kills: count("oom_kill "), at_limit: count("oom ") };
         }
-        let Some(path) = self.controller("memory") else { return OutOfMemory::default() };
+        let Some(path) = self.controller("memory") else { return OomCounters::default() };
         let kills = field(&read(path.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
         if kills == 0 {
-            return OutOfMemory::default();
+            return OomCounters::default();
         }
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
         // the peak usage. If in doubt, blame the cgroup's own limit.
@@ -78,7 +78,7 @@ impl Group {
         let limit = bytes("memory.limit_in_bytes");
         let was_at_limit = peak.saturating_add(limit / 64) >= limit;
         let at_limit = if was_at_limit { kills } else { 0 };
-        OutOfMemory { kills, at_limit }
+        OomCounters { kills, at_limit }
     }
 }
 
@@ -88,15 +88,15 @@ mod tests {
 
     #[test]
     fn an_oom_kill_below_the_limit_is_blamed_on_the_node() {
-        let before = OutOfMemory { kills: 1, at_limit: 4 };
+        let before = OomCounters { kills: 1, at_limit: 4 };
         for (kills, at_limit, cause) in [
             (1, 4, None),
             // The cgroup reached its limit, but no process was killed.
             (1, 9, None),
-            (2, 5, Some(Lack::Limit)),
-            (2, 4, Some(Lack::Machine)),
+            (2, 5, Some(OomCause::Limit)),
+            (2, 4, Some(OomCause::Node)),
         ] {
-            assert_eq!(OutOfMemory { kills, at_limit }.since(before), cause);
+            assert_eq!(OomCounters { kills, at_limit }.since(before), cause);
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
     fn cgroup_v1_distinguishes_the_same_oom_causes() {
         let directory = tempfile::tempdir().unwrap();
         let v1 = vec![("memory".to_string(), directory.path().to_path_buf())];
-        let support = Support { v1, ..Support::none() };
+        let support = CgroupSupport { v1, ..CgroupSupport::none() };
         let cgroup = directory.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
         for (file, text) in [
@@ -115,18 +115,18 @@ mod tests {
             fs::write(cgroup.join(file), text).unwrap();
         }
         let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters.since(OutOfMemory::default()), Some(Lack::Machine));
-        assert_eq!(support.promised_memory(), 0, "it has no limit");
+        assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Node));
+        assert_eq!(support.granted_memory_bytes(), 0, "it has no limit");
         fs::write(cgroup.join("memory.limit_in_bytes"), "50294784\n").unwrap();
         let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters.since(OutOfMemory::default()), Some(Lack::Limit));
-        assert_eq!(support.promised_memory(), 50_294_784);
+        assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Limit));
+        assert_eq!(support.granted_memory_bytes(), 50_294_784);
     }
 
     #[test]
     fn oom_kills_are_counted_and_limits_add_up() {
         let directory = tempfile::tempdir().unwrap();
-        let support = Support { v2: Some(directory.path().into()), ..Support::none() };
+        let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
         for (group, limit) in [("57-0", "4096\n"), ("58-0", "max\n"), ("59-0", "1000\n")] {
             let cgroup = directory.path().join(group);
             fs::create_dir(&cgroup).unwrap();
@@ -134,8 +134,8 @@ mod tests {
             fs::write(cgroup.join("memory.max"), limit).unwrap();
         }
         let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters, OutOfMemory { kills: 2, at_limit: 3 });
+        assert_eq!(counters, OomCounters { kills: 2, at_limit: 3 });
         std::os::unix::fs::symlink("57-0", directory.path().join("no-directory")).unwrap();
-        assert_eq!(support.promised_memory(), 5_096);
+        assert_eq!(support.granted_memory_bytes(), 5_096);
     }
 }

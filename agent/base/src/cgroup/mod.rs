@@ -11,9 +11,9 @@ mod limits;
 mod memory;
 
 pub use cpus::{CpuList, CpuListError, Topology};
-pub use devices::{GpuNodes, GrantedGpu};
-pub use limits::{CpuBound, GroupLimits};
-pub use memory::{Lack, OutOfMemory};
+pub use devices::{GpuDeviceFiles, GrantedGpu};
+pub use limits::{CpuLimit, GroupLimits};
+pub use memory::{OomCause, OomCounters};
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 use thiserror::Error;
 use yard_agent_sys as sys;
-use yard_agent_sys::Entrance;
+use yard_agent_sys::CgroupHandle;
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::cgroup";
@@ -35,12 +35,12 @@ const CPUSET: &str = "cpuset";
 
 /// A failed cgroup operation.
 #[derive(Debug, Error)]
-#[error("cgroup {path}: cannot {what}")]
+#[error("cgroup {path}: cannot {operation}")]
 pub struct CgroupError {
     /// The file or directory.
     pub path: PathBuf,
     /// The operation that failed.
-    pub what: &'static str,
+    pub operation: &'static str,
     /// The underlying OS error.
     #[source]
     pub source: io::Error,
@@ -48,7 +48,7 @@ pub struct CgroupError {
 
 /// The cgroup features that this agent can use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Support {
+pub struct CgroupSupport {
     /// The parent directory of this agent's v2 cgroups.
     pub v2: Option<PathBuf>,
     /// The v2 controllers that are enabled for those cgroups.
@@ -56,14 +56,14 @@ pub struct Support {
     /// The v1 controllers, each with the parent directory of this agent's cgroups.
     pub v1: Vec<(String, PathBuf)>,
     /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
-    pub programs: bool,
+    pub has_device_bpf: bool,
     /// Whether the address blocklist is enforced. Also true if the list is empty.
-    pub refuses: bool,
+    pub blocks_addresses: bool,
 }
 
 /// The cgroup of one assignment's ranks, in all hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Group {
+pub struct Cgroup {
     v2: Option<PathBuf>,
     v1: Vec<(String, PathBuf)>,
 }
@@ -85,23 +85,23 @@ pub struct Usage {
     pub processes: u32,
 }
 
-impl Support {
+impl CgroupSupport {
     /// No cgroups are used: processes are found through `/proc`.
     #[must_use]
-    pub fn none() -> Support {
-        Support::default()
+    pub fn none() -> CgroupSupport {
+        CgroupSupport::default()
     }
 
     /// Detects the mounted, writable cgroup hierarchies, and creates a parent cgroup in each. Its
     /// `name` separates this agent's cgroups from those of other agents on the machine.
     #[must_use]
-    pub fn detect(name: &str) -> Support {
+    pub fn detect(name: &str) -> CgroupSupport {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        Support::from_mounts(&mounts, name)
+        CgroupSupport::from_mounts(&mounts, name)
     }
 
-    fn from_mounts(mounts: &str, name: &str) -> Support {
-        let mut support = Support::default();
+    fn from_mounts(mounts: &str, name: &str) -> CgroupSupport {
+        let mut support = CgroupSupport::default();
         for line in mounts.lines() {
             let Some((left, right)) = line.split_once(" - ") else { continue };
             let mut left = left.split(' ');
@@ -123,15 +123,15 @@ impl Support {
                 }
             }
         }
-        support.programs = support.v2.is_some() && sys::can_filter_devices();
-        if support.programs {
+        support.has_device_bpf = support.v2.is_some() && sys::can_filter_devices();
+        if support.has_device_bpf {
             support.disable_v1_controller(DEVICES);
         }
         support
     }
 
     /// Disables cpusets, so that jobs get a CPU weight and no exclusive CPUs.
-    pub fn forget_cpus(&mut self) {
+    pub fn disable_cpusets(&mut self) {
         self.controllers.retain(|name| name != CPUSET);
         self.disable_v1_controller(CPUSET);
     }
@@ -143,11 +143,11 @@ impl Support {
     }
 
     /// Blocks these addresses for all cgroups of this agent. Replaces any earlier blocklist.
-    pub fn refuse(&mut self, addresses: &[IpAddr]) {
+    pub fn block_addresses(&mut self, addresses: &[IpAddr]) {
         let result = match &self.v2 {
             Some(path) => fs::File::open(path).and_then(|group| {
                 // Cgroup v1 has no equivalent.
-                sys::refuse_addresses(group.as_fd(), addresses)
+                sys::block_addresses(group.as_fd(), addresses)
             }),
             None => Err(io::ErrorKind::Unsupported.into()),
         };
@@ -161,7 +161,7 @@ impl Support {
                 "cannot block jobs from reaching these addresses"
             );
         }
-        self.refuses = result.is_ok() || addresses.is_empty();
+        self.blocks_addresses = result.is_ok() || addresses.is_empty();
     }
 
     /// Whether a job can get exclusive CPUs.
@@ -171,15 +171,15 @@ impl Support {
     }
 
     /// Whether a job can be denied access to other jobs' GPUs.
-    pub fn keeps_gpus_apart(&self) -> bool {
-        self.programs || self.v1.iter().any(|(name, _)| name == DEVICES)
+    pub fn isolates_gpus(&self) -> bool {
+        self.has_device_bpf || self.v1.iter().any(|(name, _)| name == DEVICES)
     }
 
     /// A human-readable summary of the features in use.
     #[must_use]
     pub fn describe(&self) -> String {
-        let gpus = if self.keeps_gpus_apart() { "" } else { "; GPUs not isolated" };
-        let addresses = if self.refuses { "" } else { "; no addresses blocked" };
+        let gpus = if self.isolates_gpus() { "" } else { "; GPUs not isolated" };
+        let addresses = if self.blocks_addresses { "" } else { "; no addresses blocked" };
         format!("{}{gpus}{addresses}", self.describe_limits())
     }
 
@@ -207,7 +207,7 @@ impl Support {
     }
 
     /// Whether any cgroup hierarchy is in use. If not, processes are found through `/proc`.
-    pub fn is_there(&self) -> bool {
+    pub fn is_available(&self) -> bool {
         self.roots().next().is_some()
     }
 
@@ -231,7 +231,7 @@ impl Support {
     ///
     /// # Errors
     /// If a directory cannot be created or a limit cannot be set.
-    pub fn group(&self, tag: &str, limits: &GroupLimits) -> Result<Group, CgroupError> {
+    pub fn group(&self, tag: &str, limits: &GroupLimits) -> Result<Cgroup, CgroupError> {
         let group = self.find(tag);
         for path in group.v2.iter().chain(group.v1.iter().map(|(_, path)| path)) {
             create_cgroup(path)?;
@@ -244,7 +244,7 @@ impl Support {
     ///
     /// # Errors
     /// If a directory cannot be created.
-    pub fn group_v1(&self, tag: &str) -> Result<Group, CgroupError> {
+    pub fn group_v1(&self, tag: &str) -> Result<Cgroup, CgroupError> {
         let group = self.find(tag);
         group.v1().try_for_each(|path| create_cgroup(path))?;
         Ok(group)
@@ -263,8 +263,8 @@ impl Support {
 
     /// The cgroup of an assignment, whether or not it exists.
     #[must_use]
-    pub fn find(&self, tag: &str) -> Group {
-        Group {
+    pub fn find(&self, tag: &str) -> Cgroup {
+        Cgroup {
             v2: self.v2.as_ref().map(|path| path.join(tag)),
             v1: self.v1.iter().map(|(name, path)| (name.clone(), path.join(tag))).collect(),
         }
@@ -315,19 +315,19 @@ fn sum_of(text: &str, name: &str) -> u64 {
 /// Moves this process into a cgroup.
 pub fn enter(cgroup: &Path) -> Result<(), CgroupError> {
     let path = cgroup.join("cgroup.procs");
-    fs::write(&path, "0").map_err(|source| CgroupError { path, what: "enter", source })
+    fs::write(&path, "0").map_err(|source| CgroupError { path, operation: "enter", source })
 }
 
 fn create_cgroup(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError { path: path.into(), what: "create", source })
+            Err(CgroupError { path: path.into(), operation: "create", source })
         }
         _ => Ok(()),
     }
 }
 
-impl Group {
+impl Cgroup {
     /// The v1 cgroup directories. The shim enters them itself, because its children inherit them at
     /// no cost, while moving each child would take milliseconds.
     pub fn v1(&self) -> impl Iterator<Item = &PathBuf> {
@@ -343,9 +343,9 @@ impl Group {
     ///
     /// # Errors
     /// If a rename fails. Earlier renames are not undone.
-    pub fn rename_v1(&self, to: &Group) -> Result<(), CgroupError> {
+    pub fn rename_v1(&self, to: &Cgroup) -> Result<(), CgroupError> {
         self.v1.iter().zip(&to.v1).try_for_each(|((_, from), (_, to))| {
-            let failed = |source| CgroupError { path: from.clone(), what: "rename", source };
+            let failed = |source| CgroupError { path: from.clone(), operation: "rename", source };
             fs::rename(from, to).map_err(failed)
         })
     }
@@ -362,13 +362,13 @@ impl Group {
     ///
     /// # Errors
     /// If the cgroup cannot be opened.
-    pub fn open_v2(&self) -> Result<Option<Entrance>, CgroupError> {
+    pub fn open_v2(&self) -> Result<Option<CgroupHandle>, CgroupError> {
         let Some(path) = &self.v2 else { return Ok(None) };
-        let failed = |path: PathBuf| move |source| CgroupError { path, what: "open", source };
+        let failed = |path: PathBuf| move |source| CgroupError { path, operation: "open", source };
         let procs = path.join("cgroup.procs");
         let directory = Some(fs::File::open(path).map_err(failed(path.clone()))?.into());
         let opened = fs::OpenOptions::new().write(true).open(&procs);
-        Ok(Some(Entrance { directory, procs: opened.map_err(failed(procs))?.into() }))
+        Ok(Some(CgroupHandle { directory, procs: opened.map_err(failed(procs))?.into() }))
     }
 
     fn directories(&self) -> impl Iterator<Item = &PathBuf> {
@@ -389,11 +389,11 @@ impl Group {
     /// Kills every process in the cgroup. Processes that are forked meanwhile may need another
     /// call.
     pub fn kill(&self) {
-        self.kill_but(None);
+        self.kill_except(None);
     }
 
-    /// Like [`Group::kill`], but spares the shim, which shares the v1 cgroups of its ranks.
-    pub fn kill_but(&self, shim: Option<i32>) {
+    /// Like [`Cgroup::kill`], but spares the shim, which shares the v1 cgroups of its ranks.
+    pub fn kill_except(&self, shim: Option<i32>) {
         let kill_result = self.v2.as_ref().map(|path| fs::write(path.join("cgroup.kill"), "1"));
         if !matches!(kill_result, Some(Ok(()))) {
             let mut members = self.members();
@@ -404,7 +404,7 @@ impl Group {
 
     /// Whether the cgroup has a directory in any hierarchy. If not, its processes are found through
     /// `/proc`.
-    pub fn is_there(&self) -> bool {
+    pub fn is_available(&self) -> bool {
         self.directories().next().is_some()
     }
 
@@ -455,24 +455,29 @@ mod tests {
         let v1 = vec![("memory".to_string(), PathBuf::from("/m")), ("pids".into(), "/p".into())];
         let cases = [
             (
-                Support::none(),
+                CgroupSupport::none(),
                 "none: process groups and /proc; GPUs not isolated; no addresses blocked",
             ),
             (
-                Support { v1: v1.clone(), refuses: true, ..Support::none() },
+                CgroupSupport { v1: v1.clone(), blocks_addresses: true, ..CgroupSupport::none() },
                 "v1 (memory, pids); GPUs not isolated",
             ),
             (
-                Support { v1, v2: Some("/c".into()), programs: true, ..Support::none() },
+                CgroupSupport {
+                    v1,
+                    v2: Some("/c".into()),
+                    has_device_bpf: true,
+                    ..CgroupSupport::none()
+                },
                 "v1 (memory, pids), v2 for killing and tracking processes; no addresses blocked",
             ),
             (
-                Support {
+                CgroupSupport {
                     v2: Some("/c".into()),
                     controllers: vec!["memory".into()],
-                    programs: true,
-                    refuses: true,
-                    ..Support::none()
+                    has_device_bpf: true,
+                    blocks_addresses: true,
+                    ..CgroupSupport::none()
                 },
                 "v2 (memory)",
             ),
@@ -485,13 +490,13 @@ mod tests {
     #[test]
     fn mounts_that_cannot_be_written_are_not_used() {
         let line = "30 24 0:26 / /nowhere/at/all rw shared:4 - cgroup2 cgroup2 rw\n";
-        assert_eq!(Support::from_mounts(line, "yard"), Support::none());
+        assert_eq!(CgroupSupport::from_mounts(line, "yard"), CgroupSupport::none());
     }
 
     #[test]
     fn usage_is_read_from_the_control_files() {
         let directory = tempfile::tempdir().unwrap();
-        let support = Support { v2: Some(directory.path().into()), ..Support::none() };
+        let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
         let cgroup = directory.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
         let io = "8:0 rbytes=10 wbytes=20 rios=1\n8:16 rbytes=5 wbytes=0 rios=1\n";
@@ -515,6 +520,6 @@ mod tests {
         };
         let group = support.find("57-0");
         assert_eq!(group.usage(&group.members()), expected);
-        assert_eq!(Support::none().find("57-0").usage(&[]), Usage::default());
+        assert_eq!(CgroupSupport::none().find("57-0").usage(&[]), Usage::default());
     }
 }

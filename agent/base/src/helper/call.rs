@@ -30,12 +30,12 @@ pub struct Report<'a> {
     /// Whether the job is making progress on a checkpoint that it is still writing.
     pub progress: bool,
     /// Whether to wait until the checkpoint is published.
-    pub waits: bool,
+    pub wait_for_publish: bool,
 }
 
 /// Why a report was not accepted.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct ReportError {
     /// The exit code, with the same meanings as those of `yard`.
     pub exit: u8,
     /// The error message.
@@ -44,7 +44,7 @@ pub struct Refusal {
     pub hint: &'static str,
 }
 
-impl Refusal {
+impl ReportError {
     /// The command line is wrong.
     pub const USAGE: u8 = 64;
     /// The checkpoint does not exist.
@@ -54,9 +54,9 @@ impl Refusal {
     /// The shim rejected the report.
     pub const REFUSED: u8 = 1;
 
-    pub(super) fn unreachable(socket: &Path, error: &io::Error) -> Refusal {
-        Refusal {
-            exit: Refusal::UNREACHABLE,
+    pub(super) fn unreachable(socket: &Path, error: &io::Error) -> ReportError {
+        ReportError {
+            exit: ReportError::UNREACHABLE,
             message: format!("cannot reach the attempt at {}: {error}", socket.display()),
             hint: "the attempt may have finished, or this process runs as a different user \
                    than the job",
@@ -91,12 +91,12 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 ///
 /// # Errors
 /// If the report is invalid or rejected, or the shim is unreachable.
-pub fn report(report: Report<'_>) -> Result<(), Refusal> {
+pub fn report(report: Report<'_>) -> Result<(), ReportError> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let Some((socket, directory)) = variable("YARD_SOCKET").zip(variable("YARD_CHECKPOINT_DIR"))
     else {
-        return Err(Refusal {
-            exit: Refusal::USAGE,
+        return Err(ReportError {
+            exit: ReportError::USAGE,
             message:
                 "--checkpoint and --progress work only inside a rank of a job with checkpoints"
                     .into(),
@@ -118,21 +118,23 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
             }
             Ok(())
         }
-        Ok((_, Some(message))) => Err(Refusal { exit: Refusal::REFUSED, message, hint: "" }),
-        Err(error) => Err(Refusal::unreachable(&socket, &error)),
+        Ok((_, Some(message))) => {
+            Err(ReportError { exit: ReportError::REFUSED, message, hint: "" })
+        }
+        Err(error) => Err(ReportError::unreachable(&socket, &error)),
     }
 }
 
 /// The checkpoint location for the next attempt: a URI is unchanged, and a path is made absolute.
 /// The path must exist, or a typo would be noticed only when the checkpoint is needed.
-fn resolve_checkpoint(uri: &str, directory: &Path) -> Result<String, Refusal> {
+fn resolve_checkpoint(uri: &str, directory: &Path) -> Result<String, ReportError> {
     if uri.contains("://") || uri.is_empty() {
         return Ok(uri.into());
     }
     let path: PathBuf = directory.join(uri).components().collect();
     match std::fs::symlink_metadata(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(Refusal {
-            exit: Refusal::NOT_FOUND,
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(ReportError {
+            exit: ReportError::NOT_FOUND,
             message: format!("--checkpoint {uri}: {} does not exist", path.display()),
             hint: "write the checkpoint first; a relative path is resolved against \
                  $YARD_CHECKPOINT_DIR",
@@ -158,10 +160,12 @@ pub(crate) fn dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
     list(&[text(host), list(&arguments.iter().map(|argument| text(argument)).collect::<Vec<_>>())])
 }
 
-pub(crate) fn report_request(Report { checkpoint, progress, waits }: Report<'_>) -> Vec<u8> {
+pub(crate) fn report_request(
+    Report { checkpoint, progress, wait_for_publish }: Report<'_>,
+) -> Vec<u8> {
     let checkpoint = checkpoint.map(|(uri, step)| list(&[text(uri), head(NUMBER, step)]));
     let flag = |is_set: bool| vec![FALSE + u8::from(is_set)];
-    let report = list(&[checkpoint.unwrap_or(vec![NULL]), flag(progress), flag(waits)]);
+    let report = list(&[checkpoint.unwrap_or(vec![NULL]), flag(progress), flag(wait_for_publish)]);
     list(&[vec![NULL], list(&[]), report])
 }
 

@@ -6,7 +6,7 @@ mod call;
 mod metrics;
 mod record;
 
-use call::{Refusal, Report};
+use call::{ReportError, Report};
 use std::process::ExitCode;
 
 const USAGE: &str = "yard report [NAME=VALUE...] [--step N] [--total-steps N] \
@@ -21,7 +21,7 @@ fn main() -> ExitCode {
         Some("report") => report(arguments),
         _ => Err(usage("inside an image, the only available command is yard report".into())),
     };
-    let Err(Refusal { exit, message, hint }) = reported else { return ExitCode::SUCCESS };
+    let Err(ReportError { exit, message, hint }) = reported else { return ExitCode::SUCCESS };
     eprintln!("error: {message}");
     if !hint.is_empty() {
         eprintln!("  fix: {hint}");
@@ -29,15 +29,15 @@ fn main() -> ExitCode {
     exit.into()
 }
 
-fn usage(message: String) -> Refusal {
-    Refusal { exit: Refusal::USAGE, message, hint: USAGE }
+fn usage(message: String) -> ReportError {
+    ReportError { exit: ReportError::USAGE, message, hint: USAGE }
 }
 
-fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), Refusal> {
+fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError> {
     let mut uri = None;
     let mut step = None;
     let mut progress = false;
-    let mut waits = false;
+    let mut wait_for_publish = false;
     let mut values = Vec::new();
     let mut total_steps = None;
     while let Some(argument) = arguments.next() {
@@ -55,7 +55,7 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), Refusal> {
             "--step" => step = Some(number(value()?)?),
             "--total-steps" => total_steps = Some(number(value()?)?),
             "--progress" => progress = true,
-            "--wait" => waits = true,
+            "--wait" => wait_for_publish = true,
             _ if !argument.starts_with('-') => values.push(argument.clone()),
             _ => return Err(usage(format!("unknown argument {argument} for yard report"))),
         }
@@ -69,7 +69,7 @@ fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), Refusal> {
     // A rejected value must not cost the job its checkpoint.
     let reported = if has_metrics { metrics::report(&values, step, total_steps) } else { Ok(()) };
     if has_checkpoint_report {
-        call::report(Report { checkpoint, progress, waits })?;
+        call::report(Report { checkpoint, progress, wait_for_publish })?;
     }
     reported
 }

@@ -11,7 +11,7 @@ pub struct RshRequest {
     pub host: Option<String>,
     /// The command and its arguments.
     #[n(1)]
-    pub words: Vec<String>,
+    pub arguments: Vec<String>,
     /// A report, sent instead of a command.
     #[n(2)]
     pub report: Option<JobReport>,
@@ -28,7 +28,7 @@ pub struct JobReport {
     pub progress: bool,
     /// Whether to delay the reply until the checkpoint is published.
     #[n(2)]
-    pub waits: bool,
+    pub wait_for_publish: bool,
 }
 
 /// The program's exit code, or the reason why the request failed.

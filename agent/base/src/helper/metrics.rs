@@ -1,7 +1,7 @@
 //! `yard report NAME=VALUE`: writes one line to the job's metrics socket. Like [`super::call`], it
 //! uses only the standard library.
 
-use super::call::{Refusal, connect};
+use super::call::{ReportError, connect};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::path::Path;
@@ -16,7 +16,7 @@ pub fn report(
     pairs: &[String],
     step: Option<u64>,
     total_steps: Option<u64>,
-) -> Result<(), Refusal> {
+) -> Result<(), ReportError> {
     let mut fields = pairs.iter().map(|pair| field(pair)).collect::<Result<Vec<_>, _>>()?;
     // A launcher such as torchrun numbers the processes that it starts itself.
     let rank = ["RANK", "YARD_RANK"].iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
@@ -24,8 +24,8 @@ pub fn report(
         fields.extend(number.map(|number| format!("\"{key}\":{number}")));
     }
     let Some(socket) = std::env::var_os("YARD_METRICS_SOCKET") else {
-        return Err(Refusal {
-            exit: Refusal::USAGE,
+        return Err(ReportError {
+            exit: ReportError::USAGE,
             message: "cannot report metrics: YARD_METRICS_SOCKET is not set".into(),
             hint: "run it inside a job, on a node with agent 0.6.0 or later",
         });
@@ -34,15 +34,15 @@ pub fn report(
         Ok(errors) if errors.is_empty() => Ok(()),
         Ok(errors) => {
             let message = errors.trim().trim_start_matches("error: ").into();
-            Err(Refusal { exit: Refusal::REFUSED, message, hint: "" })
+            Err(ReportError { exit: ReportError::REFUSED, message, hint: "" })
         }
-        Err(error) => Err(Refusal::unreachable(Path::new(&socket), &error)),
+        Err(error) => Err(ReportError::unreachable(Path::new(&socket), &error)),
     }
 }
 
-fn field(pair: &str) -> Result<String, Refusal> {
-    let usage = |message| Refusal {
-        exit: Refusal::USAGE,
+fn field(pair: &str) -> Result<String, ReportError> {
+    let usage = |message| ReportError {
+        exit: ReportError::USAGE,
         message,
         hint: "write a name and a number, as in: yard report loss=0.31 --step 400",
     };

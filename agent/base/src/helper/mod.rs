@@ -16,7 +16,7 @@ pub const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
 
 #[cfg(test)]
 mod tests {
-    use super::call::{Refusal, Report, dial_request, exchange, report_request};
+    use super::call::{Report, ReportError, dial_request, exchange, report_request};
     use crate::helper::message::{JobReport, RshReply, RshRequest};
     use crate::wire;
     use std::io::{Read, Write};
@@ -25,13 +25,14 @@ mod tests {
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
         let words: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
-        let dial = RshRequest { host: Some("n1".into()), words: words.clone(), report: None };
+        let dial = RshRequest { host: Some("n1".into()), arguments: words.clone(), report: None };
         assert_eq!(minicbor::decode::<RshRequest>(&dial_request("n1", &words)).unwrap(), dial);
         for checkpoint in [None, Some(("s3://a", u64::MAX))] {
-            let report = Report { checkpoint, progress: checkpoint.is_none(), waits: true };
+            let report =
+                Report { checkpoint, progress: checkpoint.is_none(), wait_for_publish: true };
             let decoded: RshRequest = minicbor::decode(&report_request(report)).unwrap();
             let checkpoint = checkpoint.map(|(uri, step)| (uri.into(), step));
-            let sent = JobReport { checkpoint, progress: report.progress, waits: true };
+            let sent = JobReport { checkpoint, progress: report.progress, wait_for_publish: true };
             assert_eq!((decoded.host, decoded.report), (None, Some(sent)));
         }
     }
@@ -66,10 +67,13 @@ mod tests {
             command.args(arguments).output().unwrap().status.code()
         };
         for (arguments, code) in [
-            (&["report", "--checkpoint", "yard", "--step=3", "--wait"][..], Refusal::UNREACHABLE),
-            (&["report", "--checkpoint=gone", "--step", "3"], Refusal::NOT_FOUND),
-            (&["report", "--checkpoint", "yard"], Refusal::USAGE),
-            (&["ls"], Refusal::USAGE),
+            (
+                &["report", "--checkpoint", "yard", "--step=3", "--wait"][..],
+                ReportError::UNREACHABLE,
+            ),
+            (&["report", "--checkpoint=gone", "--step", "3"], ReportError::NOT_FOUND),
+            (&["report", "--checkpoint", "yard"], ReportError::USAGE),
+            (&["ls"], ReportError::USAGE),
         ] {
             assert_eq!(run(arguments), Some(code.into()), "{arguments:?}");
         }

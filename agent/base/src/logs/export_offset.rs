@@ -34,7 +34,7 @@ impl ExportOffset {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn note(&self, stream: &Path) -> io::Result<()> {
+    pub fn save(&self, stream: &Path) -> io::Result<()> {
         let bytes = minicbor::to_vec(self).map_err(io::Error::other)?;
         let temporary = sidecar_path(stream).with_extension("sent-new");
         std::fs::write(&temporary, bytes)?;
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(ExportOffset::read(&stream), None);
         let offset =
             ExportOffset { stream_at: 1_000, target_at: 30, marker: "some are missing".into() };
-        offset.note(&stream).unwrap();
+        offset.save(&stream).unwrap();
         assert_eq!(ExportOffset::read(&stream), Some(offset.clone()));
         assert_eq!([29, 30, 37].map(|len| offset.next(len)), [None, Some(1_000), Some(1_007)]);
     }

@@ -15,7 +15,7 @@ const BLOCK_BYTES: usize = 4_096;
 ///
 /// # Errors
 /// If the probe file cannot be created, written or removed.
-pub fn makes_holes(directory: &Path) -> io::Result<bool> {
+pub fn supports_holes(directory: &Path) -> io::Result<bool> {
     let path = directory.join(PROBE_FILE);
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);

@@ -79,7 +79,7 @@ impl Retention {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn note(&self, job: JobId, keep_ms: u64) -> io::Result<()> {
+    pub fn record_keep_time(&self, job: JobId, keep_ms: u64) -> io::Result<()> {
         let path = self.paths.logs().join(job.to_string()).join(KEEP_FILE);
         if keep_ms == Logs::DEFAULT.keep.ms() || path.exists() {
             return Ok(());
@@ -91,7 +91,7 @@ impl Retention {
     ///
     /// # Errors
     /// If the log directory cannot be listed.
-    pub fn by_age(&self, now: SystemTime) -> io::Result<Freed> {
+    pub fn remove_expired(&self, now: SystemTime) -> io::Result<Freed> {
         let mut freed = Freed::default();
         for job in self.finished_jobs()? {
             // The guarantee ends when the cluster may have forgotten the job, and `yard rm` fails.
@@ -118,7 +118,7 @@ impl Retention {
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
-    pub fn by_share(&self) -> io::Result<Freed> {
+    pub fn remove_for_space(&self) -> io::Result<Freed> {
         let needs_cleanup =
             |bytes, files| Disk::of(self.paths.root()).map(|disk| disk.needs_cleanup(bytes, files));
         if !needs_cleanup(u64::MAX, u64::MAX)? {
@@ -130,7 +130,7 @@ impl Retention {
             bytes = bytes.saturating_add(attempt.bytes);
             files = files.saturating_add(attempt.files);
         }
-        self.oldest_until(|freed| {
+        self.remove_oldest_until(|freed| {
             let bytes = bytes.saturating_sub(freed.bytes);
             let files = files.saturating_sub(freed.files);
             Ok(!needs_cleanup(bytes, files)?)
@@ -142,7 +142,7 @@ impl Retention {
     ///
     /// # Errors
     /// If the log directory cannot be listed, or `is_enough` fails.
-    pub fn oldest_until(
+    pub fn remove_oldest_until(
         &self,
         mut is_enough: impl FnMut(Freed) -> io::Result<bool>,
     ) -> io::Result<Freed> {
@@ -186,7 +186,7 @@ impl Retention {
         let mut jobs = Vec::new();
         for entry in entries {
             let entry = entry?;
-            if job_of(&entry.path()).is_some_and(|job| !self.holds(job)) {
+            if job_of(&entry.path()).is_some_and(|job| !self.has_assignment(job)) {
                 jobs.push(entry.path());
             }
         }
@@ -223,8 +223,8 @@ impl Retention {
     ///
     /// # Errors
     /// `ResourceBusy` if the job has an assignment on this node, or the error of a file operation.
-    pub fn set_aside(&self, job: JobId) -> io::Result<Option<PathBuf>> {
-        if self.holds(job) {
+    pub fn move_to_trash(&self, job: JobId) -> io::Result<Option<PathBuf>> {
+        if self.has_assignment(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
         let from = self.paths.logs().join(job.to_string());
@@ -263,7 +263,7 @@ impl Retention {
     }
 
     /// Whether a job has an assignment here. Also true if its scratch directory cannot be read.
-    pub fn holds(&self, job: JobId) -> bool {
+    pub fn has_assignment(&self, job: JobId) -> bool {
         match fs::read_dir(self.paths.jobs().join(job.to_string())) {
             Ok(mut entries) => entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
@@ -294,7 +294,9 @@ impl Retention {
         freed.files = freed.files.saturating_add(attempt.files);
         // The job's directory uses an inode too, so remove it with its last attempt.
         let Some(job) = attempt.path.parent() else { return };
-        if attempt_paths(job).next().is_none() && job_of(job).is_some_and(|id| !self.holds(id)) {
+        if attempt_paths(job).next().is_none()
+            && job_of(job).is_some_and(|id| !self.has_assignment(id))
+        {
             let _ = fs::remove_file(job.join(KEEP_FILE));
             let _ = fs::remove_dir(job);
         }
@@ -332,12 +334,12 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     let mut last_write_at = modified.unwrap_or(UNIX_EPOCH);
     let mut bytes = 0u64;
     let mut files = 1;
-    let mut count = |Entry { above, name }: Entry<'_>, event| {
+    let mut count = |Entry { parent, name }: Entry<'_>, event| {
         let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
         // A directory, such as that of a stream's segments, counts once, in addition to its
         // contents.
         if matches!(event, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(stat) = stat_at(above, name, fields)
+            && let Ok(stat) = stat_at(parent, name, fields)
         {
             bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(512));
             files += 1;
@@ -480,10 +482,10 @@ mod tests {
         let node = node();
         let old = node.logs(8, 1, 15 * DAY);
         let new = node.logs(8, 2, 13 * DAY);
-        let freed = node.retention.by_age(node.now).unwrap();
+        let freed = node.retention.remove_expired(node.now).unwrap();
         assert_eq!((freed.attempts, old.exists(), new.exists()), (1, false, true));
         assert!(freed.bytes >= 8_192, "{freed:?}");
-        assert_eq!(node.retention.by_age(node.now).unwrap(), Freed::default());
+        assert_eq!(node.retention.remove_expired(node.now).unwrap(), Freed::default());
     }
 
     #[test]
@@ -491,9 +493,9 @@ mod tests {
         let node = node();
         let short = node.logs(8, 1, 2 * DAY);
         let usual = node.logs(9, 1, 2 * DAY);
-        node.retention.note(JobId(8), DAY.as_millis() as u64).unwrap();
-        node.retention.note(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
-        node.retention.by_age(node.now).unwrap();
+        node.retention.record_keep_time(JobId(8), DAY.as_millis() as u64).unwrap();
+        node.retention.record_keep_time(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
+        node.retention.remove_expired(node.now).unwrap();
         assert_eq!((short.exists(), usual.exists()), (false, true));
     }
 
@@ -504,10 +506,10 @@ mod tests {
         let job = path.parent().unwrap();
         fs::write(job.join("7-0.first"), "3").unwrap();
         // The directory changed recently, so an assignment may still be starting.
-        node.retention.by_age(node.now).unwrap();
+        node.retention.remove_expired(node.now).unwrap();
         assert!(job.exists());
         fs::File::open(job).unwrap().set_modified(node.now - DAY).unwrap();
-        node.retention.by_age(node.now).unwrap();
+        node.retention.remove_expired(node.now).unwrap();
         assert!(!job.exists());
     }
 
@@ -516,11 +518,11 @@ mod tests {
         let node = node();
         let path = node.logs(8, 1, 400 * DAY);
         let scratch = node.scratch(8);
-        assert_eq!(node.retention.by_age(node.now).unwrap(), Freed::default());
-        assert_eq!(node.retention.oldest_until(|_| Ok(false)).unwrap(), Freed::default());
+        assert_eq!(node.retention.remove_expired(node.now).unwrap(), Freed::default());
+        assert_eq!(node.retention.remove_oldest_until(|_| Ok(false)).unwrap(), Freed::default());
         assert!(path.exists());
         fs::remove_dir(scratch).unwrap();
-        assert_eq!(node.retention.oldest_until(|_| Ok(false)).unwrap().attempts, 1);
+        assert_eq!(node.retention.remove_oldest_until(|_| Ok(false)).unwrap().attempts, 1);
     }
 
     #[test]
@@ -531,7 +533,7 @@ mod tests {
         fs::create_dir_all(trained.join("outputs/model")).unwrap();
         fs::write(trained.join("outputs/model/w"), [0; 5_000]).unwrap();
         fs::create_dir_all(idle.join("outputs/model")).unwrap();
-        node.retention.oldest_until(|_| Ok(false)).unwrap();
+        node.retention.remove_oldest_until(|_| Ok(false)).unwrap();
         assert_eq!((trained.exists(), idle.exists()), (true, false));
         assert_eq!(node.retention.jobs_with_outputs(), [(JobId(8), 5_000)]);
     }
@@ -555,7 +557,7 @@ mod tests {
         Record::update(&path, |_| record).unwrap();
         assert_eq!(node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)), wall_ms(day(20)));
         let exist_after = |days| {
-            node.retention.by_age(day(days)).unwrap();
+            node.retention.remove_expired(day(days)).unwrap();
             (model.exists(), workdir.exists())
         };
         let expected = [(true, true), (true, false), (true, false), (false, false)];
@@ -569,13 +571,13 @@ mod tests {
         let second = node.logs(8, 2, DAY);
         let other = node.logs(9, 1, DAY);
         let scratch = node.scratch(8);
-        let busy = node.retention.set_aside(JobId(8)).unwrap_err();
+        let busy = node.retention.move_to_trash(JobId(8)).unwrap_err();
         assert_eq!((busy.kind(), first.exists()), (io::ErrorKind::ResourceBusy, true));
         fs::remove_dir(scratch).unwrap();
-        let aside = node.retention.set_aside(JobId(8)).unwrap().unwrap();
+        let aside = node.retention.move_to_trash(JobId(8)).unwrap().unwrap();
         assert!(aside.starts_with(node.paths.trash()) && aside.join("0.2/0.out").exists());
         assert!(!first.exists() && !second.exists() && other.exists());
-        assert_eq!(node.retention.set_aside(JobId(8)).unwrap(), None);
+        assert_eq!(node.retention.move_to_trash(JobId(8)).unwrap(), None);
     }
 
     #[test]
@@ -584,7 +586,7 @@ mod tests {
         let attempts: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
             .map(|(job, age)| node.logs(job, 1, age * DAY))
             .into();
-        node.retention.oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
+        node.retention.remove_oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
         let exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
         assert_eq!(exist, [true, false, true, false]);
     }
@@ -594,7 +596,7 @@ mod tests {
         let node = node();
         let path = node.logs(8, 1, DAY);
         // A few kilobytes are less than the share that is spared, however full this disk is.
-        node.retention.by_share().unwrap();
+        node.retention.remove_for_space().unwrap();
         assert!(path.exists());
     }
 

@@ -18,16 +18,20 @@ const BLOCK: u64 = 4_096;
 /// # Errors
 /// If a file operation fails; `Unsupported` if the file system has no holes. The file is then
 /// unchanged.
-pub fn bound(stream: &Path, bytes_max: u64) -> io::Result<bool> {
+pub fn enforce_limit(stream: &Path, bytes_max: u64) -> io::Result<bool> {
     punch_hole(stream, bytes_max, u64::MAX)
 }
 
-/// Like `bound`, but keeps the bytes after stream offset `exported`, unless the file then exceeds
-/// its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
+/// Like `enforce_limit`, but keeps the bytes after stream offset `exported`, unless the file then
+/// exceeds its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
 ///
 /// # Errors
-/// As for `bound`.
-pub fn bound_behind(stream: &Path, bytes_max: u64, exported: u64) -> io::Result<bool> {
+/// As for `enforce_limit`.
+pub fn enforce_limit_after_export(
+    stream: &Path,
+    bytes_max: u64,
+    exported: u64,
+) -> io::Result<bool> {
     let punched = punch_hole(stream, bytes_max, exported)?;
     let hard_limit = bytes_max.max(LOG_LIMIT_BYTES_MIN).saturating_add(LOG_EXPORT_LAG_BYTES_MAX);
     Ok(punch_hole(stream, hard_limit, u64::MAX)? || punched)
@@ -58,7 +62,7 @@ fn punch_hole(stream: &Path, bytes_max: u64, exported: u64) -> io::Result<bool> 
 
 /// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
 /// share the per-rank limit `bytes_max`.
-pub fn share_of(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
+pub fn stream_limit(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
     let neighbours = [index.checked_sub(1), index.checked_add(1)];
     let neighbours = neighbours.iter().flatten().filter_map(|index| streams.get(*index));
     let writer = streams.get(index).map(|stream| stream.writer);
@@ -68,12 +72,12 @@ pub fn share_of(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
 }
 
 /// Applies the size limit to all streams of an attempt, and ignores errors.
-pub fn bound_all(logs: &AttemptLogs, bytes_max: u64) {
+pub fn enforce_limits(logs: &AttemptLogs, bytes_max: u64) {
     let streams = logs.streams().unwrap_or_default();
     for (index, stream) in streams.iter().enumerate() {
-        let stream_limit = share_of(&streams, index, bytes_max);
+        let stream_limit = stream_limit(&streams, index, bytes_max);
         if stream.size > stream_limit {
-            let _ = bound(&logs.path(stream.writer, stream.kind), stream_limit);
+            let _ = enforce_limit(&logs.path(stream.writer, stream.kind), stream_limit);
         }
     }
 }
@@ -128,9 +132,12 @@ mod tests {
         let stream = directory.path().join("0.out");
         let file = std::fs::File::create(&stream).unwrap();
         file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
-        assert!(!bound_behind(&stream, MAX, 0).unwrap());
+        assert!(!enforce_limit_after_export(&stream, MAX, 0).unwrap());
         file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
-        assert!(bound_behind(&stream, MAX, 0).unwrap(), "the export lag exceeds its limit");
+        assert!(
+            enforce_limit_after_export(&stream, MAX, 0).unwrap(),
+            "the export lag exceeds its limit"
+        );
     }
 
     #[test]
@@ -154,11 +161,11 @@ mod tests {
         let stream = directory.path().join("0.out");
         std::fs::write(&stream, vec![b'x'; 4 << 20]).unwrap();
         let before = std::fs::metadata(&stream).unwrap();
-        assert!(bound(&stream, MAX).unwrap());
+        assert!(enforce_limit(&stream, MAX).unwrap());
         let after = std::fs::metadata(&stream).unwrap();
         assert_eq!(after.len(), before.len(), "offsets stay");
         assert!(after.blocks() * 512 <= MAX, "{} blocks", after.blocks());
-        assert!(!bound(&stream, MAX).unwrap());
+        assert!(!enforce_limit(&stream, MAX).unwrap());
         let layout = StreamLayout::read(&stream).unwrap();
         let bytes = std::fs::read(&stream).unwrap();
         let from = layout.from as usize;

@@ -165,7 +165,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         std::fs::write(&stream, vec![b'x'; 4 << 20]).unwrap();
-        super::super::bound(&stream, 1 << 20).unwrap();
+        super::super::enforce_limit(&stream, 1 << 20).unwrap();
         let layout = StreamLayout::read(&stream).unwrap();
         assert!(layout.upto > layout.from, "{layout:?}");
         let mut bytes = std::fs::read(sidecar_path(&stream)).unwrap();

@@ -56,7 +56,7 @@ impl Times {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn note(&mut self, stream: &Path, upto: u64, wall_ms: u64) -> io::Result<()> {
+    pub fn record(&mut self, stream: &Path, upto: u64, wall_ms: u64) -> io::Result<()> {
         let last = self.0.last();
         if upto <= last.map_or(0, |last| last.upto) {
             return Ok(());
@@ -107,14 +107,14 @@ impl Times {
     }
 
     /// The end of the bytes from `offset` on that were written by `wall_ms`.
-    pub fn by(&self, offset: u64, wall_ms: u64) -> u64 {
+    pub fn end_written_by(&self, offset: u64, wall_ms: u64) -> u64 {
         let first = self.0.partition_point(|mark| mark.upto <= offset);
         let marks = self.0.iter().skip(first).take_while(|mark| mark.wall_ms <= wall_ms);
         marks.last().map_or(offset, |mark| mark.upto)
     }
 
     /// The mark that covers the byte at `offset`.
-    pub fn of(&self, offset: u64) -> Option<Mark> {
+    pub fn mark_at(&self, offset: u64) -> Option<Mark> {
         self.0.get(self.0.partition_point(|mark| mark.upto <= offset)).copied()
     }
 }
@@ -143,10 +143,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         let mut times = Times::read(&stream);
-        assert_eq!((times.since(5), times.of(0)), (None, None));
+        assert_eq!((times.since(5), times.mark_at(0)), (None, None));
         // No mark is added if the stream has not grown, and times never decrease.
         for (upto, wall_ms) in [(10, 1_000), (10, 2_000), (30, 3_000), (40, 2_500)] {
-            times.note(&stream, upto, wall_ms).unwrap();
+            times.record(&stream, upto, wall_ms).unwrap();
         }
         assert_eq!(Times::read(&stream), times);
         for (wall_ms, offset) in [(0, 0), (1_000, 0), (1_001, 10), (3_000, 10), (3_001, 40)] {
@@ -155,7 +155,11 @@ mod tests {
         for (offset, mark) in
             [(0, Some((10, 1_000))), (10, Some((30, 3_000))), (39, Some((40, 3_000))), (40, None)]
         {
-            assert_eq!(times.of(offset).map(|mark| (mark.upto, mark.wall_ms)), mark, "{offset}");
+            assert_eq!(
+                times.mark_at(offset).map(|mark| (mark.upto, mark.wall_ms)),
+                mark,
+                "{offset}"
+            );
         }
     }
 
@@ -166,7 +170,7 @@ mod tests {
         let count = 3 * LOG_MARKS_MAX as u64;
         let mut times = Times::default();
         for length in 1..=count {
-            times.note(&stream, length, 1_000 * length).unwrap();
+            times.record(&stream, length, 1_000 * length).unwrap();
             assert!(times.0.len() <= LOG_MARKS_MAX);
         }
         assert_eq!(Times::read(&stream), times);
@@ -174,7 +178,10 @@ mod tests {
             times.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.upto).collect();
         let expected = (0..newest.len() as u64).map(|back| count - back);
         assert!(newest.into_iter().eq(expected), "the newest are all there");
-        assert!(times.of(0).is_some_and(|mark| mark.upto < count / 2), "old bytes have a mark too");
+        assert!(
+            times.mark_at(0).is_some_and(|mark| mark.upto < count / 2),
+            "old bytes have a mark too"
+        );
     }
 
     #[test]
@@ -182,13 +189,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         let mut times = Times::default();
-        times.note(&stream, 10, 1_000).unwrap();
+        times.record(&stream, 10, 1_000).unwrap();
         let mut bytes = std::fs::read(sidecar_path(&stream)).unwrap();
         bytes.extend_from_slice(&[1; 7]);
         std::fs::write(sidecar_path(&stream), bytes).unwrap();
         assert_eq!(Times::read(&stream), times);
         // The partial mark must not misalign the next one.
-        times.note(&stream, 20, 2_000).unwrap();
+        times.record(&stream, 20, 2_000).unwrap();
         assert_eq!(Times::read(&stream), times);
     }
 }

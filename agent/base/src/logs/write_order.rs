@@ -98,7 +98,7 @@ impl WriteOrder {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn note(&mut self, directory: &Path, new_turns: &[Turn]) -> io::Result<()> {
+    pub fn append(&mut self, directory: &Path, new_turns: &[Turn]) -> io::Result<()> {
         self.0.extend_from_slice(new_turns);
         let path = directory.join(FILE_NAME);
         let options = || {
@@ -179,10 +179,10 @@ mod tests {
         let others = [(Writer::Launcher, Kind::Err), (Writer::Prepare, Kind::Out)];
         let first =
             [turn(OUT, 4, 1), turn(ERR, 9, 2), turn(others[0], 1, 3), turn(others[1], 1, 5)];
-        turns.note(directory.path(), &first).unwrap();
+        turns.append(directory.path(), &first).unwrap();
         assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first.into()));
         for time in 10..10 + LOG_TURNS_MAX as u64 {
-            turns.note(directory.path(), &[turn(OUT, time, time)]).unwrap();
+            turns.append(directory.path(), &[turn(OUT, time, time)]).unwrap();
         }
         assert!(turns.0.len() <= LOG_TURNS_MAX && turns.0.len() > LOG_TURNS_MAX / 2);
         assert_eq!(WriteOrder::read(directory.path()), turns);

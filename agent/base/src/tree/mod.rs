@@ -10,8 +10,8 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use remove::{RemoveError, Removed, remove, remove_whole};
-pub use sweep::{AGAIN, ASIDE, NOW, is_free, main};
+pub use remove::{RemoveError, Removed, remove, remove_data_directory};
+pub use sweep::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending, main};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat, openat2,
@@ -33,7 +33,7 @@ const DIRECTORY: OFlags =
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The directory that contains the entry.
-    pub above: BorrowedFd<'a>,
+    pub parent: BorrowedFd<'a>,
     /// The entry's name in that directory.
     pub name: &'a CStr,
 }
@@ -46,11 +46,11 @@ pub enum WalkEvent {
     /// Any entry that is not a directory.
     Other,
     /// A directory again, after all its contents.
-    Left,
+    DirectoryEnd,
     /// A directory that is too deep to be entered.
-    Deep,
+    TooDeep,
     /// A directory that cannot be opened or read completely. `XDEV` means that it is a mount point.
-    Closed(Errno),
+    Unreadable(Errno),
 }
 
 /// The starting point of a walk. The path to its parent is trusted, since the agent controls it.
@@ -74,7 +74,7 @@ impl Root {
 
     /// The path as an entry of its parent directory.
     pub fn entry(&self) -> Entry<'_> {
-        Entry { above: self.above.as_fd(), name: &self.name }
+        Entry { parent: self.above.as_fd(), name: &self.name }
     }
 }
 
@@ -82,7 +82,7 @@ impl Entry<'_> {
     /// Opens the entry as a directory, unless it is a mount point.
     pub fn enter(self) -> Result<OwnedFd, Errno> {
         let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-        match openat2(self.above, self.name, DIRECTORY, Mode::empty(), beneath) {
+        match openat2(self.parent, self.name, DIRECTORY, Mode::empty(), beneath) {
             // `openat2` needs Linux 5.6, and some containers block it.
             Err(Errno::NOSYS | Errno::PERM) => self.enter_by_mount(),
             entered => entered,
@@ -93,8 +93,8 @@ impl Entry<'_> {
     /// sends no request to a mounted file system.
     fn enter_by_mount(self) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let handle = openat(self.above, self.name, flags, Mode::empty())?;
-        let parent_mount = mount_of(self.above);
+        let handle = openat(self.parent, self.name, flags, Mode::empty())?;
+        let parent_mount = mount_of(self.parent);
         if parent_mount.is_none() || parent_mount != mount_of(handle.as_fd()) {
             return Err(Errno::XDEV);
         }
@@ -104,7 +104,7 @@ impl Entry<'_> {
     fn is_directory(self, listed: FileType) -> bool {
         let kind = match listed {
             // Some file systems do not report the type in directory listings.
-            FileType::Unknown => stat_at(self.above, self.name, StatxFlags::TYPE)
+            FileType::Unknown => stat_at(self.parent, self.name, StatxFlags::TYPE)
                 .map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.stx_mode.into())),
             listed => listed,
         };
@@ -139,15 +139,15 @@ pub fn walk(
         let depth = stack.len();
         let Some((directory, _)) = stack.last_mut() else { return ControlFlow::Continue(()) };
         let next = directory.read();
-        if let (Some(Err(errno)), Ok(above)) = (&next, directory.fd()) {
-            visit(Entry { above, name: c"." }, WalkEvent::Closed(*errno))?;
+        if let (Some(Err(errno)), Ok(parent)) = (&next, directory.fd()) {
+            visit(Entry { parent, name: c"." }, WalkEvent::Unreadable(*errno))?;
         }
         let Some(Ok(dir_entry)) = next else {
             let finished = stack.pop();
-            if let (Some((_, name)), Some((above, _))) = (finished, stack.last())
-                && let Ok(above) = above.fd()
+            if let (Some((_, name)), Some((parent, _))) = (finished, stack.last())
+                && let Ok(parent) = parent.fd()
             {
-                visit(Entry { above, name: &name }, WalkEvent::Left)?;
+                visit(Entry { parent, name: &name }, WalkEvent::DirectoryEnd)?;
             }
             continue;
         };
@@ -155,20 +155,20 @@ pub fn walk(
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        let Ok(above) = directory.fd() else { continue };
-        let entry = Entry { above, name };
+        let Ok(parent) = directory.fd() else { continue };
+        let entry = Entry { parent, name };
         if !entry.is_directory(dir_entry.file_type()) {
             visit(entry, WalkEvent::Other)?;
             continue;
         }
         visit(entry, WalkEvent::Directory)?;
         if depth >= depth_max {
-            visit(entry, WalkEvent::Deep)?;
+            visit(entry, WalkEvent::TooDeep)?;
             continue;
         }
         match entry.enter().and_then(Dir::new) {
             Ok(child) => stack.push((child, name.to_owned())),
-            Err(errno) => visit(entry, WalkEvent::Closed(errno))?,
+            Err(errno) => visit(entry, WalkEvent::Unreadable(errno))?,
         }
     }
 }

@@ -26,9 +26,9 @@ pub enum Removed {
     /// Nothing is left.
     All,
     /// The caller stopped the removal early.
-    Part,
+    Interrupted,
     /// Some entries cannot be removed, for this human-readable reason. All others are gone.
-    Refused(String),
+    Failed(String),
 }
 
 /// Why a directory could not be removed.
@@ -58,7 +58,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed
             Ok(directory) => directory,
             Err(Errno::NOENT) => return Removed::All,
             Err(Errno::NOTDIR | Errno::LOOP) => {
-                let unlinked = unlinkat(entry.above, entry.name, AtFlags::empty());
+                let unlinked = unlinkat(entry.parent, entry.name, AtFlags::empty());
                 return unlinked.map_or_else(refused, |()| Removed::All);
             }
             Err(errno) => return refused(errno),
@@ -73,13 +73,13 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed
             ControlFlow::Continue(())
         };
         if walk(directory, DEPTH_MAX, &mut visit).is_break() {
-            return Removed::Part;
+            return Removed::Interrupted;
         }
         retries += u32::from(!pass.moved);
-        match unlinkat(entry.above, entry.name, AtFlags::REMOVEDIR) {
+        match unlinkat(entry.parent, entry.name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => return Removed::All,
             Err(errno) if pass.progress_count == 0 || retries > RETRIES_MAX => {
-                return pass.reason.map_or_else(|| refused(errno), Removed::Refused);
+                return pass.reason.map_or_else(|| refused(errno), Removed::Failed);
             }
             // The next pass removes entries that were moved up, newly created or not listed.
             Err(_) => {}
@@ -92,7 +92,7 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed
 ///
 /// # Errors
 /// If an entry cannot be removed. All other entries are still removed.
-pub fn remove_whole(directory: &Path) -> Result<(), RemoveError> {
+pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
     let failed = |error| RemoveError::Io(directory.to_path_buf(), error);
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -100,7 +100,7 @@ pub fn remove_whole(directory: &Path) -> Result<(), RemoveError> {
     };
     let mut first_failure = None;
     for entry in entries {
-        if let Removed::Refused(reason) = remove(&entry.map_err(failed)?.path(), &mut || true) {
+        if let Removed::Failed(reason) = remove(&entry.map_err(failed)?.path(), &mut || true) {
             first_failure.get_or_insert(reason);
         }
     }
@@ -126,16 +126,16 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     fn handle(&mut self, entry: Entry<'_>, event: WalkEvent) {
-        let Entry { above, name } = entry;
-        self.moved |= event == WalkEvent::Deep;
+        let Entry { parent, name } = entry;
+        self.moved |= event == WalkEvent::TooDeep;
         let result = match event {
             WalkEvent::Directory => return make_accessible(entry),
-            WalkEvent::Other => unlinkat(above, name, AtFlags::empty()),
-            WalkEvent::Left => unlinkat(above, name, AtFlags::REMOVEDIR),
-            WalkEvent::Deep => {
-                renameat(above, name, self.top, format!("{:032x}", rand::random::<u128>()))
+            WalkEvent::Other => unlinkat(parent, name, AtFlags::empty()),
+            WalkEvent::DirectoryEnd => unlinkat(parent, name, AtFlags::REMOVEDIR),
+            WalkEvent::TooDeep => {
+                renameat(parent, name, self.top, format!("{:032x}", rand::random::<u128>()))
             }
-            WalkEvent::Closed(errno) => Err(errno),
+            WalkEvent::Unreadable(errno) => Err(errno),
         };
         match result {
             Ok(()) => self.progress_count += 1,
@@ -154,17 +154,17 @@ fn make_accessible(entry: Entry<'_>) {
     if geteuid().is_root() {
         return;
     }
-    let stat = stat_at(entry.above, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
+    let stat = stat_at(entry.parent, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
     let mode = stat.map_or(0, |stat| stat.stx_mode.into());
     let lacks_permissions = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
     if FileType::from_raw_mode(mode) == FileType::Directory && lacks_permissions {
         // A symlink that is swapped in here gains nothing: its creator has this process's account.
-        let _ = chmodat(entry.above, entry.name, Mode::RWXU, AtFlags::empty());
+        let _ = chmodat(entry.parent, entry.name, Mode::RWXU, AtFlags::empty());
     }
 }
 
 fn refused(errno: Errno) -> Removed {
-    Removed::Refused(describe_errno(errno))
+    Removed::Failed(describe_errno(errno))
 }
 
 /// Describes an error without file names, which are private to the job's user while other users can

@@ -1,9 +1,10 @@
 //! The process that empties the trash of an agent: `yard sweep DIRECTORY`.
 //!
 //! Removal runs in a separate process, because a job's leftover files can make it hang or crash.
-//! The entry that is being removed has the suffix [`NOW`], so that the agent can identify the
-//! culprit. Entries with the suffix [`ASIDE`] are skipped. The process prints the name and the
-//! reason for each entry that it cannot remove, and periodic empty lines as a heartbeat.
+//! The entry that is being removed has the suffix [`IN_PROGRESS_SUFFIX`], so that the agent can
+//! identify the culprit. Entries with the suffix [`QUARANTINE_SUFFIX`] are skipped. The process
+//! prints the name and the reason for each entry that it cannot remove, and periodic empty lines as
+//! a heartbeat.
 
 use super::{Removed, remove};
 use crate::limits::{SWEEP_REPORTED_MAX, SWEEP_TURN_MS};
@@ -16,12 +17,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// The suffix of the entry that is being removed.
-pub const NOW: &str = ".now";
+pub const IN_PROGRESS_SUFFIX: &str = ".now";
 /// The suffix of an entry whose removal was interrupted by a stop of the agent or the machine. It
 /// is retried once, since it is usually just a large tree.
-pub const AGAIN: &str = ".again";
+pub const RETRY_SUFFIX: &str = ".again";
 /// The suffix of an entry that is quarantined, because removing it hung or crashed the sweeper.
-pub const ASIDE: &str = ".aside";
+pub const QUARANTINE_SUFFIX: &str = ".aside";
 /// The most names that are listed at a time. The directory may be large, and changes meanwhile.
 const LISTED_MAX: usize = 1_024;
 /// The time between heartbeats.
@@ -59,7 +60,7 @@ fn sweep(trash: &Path, out: &mut dyn Write) -> io::Result<()> {
         }
         for name in names {
             let path = trash.join(&name);
-            let marked_path = trash.join(format!("{name}{NOW}"));
+            let marked_path = trash.join(format!("{name}{IN_PROGRESS_SUFFIX}"));
             let is_marked = match rename(&path, &marked_path) {
                 Ok(()) => true,
                 // The agent has already removed or renamed the entry.
@@ -75,7 +76,7 @@ fn sweep(trash: &Path, out: &mut dyn Write) -> io::Result<()> {
             if is_marked && !matches!(removed, Ok(Removed::All)) {
                 rename(&marked_path, &path)?;
             }
-            if let Removed::Refused(reason) = removed? {
+            if let Removed::Failed(reason) = removed? {
                 if failed.len() < SWEEP_REPORTED_MAX {
                     writeln!(out, "{name} {reason}")?;
                 }
@@ -107,8 +108,8 @@ fn remove_for_one_turn(
 }
 
 /// Whether a trash entry is waiting for removal: neither in progress nor quarantined.
-pub fn is_free(name: &str) -> bool {
-    !name.ends_with(NOW) && !name.ends_with(ASIDE)
+pub fn is_pending(name: &str) -> bool {
+    !name.ends_with(IN_PROGRESS_SUFFIX) && !name.ends_with(QUARANTINE_SUFFIX)
 }
 
 /// Lists up to `LISTED_MAX` entries to remove. Only the agent creates them, so their names are
@@ -116,7 +117,7 @@ pub fn is_free(name: &str) -> bool {
 fn names(trash: &Path, wanted: impl Fn(&String) -> bool) -> io::Result<Vec<String>> {
     let names = std::fs::read_dir(trash)?.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
-        (is_free(&name) && wanted(&name)).then_some(name)
+        (is_pending(&name) && wanted(&name)).then_some(name)
     });
     Ok(names.take(LISTED_MAX).collect())
 }

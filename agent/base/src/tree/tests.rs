@@ -1,7 +1,7 @@
 //! Tests with deep, wide and unusual trees. Each is removed, or the failure is reported, without a
 //! crash and without touching files outside the tree.
 
-use super::{Removed, remove, remove_whole, walk};
+use super::{Removed, remove, remove_data_directory, walk};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{SFlag, makedev, mknod};
 use rustix::fs::{CWD, Mode, OFlags, mkdirat, openat};
@@ -195,7 +195,7 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
         let path = fixture.path(to);
         let mounted = Mounted::new(&fixture.path(from), &path);
         let removed = remove(&fixture.path("tree"), &mut || true);
-        assert_eq!(removed, Removed::Refused("it contains a mount point".into()), "{to}");
+        assert_eq!(removed, Removed::Failed("it contains a mount point".into()), "{to}");
         fixture.assert_sibling_intact(to);
         assert!(to == "tree" || !fixture.path("tree/more").exists(), "all else is gone");
         drop(mounted);
@@ -216,7 +216,7 @@ fn an_interrupted_removal_can_be_resumed() {
             budget > 0
         };
         match remove(&fixture.path("tree"), &mut should_continue) {
-            Removed::Part => turns += 1,
+            Removed::Interrupted => turns += 1,
             removed => break assert_eq!(removed, Removed::All),
         }
     }
@@ -252,8 +252,8 @@ fn a_walk_stops_at_its_depth_limit() {
         [
             super::WalkEvent::Directory,
             super::WalkEvent::Directory,
-            super::WalkEvent::Deep,
-            super::WalkEvent::Left
+            super::WalkEvent::TooDeep,
+            super::WalkEvent::DirectoryEnd
         ]
     );
 }
@@ -269,7 +269,7 @@ fn an_unreadable_directory_is_reported() {
         ControlFlow::Continue(())
     };
     assert!(walk(unreadable, 2, &mut visit).is_continue());
-    assert_eq!(events, [super::WalkEvent::Closed(rustix::io::Errno::BADF)]);
+    assert_eq!(events, [super::WalkEvent::Unreadable(rustix::io::Errno::BADF)]);
 }
 
 /// A daemon's data directory may be a mount point, or contain one.
@@ -282,15 +282,15 @@ fn remove_whole_removes_everything_except_mount_points_as_root() {
     wide(&tree, 20);
     fs::create_dir(&disk).unwrap();
     let mounted = Mounted::new(&fixture.path("other"), &disk);
-    assert!(remove_whole(&tree).is_err());
+    assert!(remove_data_directory(&tree).is_err());
     let remaining: Vec<_> =
         fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(remaining, std::slice::from_ref(&disk));
     fixture.assert_sibling_intact("it is mounted there");
-    remove_whole(&disk).unwrap();
+    remove_data_directory(&disk).unwrap();
     assert!(!fixture.path("other/kept").exists() && disk.exists(), "the disk is emptied");
     drop(mounted);
-    remove_whole(&tree).unwrap();
+    remove_data_directory(&tree).unwrap();
     assert!(!tree.exists());
 }
 

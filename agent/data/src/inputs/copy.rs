@@ -6,7 +6,7 @@
 //! source directly, and a warning is printed.
 
 use super::tree::{Visit, walk_tree};
-use super::{Input, Order, PRESENT, name_of};
+use super::{Input, InputsRequest, PRESENT, cached_file_name};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use yard_agent_base::cache::{Answer, Entry, key, take_order};
+use yard_agent_base::cache::{Entry, ResponseWriter, key, read_request};
 use yard_agent_base::disk;
 use yard_common::limits::CACHE_SPARED_PERCENT;
 use yard_runtime::digest::Sha256;
@@ -36,7 +36,7 @@ const TIMEOUT_REASON: &str =
 /// Runs `yard copy-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let result = take_order().and_then(|(order, mut answer): (Order, Answer)| {
+    let result = read_request().and_then(|(order, mut answer): (InputsRequest, ResponseWriter)| {
         let deadline = copy_deadline(&order);
         order
             .inputs
@@ -53,12 +53,12 @@ pub fn main() -> ExitCode {
 }
 
 /// The deadline for copying all inputs of the order.
-pub(super) fn copy_deadline(order: &Order) -> Instant {
+pub(super) fn copy_deadline(order: &InputsRequest) -> Instant {
     Instant::now() + order.copy_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
 }
 
 /// Prints why an input is not cached, and that the job reads its source instead.
-pub(super) fn report_not_cached(order: &Order, input: &Input, why: &str) {
+pub(super) fn report_not_cached(order: &InputsRequest, input: &Input, why: &str) {
     let id = &input.spec.id;
     let path = &input.path;
     eprintln!(
@@ -89,10 +89,10 @@ impl From<&str> for CopyError {
 }
 
 fn copy_and_answer(
-    order: &Order,
+    order: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    answer: &mut Answer,
+    answer: &mut ResponseWriter,
 ) -> io::Result<()> {
     if !input.spec.cached {
         return answer.add(PRESENT);
@@ -111,7 +111,7 @@ fn copy_and_answer(
 /// Finds or creates the cached copy of an input. Returns its key, and leaves its locked cache entry
 /// in `held`.
 pub(super) fn copy(
-    order: &Order,
+    order: &InputsRequest,
     input: &Input,
     deadline: Instant,
     held: &mut Option<Entry>,
@@ -141,20 +141,20 @@ pub(super) fn copy(
     };
     let on_wait =
         || println!("inputs.{id}: waiting for another job that is copying the same input");
-    let entry = Entry::take_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
+    let entry = Entry::lock_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
         if error.kind() == io::ErrorKind::TimedOut {
             timeout_reason.into()
         } else {
             CopyError::from(error)
         }
     })?;
-    if entry.is_whole() {
+    if entry.is_complete() {
         entry.touch()?;
         println!("inputs.{id}: already cached on node {}", order.node);
         *held = Some(entry);
         return Ok(key);
     }
-    let free_bytes = disk::free_beyond(cache, CACHE_SPARED_PERCENT);
+    let free_bytes = disk::free_above_reserve(cache, CACHE_SPARED_PERCENT);
     let available_bytes = order.bytes_max.min(free_bytes);
     if bytes > available_bytes {
         let why = format!(
@@ -165,7 +165,7 @@ pub(super) fn copy(
         return Err(why.as_str().into());
     }
     entry.clear()?;
-    let target = entry.path().join(name_of(source));
+    let target = entry.path().join(cached_file_name(source));
     let progress = Progress::new(id, &target, bytes, deadline);
     let copied = copy_tree(source, &target, &progress).and_then(|after| {
         // A source that changed during the copy no longer matches the key.
@@ -358,8 +358,15 @@ mod tests {
             job: None,
         };
         let origin = path.clone();
-        let input = Input { spec, path, lies: Location::OnNode, other: None, origin, public: None };
-        let order = Order {
+        let input = Input {
+            spec,
+            path,
+            location: Location::OnNode,
+            alternative_path: None,
+            origin,
+            public: None,
+        };
+        let order = InputsRequest {
             node: "n1".into(),
             inputs: Vec::new(),
             cache: cache.path().display().to_string(),

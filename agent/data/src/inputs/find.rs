@@ -1,12 +1,12 @@
 //! `yard find-inputs`: checks that the inputs of a job exist and are readable, as the job's user.
 
-use super::{ABSENT, Input, LACKS, Location, Order, PRESENT};
+use super::{ABSENT, Input, InputsRequest, Location, MISSING_ON_NODE, PRESENT};
 use nix::unistd::{AccessFlags, access};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_base::cache::take_order;
+use yard_agent_base::cache::read_request;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::nearest;
 
@@ -18,7 +18,8 @@ const LISTED_NAMES_MAX: usize = 3;
 /// Runs `yard find-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    match take_order().and_then(|(order, mut answer)| find(&order, &mut |line| answer.add(line))) {
+    match read_request().and_then(|(order, mut answer)| find(&order, &mut |line| answer.add(line)))
+    {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(why)) => {
             eprintln!("{why}");
@@ -34,14 +35,16 @@ pub fn main() -> ExitCode {
 /// Checks the inputs in order, and answers for each. Returns the message of an error that is the
 /// job's fault.
 fn find(
-    order: &Order,
+    order: &InputsRequest,
     answer: &mut dyn FnMut(&str) -> io::Result<()>,
 ) -> io::Result<Option<String>> {
     for (position, input) in order.inputs.iter().enumerate() {
         let id = &input.spec.id;
         let path = Path::new(&input.path);
         let Some(problem) = check_input(path, input, &order.node)? else {
-            if let Some(other) = input.other.as_deref().filter(|other| Path::new(other).exists()) {
+            if let Some(other) =
+                input.alternative_path.as_deref().filter(|other| Path::new(other).exists())
+            {
                 let why = format!("ambiguous path: both {} and {other} exist", path.display());
                 let fix = "use an absolute path, or mount the volume elsewhere";
                 return Ok(Some(format!("inputs.{id}: {}: {why}; {fix}", input.spec.path)));
@@ -50,11 +53,11 @@ fn find(
             continue;
         };
         let why = format!("inputs.{id}: {}", problem.why);
-        match input.lies {
+        match input.location {
             _ if problem.is_fatal => return Ok(Some(why)),
             _ if input.spec.optional => answer(ABSENT)?,
             Location::OnNode => {
-                answer(&format!("{LACKS} {position} {why}"))?;
+                answer(&format!("{MISSING_ON_NODE} {position} {why}"))?;
                 return Ok(None);
             }
             Location::OnVolume | Location::InCode | Location::InTemp => return Ok(Some(why)),
@@ -76,14 +79,14 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
     let job_error = |why: String| Ok(Some(InputProblem { why, is_fatal: true }));
     // Users know uploaded files by their relative path, so messages omit the code directory.
     let root =
-        input.path.strip_suffix(&*input.spec.path).filter(|_| input.lies == Location::InCode);
+        input.path.strip_suffix(&*input.spec.path).filter(|_| input.location == Location::InCode);
     let strip_root = |text: String| root.map_or(text.clone(), |root| text.replace(root, ""));
     let shown = strip_root(input.path.clone());
     let access_mode = match path.metadata() {
         Ok(metadata) if metadata.is_dir() => AccessFlags::R_OK | AccessFlags::X_OK,
         Ok(_) => AccessFlags::R_OK,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            let reason = match input.lies {
+            let reason = match input.location {
                 Location::OnNode => format!("does not exist on node {node}"),
                 Location::OnVolume => "does not exist on its volume".to_string(),
                 Location::InCode => "is not in the job's uploaded code".to_string(),
@@ -152,7 +155,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use yard_core::launch::InputSpec;
 
-    fn input(path: &Path, lies: Location, optional: bool) -> Input {
+    fn input(path: &Path, location: Location, optional: bool) -> Input {
         let path = path.display().to_string();
         let spec = InputSpec {
             id: "sets".into(),
@@ -161,7 +164,7 @@ mod tests {
             optional,
             job: None,
         };
-        Input { spec, path, lies, other: None, origin: String::new(), public: None }
+        Input { spec, path, location, alternative_path: None, origin: String::new(), public: None }
     }
 
     fn run_find(inputs: Vec<Input>) -> (Vec<String>, Option<String>) {
@@ -169,7 +172,7 @@ mod tests {
         let cache = String::new();
         let bytes_max = 0;
         let copy_ms = None;
-        let order = Order { node: "n1".into(), inputs, cache, bytes_max, copy_ms };
+        let order = InputsRequest { node: "n1".into(), inputs, cache, bytes_max, copy_ms };
         let mut answer = |line: &str| {
             answers.push(line.to_string());
             Ok(())
@@ -243,8 +246,8 @@ mod tests {
             assert!(job_error.unwrap().contains(why));
             assert_eq!(run_find(vec![input(&missing, lies, true)]), (vec!["!".into()], None));
         }
-        let other = Some(directory.path().display().to_string());
-        let both = Input { other, ..input(directory.path(), Location::OnVolume, false) };
+        let alternative_path = Some(directory.path().display().to_string());
+        let both = Input { alternative_path, ..input(directory.path(), Location::OnVolume, false) };
         assert!(run_find(vec![both]).1.unwrap().contains("ambiguous path: both "));
     }
 }

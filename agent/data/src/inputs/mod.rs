@@ -31,21 +31,21 @@ pub struct Input {
     pub path: String,
     /// Where the input is stored.
     #[n(2)]
-    pub lies: Location,
+    pub location: Location,
     /// A second path that the job's spec could mean. If both exist, the spec is ambiguous.
     #[n(3)]
-    pub other: Option<String>,
+    pub alternative_path: Option<String>,
     /// Identifies the source in the cache key, since different sources may appear at the same path.
     #[n(4)]
     pub origin: String,
     /// The location on a public volume. If `None`, a copy is private to the account.
     #[n(5)]
-    pub public: Option<PublicPlace>,
+    pub public: Option<PublicVolumePath>,
 }
 
 /// A path on a public volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct PublicPlace {
+pub struct PublicVolumePath {
     /// The directory of the volume on this node.
     #[n(0)]
     pub volume: String,
@@ -55,7 +55,7 @@ pub struct PublicPlace {
 }
 
 /// The file name of the copy of `path` within its cache entry.
-pub fn name_of(path: &Path) -> &OsStr {
+pub fn cached_file_name(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("all"))
 }
 
@@ -79,7 +79,7 @@ pub enum Location {
 
 /// A request to a helper program: the inputs to check or copy.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Order {
+pub struct InputsRequest {
     /// The name of the node, for messages.
     #[n(0)]
     pub node: String,
@@ -105,7 +105,7 @@ pub const ABSENT: &str = "!";
 pub const PRIVATE: &str = "private";
 /// The answer for an input that this node lacks but others may have. The input's position and the
 /// reason follow it.
-pub const LACKS: &str = "lacks";
+pub const MISSING_ON_NODE: &str = "lacks";
 
 /// Where the job finds an input. It ends with the last component of the path that the job names,
 /// so that a file keeps its name.

@@ -7,7 +7,7 @@
 //! job's account.
 
 use super::copy::{CopyError, copy, copy_deadline, report_not_cached};
-use super::{Input, Order, PRESENT, PRIVATE, PublicPlace};
+use super::{Input, InputsRequest, PRESENT, PRIVATE, PublicVolumePath};
 use nix::fcntl::{OFlag, open};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -19,16 +19,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
-use yard_agent_base::account::EVERYBODY;
-use yard_agent_base::cache::{Answer, Entry, take_order};
-use yard_agent_sys::Disguise;
+use yard_agent_base::account::PUBLIC_CACHE_ID;
+use yard_agent_base::cache::{Entry, ResponseWriter, read_request};
+use yard_agent_sys::FsIdentityGuard;
 
 /// Runs `yard copy-public-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(0o022));
     let result = setgroups(&[]).map_err(io::Error::from).and_then(|()| {
-        let (order, mut answer): (Order, Answer) = take_order()?;
+        let (order, mut answer): (InputsRequest, ResponseWriter) = read_request()?;
         let deadline = copy_deadline(&order);
         order
             .inputs
@@ -45,10 +45,10 @@ pub fn main() -> ExitCode {
 }
 
 fn copy_and_answer(
-    order: &Order,
+    order: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    answer: &mut Answer,
+    answer: &mut ResponseWriter,
 ) -> io::Result<()> {
     let Some(place) = input.public.as_ref().filter(|_| input.spec.cached) else {
         return answer.add(PRIVATE);
@@ -68,8 +68,8 @@ fn copy_and_answer(
 }
 
 fn copy_from(
-    place: &PublicPlace,
-    order: &Order,
+    place: &PublicVolumePath,
+    order: &InputsRequest,
     input: &Input,
     deadline: Instant,
 ) -> Result<(String, Option<Entry>), CopyError> {
@@ -78,7 +78,8 @@ fn copy_from(
         entered.map_err(|error| CopyError { is_inaccessible: true, ..error.into() })?;
     let input = Input { path: place.path.clone(), ..input.clone() };
     let mut held = None;
-    let key = copy(&Order { cache: ".".into(), ..order.clone() }, &input, deadline, &mut held)?;
+    let key =
+        copy(&InputsRequest { cache: ".".into(), ..order.clone() }, &input, deadline, &mut held)?;
     // Other users need access only once the copy is complete.
     fs::set_permissions(&key, Permissions::from_mode(0o711))?;
     Ok((key, held))
@@ -86,7 +87,7 @@ fn copy_from(
 
 /// Chroots this thread into the volume and switches it to the unprivileged user. Its working
 /// directory becomes the cache, which is outside the new root.
-fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<Disguise>> {
+fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<FsIdentityGuard>> {
     let open = |path: &Path| -> nix::Result<OwnedFd> {
         open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
     };
@@ -96,11 +97,11 @@ fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<Disguise>> {
     fchdir(&volume)?;
     chroot(".")?;
     fchdir(&cache)?;
-    let everybody = Disguise::of((EVERYBODY, EVERYBODY));
+    let everybody = FsIdentityGuard::switch_to((PUBLIC_CACHE_ID, PUBLIC_CACHE_ID));
     // Neither call reports failure, but with an invalid id each returns the current one.
     let uid = setfsuid(Uid::from_raw(u32::MAX));
     let gid = setfsgid(Gid::from_raw(u32::MAX));
-    if (uid.as_raw(), gid.as_raw()) == (EVERYBODY, EVERYBODY) {
+    if (uid.as_raw(), gid.as_raw()) == (PUBLIC_CACHE_ID, PUBLIC_CACHE_ID) {
         Ok(everybody)
     } else {
         Err(io::ErrorKind::PermissionDenied.into())
@@ -128,7 +129,7 @@ mod tests {
             }
             fs::set_permissions(node.0.path(), Permissions::from_mode(0o755)).unwrap();
             fs::write(node.path("volume/at/sets/deep/one"), "1").unwrap();
-            chown(node.path("cache"), Some(EVERYBODY), Some(EVERYBODY)).unwrap();
+            chown(node.path("cache"), Some(PUBLIC_CACHE_ID), Some(PUBLIC_CACHE_ID)).unwrap();
             node
         }
 
@@ -138,7 +139,7 @@ mod tests {
 
         fn copy(&self, path: &str) -> Result<String, CopyError> {
             let text = |path: &str| self.path(path).display().to_string();
-            let place = PublicPlace { volume: text("volume"), path: path.into() };
+            let place = PublicVolumePath { volume: text("volume"), path: path.into() };
             let input = Input {
                 spec: InputSpec {
                     id: "sets".into(),
@@ -148,12 +149,12 @@ mod tests {
                     job: None,
                 },
                 path: "/where/the/job/has/it".into(),
-                lies: Location::OnVolume,
-                other: None,
+                location: Location::OnVolume,
+                alternative_path: None,
                 origin: path.into(),
                 public: Some(place.clone()),
             };
-            let order = Order {
+            let order = InputsRequest {
                 node: "n1".into(),
                 inputs: Vec::new(),
                 cache: text("cache"),
@@ -173,7 +174,7 @@ mod tests {
         let copied = node.path("cache").join(&key).join("sets/deep/one");
         assert_eq!(fs::read_to_string(&copied).unwrap(), "1");
         let metadata = copied.metadata().unwrap();
-        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (EVERYBODY, 0o444));
+        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (PUBLIC_CACHE_ID, 0o444));
         let entry = node.path("cache").join(&key).metadata().unwrap();
         assert_eq!(entry.mode() & 0o777, 0o711);
         assert_eq!(node.copy("/sets"), Ok(key), "the copy is reused");

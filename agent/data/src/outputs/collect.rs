@@ -4,7 +4,7 @@
 //! JSON. The destination directories exist already and belong to the user.
 
 use super::new_files::{Baseline, skipped_in};
-use super::plan::{Base, PathOutput, Place, Plan, Source};
+use super::plan::{Base, BasedPath, PathOutput, Plan, Source};
 use super::transfer::{Transfer, retarget_links, transfer};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
@@ -25,14 +25,14 @@ pub type Notes = BTreeMap<String, String>;
 
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
 pub fn has_work(plan: &Plan, shim_dir: &Path) -> bool {
-    let has_new_files = |place: &Place| -> io::Result<bool> {
+    let has_new_files = |place: &BasedPath| -> io::Result<bool> {
         let directory = place.enter(plan.open(shim_dir, place.base)?)?;
         let stop = &mut |_: &Path| ControlFlow::Break(());
         let baseline = Baseline::open(shim_dir)?;
         Ok(baseline.search(directory, Path::new(""), skipped_in(place), stop).is_break())
     };
     !plan.outputs.is_empty()
-        || plan.searched.as_ref().is_some_and(|place| has_new_files(place).unwrap_or(false))
+        || plan.search_root.as_ref().is_some_and(|place| has_new_files(place).unwrap_or(false))
 }
 
 /// Runs `yard collect-outputs` with the arguments that follow the subcommand.
@@ -103,7 +103,7 @@ impl Collector {
             }
         }
         self.plan.outputs.iter().for_each(|output| self.remove_link(output, &resolved_paths));
-        if let Some(place) = &self.plan.searched
+        if let Some(place) = &self.plan.search_root
             && let Err(cause) = self.collect_undeclared(place)
         {
             let note = format!("cannot collect some files: {cause}");
@@ -181,7 +181,7 @@ impl Collector {
 
     /// Removes the link that led to a collected output, so that it is not reported as undeclared.
     fn remove_link(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
-        if let Source::Temporary(Place { base, path }) = &output.source
+        if let Source::Temporary(BasedPath { base, path }) = &output.source
             && resolved_paths.iter().any(|resolved| resolved.output.name == output.name)
             && self.enter(*base).is_ok()
             && Path::new(path).is_symlink()
@@ -191,7 +191,7 @@ impl Collector {
     }
 
     fn has_new_files(&self, resolved: &ResolvedPath<'_>) -> io::Result<bool> {
-        let searched = self.plan.searched.as_ref().map(|place| Path::new(".").join(&place.path));
+        let searched = self.plan.search_root.as_ref().map(|place| Path::new(".").join(&place.path));
         let prefix = searched.and_then(|root| resolved.path.strip_prefix(root).ok());
         let prefix = prefix.unwrap_or(&resolved.path);
         let root = Root::of(&resolved.path)?;
@@ -203,7 +203,7 @@ impl Collector {
     }
 
     /// Moves all new files that remain, with their paths.
-    fn collect_undeclared(&self, place: &Place) -> Result<(), String> {
+    fn collect_undeclared(&self, place: &BasedPath) -> Result<(), String> {
         let directory = self.enter(place.base).and_then(|base| place.enter(base.try_clone()?));
         // The job removed the directory, or wrote nothing to that part of its image.
         let Ok(directory) = directory else { return Ok(()) };

@@ -16,14 +16,14 @@ mod plan;
 mod transfer;
 
 pub use collect::{Notes, has_work, main as collect_main};
-pub use plan::{Base, PARKED_SCRATCH, PLAN, PathOutput, Place, Plan, Source};
+pub use plan::{Base, BasedPath, PARKED_SCRATCH, PLAN, PathOutput, Plan, Source};
 
 /// Whether a job may leave files that the node must keep.
-pub fn collects(launch: &LaunchSpec) -> bool {
-    launch.code.is_some() || launch.image.is_some() || kept(launch).next().is_some()
+pub fn needs_collection(launch: &LaunchSpec) -> bool {
+    launch.code.is_some() || launch.image.is_some() || kept_outputs(launch).next().is_some()
 }
 
 /// The outputs of a job that the cluster keeps.
-pub fn kept(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
+pub fn kept_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
     launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
 }

@@ -3,7 +3,7 @@
 //! A file is new if its inode changed after the ranks were ready to start, unless it has the same
 //! content as the uploaded file of that name. So an untouched directory costs one `statx` per file.
 
-use super::plan::{Base, PLAN, Place};
+use super::plan::{Base, BasedPath, PLAN};
 use rustix::fs::{FileType, Mode, OFlags, StatxFlags, openat, readlinkat};
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::STREAM;
+use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_agent_base::tree::{Entry, WalkEvent, stat_at, walk};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
 use yard_runtime::archive::{Content, Kind, StreamReader};
@@ -52,7 +52,7 @@ impl Baseline {
     pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
         let plan = shim_dir.join(PLAN).metadata()?;
         let started = (plan.ctime(), plan.ctime_nsec());
-        let archive = File::open(shim_dir.join(STREAM));
+        let archive = File::open(shim_dir.join(CODE_BUNDLE));
         Ok(Baseline { started, archive: archive.ok(), uploaded: OnceCell::new() })
     }
 
@@ -79,9 +79,11 @@ impl Baseline {
                     ancestors
                         .push((parent.join(name), is_ignored || is_skipped || is_cache(entry)));
                 }
-                // The directory could not be read to its end, and `Left` follows.
-                WalkEvent::Closed(_) if name == "." => {}
-                WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => drop(ancestors.pop()),
+                // The directory could not be read to its end, and `DirectoryEnd` follows.
+                WalkEvent::Unreadable(_) if name == "." => {}
+                WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
+                    drop(ancestors.pop())
+                }
                 WalkEvent::Other if is_ignored => {}
                 WalkEvent::Other => {
                     let path = parent.join(name);
@@ -97,7 +99,7 @@ impl Baseline {
     /// Whether an entry is a file or link that the job wrote.
     pub(super) fn is_new(&self, entry: Entry<'_>, path: &Path) -> bool {
         let fields = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::CTIME;
-        let Ok(stat) = stat_at(entry.above, entry.name, fields) else { return false };
+        let Ok(stat) = stat_at(entry.parent, entry.name, fields) else { return false };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         let ctime = (stat.stx_ctime.tv_sec, i64::from(stat.stx_ctime.tv_nsec));
         if ctime < self.started || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
@@ -107,7 +109,7 @@ impl Baseline {
             Some(Kind::File { content, .. }) => {
                 stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
             }
-            Some(Kind::Link(target)) => !readlinkat(entry.above, entry.name, Vec::new())
+            Some(Kind::Link(target)) => !readlinkat(entry.parent, entry.name, Vec::new())
                 .is_ok_and(|actual| actual.as_bytes() == target),
             Some(Kind::Directory) | None => true,
         }
@@ -124,7 +126,7 @@ impl Baseline {
 }
 
 /// The top-level directories of a place that hold no results.
-pub(super) fn skipped_in(place: &Place) -> &'static [&'static str] {
+pub(super) fn skipped_in(place: &BasedPath) -> &'static [&'static str] {
     if place.base == Base::Image && place.path.is_empty() { &SYSTEM_DIRECTORIES } else { &[] }
 }
 
@@ -142,7 +144,7 @@ fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =
-        File::from(openat(entry.above, entry.name, flags, Mode::empty())?).take(content.len);
+        File::from(openat(entry.parent, entry.name, flags, Mode::empty())?).take(content.len);
     let mut hash = Sha256::default();
     let mut buffer = vec![0; 64 * 1024];
     loop {
@@ -192,7 +194,7 @@ mod tests {
         write(code, &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")]);
         std::os::unix::fs::symlink("train.py", code.join("main.py")).unwrap();
         let manifest = list(code, 100, hash_file).unwrap();
-        fs::write(shim_dir.join(STREAM), Manifest::head_of(&manifest.to_bytes())).unwrap();
+        fs::write(shim_dir.join(CODE_BUNDLE), Manifest::head_of(&manifest.to_bytes())).unwrap();
         fs::write(shim_dir.join(PLAN), "").unwrap();
         assert_eq!(new_files(shim_dir, code, &[]), [""; 0]);
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::TOP;
+use yard_agent_base::shim_dir::WRITABLE_LAYER;
 use yard_agent_base::tree::{Entry, Root};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_runtime::files;
@@ -37,7 +37,7 @@ pub struct Plan {
     /// The directory to search for undeclared files; `None` if the working directory outlives the
     /// job.
     #[n(4)]
-    pub searched: Option<Place>,
+    pub search_root: Option<BasedPath>,
     /// The name under which undeclared files are kept.
     #[n(5)]
     pub undeclared_name: String,
@@ -65,7 +65,7 @@ pub struct PathOutput {
 pub enum Source {
     /// In a directory that is deleted with the assignment: the files are moved.
     #[n(0)]
-    Temporary(#[n(0)] Place),
+    Temporary(#[n(0)] BasedPath),
     /// In one of the user's own directories, at the same path: the files are copied.
     #[n(1)]
     Permanent,
@@ -76,7 +76,7 @@ pub enum Source {
 
 /// A relative path below one of the assignment's directories.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Place {
+pub struct BasedPath {
     /// The directory that `path` is relative to.
     #[n(0)]
     pub base: Base,
@@ -113,7 +113,7 @@ impl Plan {
         let path = match base {
             Base::Scratch if parked.symlink_metadata().is_ok() => parked,
             Base::Scratch => PathBuf::from(&self.scratch),
-            Base::Image => shim_dir.join(TOP).join("upper"),
+            Base::Image => shim_dir.join(WRITABLE_LAYER).join("upper"),
         };
         Ok(Root::of(&path)?.entry().enter()?)
     }
@@ -123,21 +123,21 @@ impl Source {
     /// The source of a path below this one.
     pub fn join(&self, below: &str) -> Source {
         match self {
-            Source::Temporary(Place { base, path }) => {
+            Source::Temporary(BasedPath { base, path }) => {
                 let path = Path::new(path).join(below).to_string_lossy().into_owned();
-                Source::Temporary(Place { base: *base, path })
+                Source::Temporary(BasedPath { base: *base, path })
             }
             Source::Permanent | Source::Volume => self.clone(),
         }
     }
 }
 
-impl Place {
+impl BasedPath {
     /// Opens this directory below the open `base`, without following a symlink or crossing a mount.
     pub(super) fn enter(&self, base: OwnedFd) -> io::Result<OwnedFd> {
         Path::new(&self.path).iter().try_fold(base, |above, name| {
             let name = CString::new(name.as_bytes())?;
-            Ok(Entry { above: above.as_fd(), name: &name }.enter()?)
+            Ok(Entry { parent: above.as_fd(), name: &name }.enter()?)
         })
     }
 }

@@ -34,7 +34,7 @@ impl Activation {
     }
 
     /// The warnings for the standard error of the first rank, where `yard run` shows them.
-    pub fn remark(&self) -> Option<String> {
+    pub fn warnings_text(&self) -> Option<String> {
         let lines = self.warnings.iter().map(|line| format!("yard: warning: python: {line}\n"));
         Some(lines.collect::<String>()).filter(|text| !text.is_empty())
     }

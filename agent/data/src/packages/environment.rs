@@ -7,13 +7,13 @@
 use super::installer::{InstallDirs, Installer};
 use super::overlay::{self, Overlay, Project};
 use super::snapshot::Snapshot;
-use super::{ENVIRONMENT, Failure, Order};
+use super::{ENVIRONMENT, EnvironmentRequest, Failure};
 use minicbor::{Decode, Encode};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::cache::{Answer, Entry, key};
+use yard_agent_base::cache::{Entry, ResponseWriter, key};
 
 /// The cache entry that holds the installers' downloads, which all environments share.
 const DOWNLOADS: &str = "downloads";
@@ -24,7 +24,7 @@ const KEYS_MAX: usize = 3;
 
 /// Prepares the environment of one job.
 pub(super) struct Builder<'a> {
-    pub(super) order: &'a Order,
+    pub(super) order: &'a EnvironmentRequest,
     /// Installs the job's file.
     pub(super) main: Installer<'a>,
     /// Installs `python.preinstall`.
@@ -62,7 +62,7 @@ struct JobState<'a> {
 impl Builder<'_> {
     /// Finds or creates the environment. Adds the key of each environment that it tries to
     /// `answer`; the last key is the job's.
-    pub(super) fn prepare(&self, answer: &mut Answer) -> Result<ReadyEnvironment, Failure> {
+    pub(super) fn prepare(&self, answer: &mut ResponseWriter) -> Result<ReadyEnvironment, Failure> {
         let cache = Path::new(&self.order.cache);
         let overlay = Overlay::beside(&self.main.wanted.code);
         let mut job = JobState { overlay, cache, snapshot: None, warnings: Vec::new() };
@@ -72,10 +72,10 @@ impl Builder<'_> {
             tried += 1;
             let on_wait =
                 || println!("waiting for another job that is creating the same environment");
-            let entry = Entry::take(cache, &cache_key, on_wait).map_err(Failure::at(cache))?;
+            let entry = Entry::lock(cache, &cache_key, on_wait).map_err(Failure::at(cache))?;
             answer.add(&cache_key).map_err(Failure::at(cache))?;
             let path = entry.path().to_path_buf();
-            let (record, required) = if entry.is_whole() {
+            let (record, required) = if entry.is_complete() {
                 entry.touch().map_err(Failure::at(&path))?;
                 // The answer now protects the entry from eviction. Unlock it, so that other jobs
                 // need not wait for this job's build.
@@ -96,7 +96,7 @@ impl Builder<'_> {
             println!(
                 "the dependencies of the job's local projects have changed since the last job"
             );
-            let tree: &[u8] = if tried == KEYS_MAX { &self.order.tree } else { &[] };
+            let tree: &[u8] = if tried == KEYS_MAX { &self.order.code_hash } else { &[] };
             cache_key = key([cache_key.as_bytes(), required.as_bytes(), tree]);
         }
     }
@@ -108,7 +108,7 @@ impl Builder<'_> {
         // Preinstalled projects are copied into the environment.
         let has_copies =
             self.preinstall.iter().any(|preinstall| !preinstall.wanted.projects.is_empty());
-        let tree: &[u8] = if has_copies { &self.order.tree } else { &[] };
+        let tree: &[u8] = if has_copies { &self.order.code_hash } else { &[] };
         key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), tree]))
     }
 
@@ -167,11 +167,11 @@ impl Builder<'_> {
         }
         let versions = self.main.version_variables();
         let cache_key =
-            key([environment.as_os_str().as_encoded_bytes(), &self.order.tree, &versions]);
+            key([environment.as_os_str().as_encoded_bytes(), &self.order.code_hash, &versions]);
         let on_wait = || println!("waiting for another job that is building the same code");
-        let entry = Entry::take(job.cache, &cache_key, on_wait).map_err(Failure::at(job.cache))?;
+        let entry = Entry::lock(job.cache, &cache_key, on_wait).map_err(Failure::at(job.cache))?;
         let failed = Failure::at(entry.path());
-        if entry.is_whole() {
+        if entry.is_complete() {
             Snapshot::restore(entry.path(), code).and_then(|()| entry.touch()).map_err(failed)?;
             return Ok(job.overlay.requirements(projects));
         }
@@ -204,7 +204,7 @@ impl Record {
 }
 
 fn share_downloads(cache: &Path) -> Result<Entry, Failure> {
-    let downloads = Entry::share(cache, DOWNLOADS).map_err(Failure::at(cache))?;
+    let downloads = Entry::lock_shared(cache, DOWNLOADS).map_err(Failure::at(cache))?;
     downloads.touch().map_err(Failure::at(cache))?;
     Ok(downloads)
 }

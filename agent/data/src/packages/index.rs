@@ -2,7 +2,7 @@
 //! agent's settings, and those over the node's pip configuration. uv reads none of pip's settings,
 //! so they are translated for it.
 
-use super::wanted::{Form, Wanted};
+use super::request::{Form, PackageRequest};
 use super::{Settings, local};
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +36,7 @@ const EXTRA_INDEXES: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "
 /// wheels is used together with an index that the job names.
 pub(super) fn add_settings(
     settings: &Settings,
-    wanted: &Wanted,
+    wanted: &PackageRequest,
     variables: &mut Variables,
 ) -> bool {
     let mut add = |name: &str, value: &str| {
@@ -97,7 +97,7 @@ fn append(variables: &mut Variables, name: &str, word: &str) {
 
 /// Translates pip's settings into uv's variables. Returns whether uv must use no index.
 pub(super) fn configure_uv(
-    wanted: &Wanted,
+    wanted: &PackageRequest,
     configured: &Variables,
     variables: &mut Variables,
 ) -> bool {
@@ -189,8 +189,8 @@ fn parse_pip_conf(text: &str) -> Variables {
 mod tests {
     use super::*;
 
-    fn requirements_file() -> Wanted {
-        Wanted::default()
+    fn requirements_file() -> PackageRequest {
+        PackageRequest::default()
     }
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn a_directory_does_not_disable_the_index_of_a_job() {
         let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
-        let named = Wanted { names_index: true, ..requirements_file() };
+        let named = PackageRequest { names_index: true, ..requirements_file() };
         for (wanted, mut job) in [
             (named, variables(&[])),
             (requirements_file(), variables(&[(EXTRA_INDEXES[0], "https://a")])),
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn an_index_in_the_file_overrides_the_node_index() {
-        let configure = |job: &[(&str, &str)], wanted: &Wanted| {
+        let configure = |job: &[(&str, &str)], wanted: &PackageRequest| {
             let mut job = variables(job);
             add_settings(
                 &Settings { index: Some("https://own".into()), ca: None },
@@ -295,7 +295,7 @@ mod tests {
             configure_uv(wanted, &Variables::new(), &mut job);
             job
         };
-        let named = Wanted { replaces_index: true, ..requirements_file() };
+        let named = PackageRequest { replaces_index: true, ..requirements_file() };
         assert!(!configure(&[], &named).contains_key("UV_INDEX_URL"));
         for name in ["UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_A_PASSWORD"] {
             assert_eq!(
@@ -305,7 +305,7 @@ mod tests {
             );
         }
         assert_eq!(configure(&[], &requirements_file())["UV_INDEX_STRATEGY"], "unsafe-best-match");
-        let project = Wanted { form: Form::Package, ..requirements_file() };
+        let project = PackageRequest { form: Form::Package, ..requirements_file() };
         assert!(!configure(&[], &project).contains_key("UV_INDEX_STRATEGY"));
     }
 

@@ -5,8 +5,8 @@ use super::index::{self, Variables};
 use super::overlay::{self, Project};
 use super::process::{self, ProcessOutput};
 use super::python::Python;
-use super::wanted::{Form, Wanted, with_extras};
-use super::{ENVIRONMENT, Failure, Order, verdict};
+use super::request::{Form, PackageRequest, with_extras};
+use super::{ENVIRONMENT, EnvironmentRequest, Failure, diagnosis};
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -67,11 +67,11 @@ pub(super) enum Tool {
     Conda(PathBuf),
 }
 
-/// Installs one [`Wanted`].
+/// Installs one [`PackageRequest`].
 pub(super) struct Installer<'a> {
     tool: &'a Tool,
-    pub(super) wanted: &'a Wanted,
-    order: &'a Order,
+    pub(super) wanted: &'a PackageRequest,
+    order: &'a EnvironmentRequest,
     variables: Variables,
     /// Whether uv must use no index.
     is_offline: bool,
@@ -98,8 +98,8 @@ impl InstallDirs<'_> {
 impl<'a> Installer<'a> {
     pub(super) fn new(
         tool: &'a Tool,
-        wanted: &'a Wanted,
-        order: &'a Order,
+        wanted: &'a PackageRequest,
+        order: &'a EnvironmentRequest,
         mut variables: Variables,
     ) -> Installer<'a> {
         let has_fallback = index::add_settings(&order.settings, wanted, &mut variables);
@@ -119,7 +119,8 @@ impl<'a> Installer<'a> {
         let affects_key = |name: &str| {
             let is_setting = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             let is_credential = CREDENTIAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-            is_setting && !is_credential && !verdict::sets_version(name) || is_build_variable(name)
+            is_setting && !is_credential && !diagnosis::sets_version(name)
+                || is_build_variable(name)
         };
         let variables = self.variables.iter().filter(|(name, _)| affects_key(name));
         let variables = variables.map(|(name, value)| format!("{name}={value}"));
@@ -141,12 +142,12 @@ impl<'a> Installer<'a> {
         // Neither credentials nor the job's directory affect what is installed.
         let code = self.wanted.code.to_string_lossy();
         let normalize = |text: String| index::expanded(&text, &self.variables).replace(&*code, "");
-        parts.map(|text| verdict::redact_credentials(&normalize(text))).collect()
+        parts.map(|text| diagnosis::redact_credentials(&normalize(text))).collect()
     }
 
     /// The variables that give the job's own projects their version.
     pub(super) fn version_variables(&self) -> Vec<u8> {
-        let variables = self.variables.iter().filter(|(name, _)| verdict::sets_version(name));
+        let variables = self.variables.iter().filter(|(name, _)| diagnosis::sets_version(name));
         variables.flat_map(|(name, value)| format!("{name}={value}\0").into_bytes()).collect()
     }
 
@@ -191,7 +192,7 @@ impl<'a> Installer<'a> {
         // Installers only warn about an unknown extra, and the job would run without its packages.
         let mut extras =
             self.order.options.extras.iter().filter(|_| self.wanted.form == Form::Package);
-        match extras.find(|extra| verdict::lacks_extra(&output, extra)) {
+        match extras.find(|extra| diagnosis::lacks_extra(&output, extra)) {
             Some(extra) => {
                 Err(Failure::job_error(format!("{} has no extra {extra}", self.wanted.file)))
             }
@@ -359,7 +360,7 @@ impl<'a> Installer<'a> {
             // The node may have no network. Unlike uv, pip falls back to the wheel directory
             // automatically.
             Err(failure)
-                if self.has_fallback && self.is_uv() && verdict::is_unreachable(&failure) =>
+                if self.has_fallback && self.is_uv() && diagnosis::is_unreachable(&failure) =>
             {
                 let warning =
                     format!("{}; the node's packages.index was used instead", failure.why);
@@ -385,17 +386,17 @@ impl<'a> Installer<'a> {
             let failure = Failure::node_error(format!("the installer was killed by {name}"));
             return Err(Failure { is_killed: signal == 9, ..failure });
         }
-        let diagnose = |output: &str| verdict::diagnose(self.wanted, output);
+        let diagnose = |output: &str| diagnosis::diagnose(self.wanted, output);
         let mut failure = diagnose(&output);
         if let Some(name) =
-            verdict::package_without_versions(&output).filter(|_| failure.is_job_error)
+            diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error)
         {
             let verbose_failure =
                 self.query_index_verbosely(name, dirs).map(|output| diagnose(&output));
             failure = verbose_failure.filter(|retried| !retried.is_job_error).unwrap_or(failure);
         }
         let has_index = self.order.settings.index.is_some();
-        if self.wanted.form == Form::Lock && has_index && verdict::is_unreachable(&failure) {
+        if self.wanted.form == Form::Lock && has_index && diagnosis::is_unreachable(&failure) {
             failure.why += "; the package URLs in uv.lock override the node's packages.index: \
                  regenerate uv.lock with that index";
         }

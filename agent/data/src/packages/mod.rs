@@ -18,6 +18,7 @@
 
 mod activation;
 mod conda;
+mod diagnosis;
 mod environment;
 mod index;
 mod installer;
@@ -26,10 +27,9 @@ mod overlay;
 mod process;
 mod pyproject;
 mod python;
+mod request;
 mod requirements;
 mod snapshot;
-mod verdict;
-mod wanted;
 
 pub use activation::Activation;
 
@@ -37,11 +37,11 @@ use environment::Builder;
 use index::Variables;
 use installer::{Installer, Tool};
 use minicbor::{Decode, Encode};
+use request::PackageRequest;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use wanted::Wanted;
-use yard_agent_base::cache::{Answer, take_order};
+use yard_agent_base::cache::{ResponseWriter, read_request};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
@@ -70,7 +70,7 @@ pub struct Settings {
 
 /// The request to `yard python-packages`.
 #[derive(Debug, Encode, Decode)]
-pub struct Order {
+pub struct EnvironmentRequest {
     /// The account's cache directory.
     #[n(0)]
     pub cache: String,
@@ -79,7 +79,7 @@ pub struct Order {
     pub code: String,
     /// The hash of the uploaded code.
     #[n(2)]
-    pub tree: [u8; 32],
+    pub code_hash: [u8; 32],
     /// The file that lists the packages, relative to `code`.
     #[n(3)]
     pub file: String,
@@ -122,10 +122,10 @@ impl Failure {
 /// Runs `yard python-packages`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let request = take_order().map_err(|error| Failure::node_error(error.to_string()));
-    match request
-        .and_then(|(order, mut answer): (Order, Answer)| prepare_environment(&order, &mut answer))
-    {
+    let request = read_request().map_err(|error| Failure::node_error(error.to_string()));
+    match request.and_then(|(order, mut answer): (EnvironmentRequest, ResponseWriter)| {
+        prepare_environment(&order, &mut answer)
+    }) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { why, is_job_error, is_killed }) => {
             eprintln!("python: {why}");
@@ -140,7 +140,10 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn prepare_environment(order: &Order, answer: &mut Answer) -> Result<(), Failure> {
+fn prepare_environment(
+    order: &EnvironmentRequest,
+    answer: &mut ResponseWriter,
+) -> Result<(), Failure> {
     // Installers record paths without symlinks, and `snapshot` must recognize them.
     let code = Path::new(&order.code);
     let code = code.canonicalize().map_err(Failure::at(code))?;
@@ -148,7 +151,7 @@ fn prepare_environment(order: &Order, answer: &mut Answer) -> Result<(), Failure
     let inherited = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     let mut variables: Variables = inherited.collect();
     variables.insert("YARD_CODE_DIR".into(), code.display().to_string());
-    let wanted = Wanted::read(&code, &order.file, &order.options, &variables)?;
+    let wanted = PackageRequest::read(&code, &order.file, &order.options, &variables)?;
     let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
     let (tool, warning) = select_tool(&wanted, uv.clone(), &variables, &order.node)?;
     let installer = |wanted| Installer::new(&tool, wanted, order, variables.clone());
@@ -177,7 +180,7 @@ fn prepare_environment(order: &Order, answer: &mut Answer) -> Result<(), Failure
 /// Selects the tool that creates the environment. Also returns a warning if its Python is not the
 /// requested version.
 fn select_tool(
-    wanted: &Wanted,
+    wanted: &PackageRequest,
     uv: Option<PathBuf>,
     variables: &Variables,
     node: &str,

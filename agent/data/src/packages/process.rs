@@ -1,7 +1,7 @@
 //! Runs an installer: prints its output with credentials redacted, keeps the tail of that output,
 //! and monitors free disk space.
 
-use super::{Failure, verdict};
+use super::{Failure, diagnosis};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
@@ -90,7 +90,8 @@ fn read_lines(pipe: io::PipeReader) -> Receiver<String> {
         let mut pipe = BufReader::new(pipe);
         let mut line = Vec::new();
         while let Ok(1..) = pipe.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-            if sender.send(verdict::redact_credentials(&String::from_utf8_lossy(&line))).is_err() {
+            if sender.send(diagnosis::redact_credentials(&String::from_utf8_lossy(&line))).is_err()
+            {
                 return;
             }
             line.clear();

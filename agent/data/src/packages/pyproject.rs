@@ -1,6 +1,6 @@
 //! `pyproject.toml` and `uv.lock`: what a project depends on, with its extras and groups.
 
-use super::wanted::read_text;
+use super::request::read_text;
 use super::{Failure, local};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //! `python3` on the job's `PATH`, with a warning.
 
 use super::index::Variables;
-use super::wanted::{Wanted, read_text};
+use super::request::{PackageRequest, read_text};
 use super::{Failure, find_program};
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
@@ -32,7 +32,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn of(wanted: &Wanted, variables: &Variables) -> Result<Request, Failure> {
+    pub(super) fn of(wanted: &PackageRequest, variables: &Variables) -> Result<Request, Failure> {
         let mut pinned = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
         let candidates = wanted.directory.ancestors().map(|directory| directory.join(PIN_FILE));
         let file = candidates

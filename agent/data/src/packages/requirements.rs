@@ -5,7 +5,7 @@
 
 use super::index::{Variables, expanded};
 use super::overlay::Project;
-use super::wanted::{read_text, replace};
+use super::request::{read_text, replace};
 use super::{Failure, local};
 use crate::limits::PACKAGE_FILES_MAX;
 use std::path::{Component, Path, PathBuf};

@@ -30,7 +30,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_base::cgroup::{GroupLimits, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
 use yard_agent_base::wire::frame;
 
 /// The cgroup of all readers.
@@ -157,7 +157,7 @@ enum Reply {
 #[derive(Clone)]
 pub(crate) struct Readers {
     program: PathBuf,
-    cgroups: Support,
+    cgroups: CgroupSupport,
     idle: Arc<Mutex<Vec<(Instant, Reader)>>>,
 }
 
@@ -197,7 +197,7 @@ fn connection_lost(error: io::Error) -> Failure {
 }
 
 impl Readers {
-    pub(crate) fn new(program: PathBuf, cgroups: Support) -> Readers {
+    pub(crate) fn new(program: PathBuf, cgroups: CgroupSupport) -> Readers {
         Readers { program, cgroups, idle: Arc::default() }
     }
 

@@ -2,7 +2,7 @@
 //! resolution.
 
 use super::tree::Tree;
-use super::{Failure, Order, RootInfo};
+use super::{Failure, RootInfo, RootRequest};
 use nix::unistd::{Gid, Group};
 use std::path::Path;
 
@@ -15,7 +15,7 @@ const ENVIRONMENT_BYTES_MAX: usize = 32 * 1024;
 
 /// Writes the network and account files. Records the image's shell, and the variables of a
 /// squashfs, in `info`.
-pub(super) fn write(tree: &Tree, order: &Order, info: &mut RootInfo) -> Result<(), Failure> {
+pub(super) fn write(tree: &Tree, order: &RootRequest, info: &mut RootInfo) -> Result<(), Failure> {
     info.shell = if tree.has("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK_FILES.map(Path::new) {
         std::fs::read(path).map_or(Ok(()), |bytes| tree.write(path, &bytes))?;
@@ -41,7 +41,7 @@ pub(super) fn write(tree: &Tree, order: &Order, info: &mut RootInfo) -> Result<(
 }
 
 /// The user's home directory in the container.
-pub(super) fn home(order: &Order) -> &str {
+pub(super) fn home(order: &RootRequest) -> &str {
     if order.as_root { "/root" } else { &order.user.home }
 }
 

@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use yard_agent_base::cgroup::GpuNodes;
+use yard_agent_base::cgroup::GpuDeviceFiles;
 
 /// The name prefixes of the driver's compute, video and management libraries, as in NVIDIA's
 /// container toolkit.
@@ -54,7 +54,7 @@ pub struct Gpus {
     pub uuids: Vec<String>,
     /// The GPU device files of the node.
     #[n(1)]
-    pub nodes: GpuNodes,
+    pub nodes: GpuDeviceFiles,
     /// Directories with files of the Container Device Interface.
     #[n(2)]
     pub cdi_dirs: Vec<String>,
@@ -73,7 +73,7 @@ impl Gpus {
         let Some(library) = compat::Library::find(tree) else { return };
         let version = std::fs::read_to_string(Path::new(&self.nodes.directory).join("../version"));
         // MIG instances are not listed here, but no consumer model supports MIG.
-        let node_gpus = self.nodes.found();
+        let node_gpus = self.nodes.list();
         let granted = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
         let models: Vec<&str> = granted.map(|gpu| gpu.model.as_str()).collect();
         match library.choose(version.as_deref().unwrap_or_default(), &models) {
@@ -88,7 +88,7 @@ impl Gpus {
 
     /// The devices and driver files, from a CDI spec or else located by name.
     fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, Failure> {
-        let node_gpus = self.nodes.found();
+        let node_gpus = self.nodes.list();
         let minor = |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
         let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor(uuid))).collect();
         let mut why = "the node has no CDI spec".to_string();

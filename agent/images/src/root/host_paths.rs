@@ -4,12 +4,12 @@
 //! one node with a broken share would fail each job that is placed on it, without a retry.
 
 use super::tree::{Bind, Tree};
-use super::{Failure, Order, SetupError, Unnamed, accounts};
+use super::{Failure, ImageWorkdir, RootRequest, SetupError, accounts};
 use rustix::io::Errno;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use yard_agent_sys::Disguise;
+use yard_agent_sys::FsIdentityGuard;
 
 /// Directories that belong to the image with everything below them, although the node has them too.
 const SYSTEM: [&str; 9] =
@@ -38,9 +38,9 @@ pub(super) enum Workdir {
 
 impl HostPaths {
     /// Opens the paths in the mount namespace of the calling thread.
-    pub(super) fn open(order: &Order) -> Result<HostPaths, SetupError> {
+    pub(super) fn open(order: &RootRequest) -> Result<HostPaths, SetupError> {
         let mut binds = Vec::new();
-        for path in order.shown.iter().map(Path::new) {
+        for path in order.host_paths.iter().map(Path::new) {
             if is_shared(path) {
                 return Err(SetupError::Other(Failure::of_job(format!(
                     "the host path {} would hide the same directory in the image; mount a \
@@ -53,7 +53,7 @@ impl HostPaths {
         }
         let path = Path::new(&order.workdir);
         // A home is mounted only on request, or as the directory in which ranks start.
-        let starts_elsewhere = matches!(order.unnamed, Some(Unnamed(Some(_))));
+        let starts_elsewhere = matches!(order.default_workdir, Some(ImageWorkdir(Some(_))));
         let is_skipped = belongs_to_image(path)
             || starts_elsewhere && Path::new(&order.user.home).starts_with(path);
         let workdir = match (!is_skipped).then(|| Bind::as_user(path, order.user.ids)) {
@@ -89,17 +89,17 @@ impl Workdir {
     pub(super) fn choose(
         &self,
         tree: &Tree,
-        order: &Order,
+        order: &RootRequest,
         binds: &[Bind],
         notes: &mut Vec<String>,
     ) -> Result<String, SetupError> {
         let workdir = &order.workdir;
         let is_mount_point = |bind: &Bind| bind.target.starts_with(workdir);
-        match (&order.unnamed, self) {
-            (Some(Unnamed(Some(image_workdir))), _) => {
+        match (&order.default_workdir, self) {
+            (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
-                    Workdir::Mounted if !order.shown.contains(workdir) => notes.push(format!(
+                    Workdir::Mounted if !order.host_paths.contains(workdir) => notes.push(format!(
                         "image: ranks start in {image_workdir}, the image's WORKDIR; to start in \
                          {workdir}, pass `--workdir .`"
                     )),
@@ -113,7 +113,7 @@ impl Workdir {
             (_, Workdir::Mounted) => {
                 let home = accounts::home(order);
                 if Path::new(home).starts_with(workdir)
-                    && order.shown.iter().all(|shown_path| shown_path != home)
+                    && order.host_paths.iter().all(|shown_path| shown_path != home)
                 {
                     let note = "image: ranks start in your home directory, so it is mounted: \
                                 packages in ~/.local override those in the image";
@@ -124,7 +124,7 @@ impl Workdir {
             (_, Workdir::Broken(error)) => {
                 Err(Failure::of_node(cannot_mount(Path::new(workdir), error)).into())
             }
-            (Some(Unnamed(None)), _) => {
+            (Some(ImageWorkdir(None)), _) => {
                 if workdir != "/" {
                     notes.push(format!(
                         "image: ranks start in /, because the host path {workdir} is not mounted \
@@ -154,7 +154,7 @@ impl Workdir {
 }
 
 /// Assigns the blame for a path that cannot be opened.
-fn unusable_path(order: &Order, path: &Path, error: &io::Error) -> SetupError {
+fn unusable_path(order: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
     let why = cannot_mount(path, error);
     // The job does not choose its home: if that is missing, the account is not set up on this node.
     let lacks_home = is_missing(error) && path == Path::new(&order.user.home);
@@ -175,7 +175,7 @@ fn cannot_mount(path: &Path, error: &io::Error) -> String {
 /// Whether a private directory of another account keeps the user from a path. Access is also denied
 /// by a file server that rejects the node, and by an unmounted mount point with mode 0.
 fn is_private(path: &Path, user: (u32, u32)) -> bool {
-    let disguise = Disguise::of(user);
+    let disguise = FsIdentityGuard::switch_to(user);
     // In the user namespace of a non-root agent, owners are not those of the node.
     let is_own = |uid: u32| disguise.is_some() && uid == user.0;
     let last_reached = path.ancestors().find_map(|directory| directory.metadata().ok());
@@ -234,7 +234,11 @@ mod tests {
     fn a_path_is_the_fault_of_the_job_only_if_no_node_could_open_it() {
         let user = User { home: "/home/ann".into(), ..User::default() };
         let blame = |workdir: &str, path: &str, errno: Errno| {
-            let order = Order { user: user.clone(), workdir: workdir.into(), ..Order::default() };
+            let order = RootRequest {
+                user: user.clone(),
+                workdir: workdir.into(),
+                ..RootRequest::default()
+            };
             match unusable_path(&order, Path::new(path), &errno.into()) {
                 SetupError::Workdir(_) => None,
                 SetupError::Other(failure) => Some(failure.blame),

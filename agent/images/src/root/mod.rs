@@ -73,7 +73,7 @@ pub struct StagedImage {
 
 /// The request to `yard image-root`: the root file system to build.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct Order {
+pub struct RootRequest {
     /// The directory that contains all layers.
     #[n(0)]
     pub store: String,
@@ -86,7 +86,7 @@ pub struct Order {
     pub is_squashed: bool,
     /// The directory to create for the writable layer.
     #[n(3)]
-    pub top: String,
+    pub writable_layer: String,
     /// The user that ranks run as.
     #[n(4)]
     pub user: User,
@@ -101,21 +101,21 @@ pub struct Order {
     pub shm_bytes: Option<u64>,
     /// Files and directories of the node to mount at the same paths in the container.
     #[n(8)]
-    pub shown: Vec<String>,
+    pub host_paths: Vec<String>,
     /// The job's working directory: the node's directory if it exists, otherwise the image's.
     #[n(9)]
     pub workdir: String,
     /// Present if the job did not set its working directory explicitly. Holds the image's
     /// `WORKDIR`, in which ranks then start.
     #[n(10)]
-    pub unnamed: Option<Unnamed>,
+    pub default_workdir: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
     #[n(11)]
     pub gpus: Option<Gpus>,
     /// Whether the container gets the InfiniBand devices.
     #[n(12)]
     pub rdma: bool,
-    /// Whether the job has a mount namespace, in which `shown` and `workdir` are resolved.
+    /// Whether the job has a mount namespace, in which `host_paths` and `workdir` are resolved.
     #[n(13)]
     pub has_job_mounts: bool,
     /// Additional devices of the node, mounted at the same paths in the container.
@@ -129,7 +129,7 @@ pub struct Order {
 
 /// The `WORKDIR` of the image, for a job that names no directory.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Unnamed(#[n(0)] pub Option<String>);
+pub struct ImageWorkdir(#[n(0)] pub Option<String>);
 
 /// The account of the job.
 #[derive(Clone, Debug, Default, Encode, Decode)]
@@ -172,13 +172,13 @@ pub struct RootInfo {
 #[derive(Debug)]
 pub struct Root {
     /// The information that `yard image-root` reported.
-    pub made: RootInfo,
+    pub info: RootInfo,
     /// The container's root directory.
     pub directory: OwnedFd,
     /// The mount namespace.
-    pub mounts: OwnedFd,
+    pub mount_namespace: OwnedFd,
     /// The user namespace; `None` if ranks use the node's.
-    pub users: Option<OwnedFd>,
+    pub user_namespace: Option<OwnedFd>,
 }
 
 /// Why the root file system could not be built.
@@ -195,15 +195,15 @@ impl From<Failure> for SetupError {
     }
 }
 
-impl Order {
+impl RootRequest {
     /// An order for an image in the node's store, with defaults for all other fields.
-    pub fn of(paths: &Paths, image: &Pulled) -> Order {
-        Order {
+    pub fn of(paths: &Paths, image: &Pulled) -> RootRequest {
+        RootRequest {
             store: store::directory(paths).to_string_lossy().into(),
             layers: image.mounted().iter().map(|key| format!("{key}/{ROOT}")).collect(),
             is_squashed: image.is_squashed,
             image_user: image.config.user.clone(),
-            ..Order::default()
+            ..RootRequest::default()
         }
     }
 }
@@ -213,16 +213,17 @@ impl Root {
     pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
         let mut bytes = vec![0; ROOT_INFO_BYTES_MAX];
         let (len, files) = sys::receive_files(socket, &mut bytes)?;
-        let made = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
+        let info = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
         let mut files = files.into_iter();
-        let (directory, mounts) =
+        let (directory, mount_namespace) =
             files.next().zip(files.next()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Root { made, directory, mounts, users: files.next() })
+        Ok(Root { info, directory, mount_namespace, user_namespace: files.next() })
     }
 
     fn send(&self) -> io::Result<()> {
-        let bytes = minicbor::to_vec(&self.made).map_err(io::Error::other)?;
-        let files = [&self.directory, &self.mounts].into_iter().chain(&self.users);
+        let bytes = minicbor::to_vec(&self.info).map_err(io::Error::other)?;
+        let files =
+            [&self.directory, &self.mount_namespace].into_iter().chain(&self.user_namespace);
         let files: Vec<_> = files.map(AsRawFd::as_raw_fd).collect();
         let parts = [IoSlice::new(&bytes)];
         let files = [ControlMessage::ScmRights(&files)];
@@ -231,8 +232,8 @@ impl Root {
     }
 }
 
-/// Runs `yard image-root`. The argument is the file with the [`Order`]. Without it, the process
-/// only holds a user namespace open for its parent.
+/// Runs `yard image-root`. The argument is the file with the [`RootRequest`]. Without it, the
+/// process only holds a user namespace open for its parent.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(path) = arguments.next() else { return namespaces::hold_user_namespace() };
@@ -271,7 +272,7 @@ fn hidden_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     ))
 }
 
-fn build_root(order: &Order) -> Result<Root, SetupError> {
+fn build_root(order: &RootRequest) -> Result<Root, SetupError> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
         let groups: Vec<Gid> = order.user.groups.iter().copied().map(Gid::from_raw).collect();
@@ -280,7 +281,7 @@ fn build_root(order: &Order) -> Result<Root, SetupError> {
     let job_mounts = order.has_job_mounts.then(JobMounts::take).transpose();
     let job_mounts = job_mounts.map_err(step("open the job's mount namespace"))?;
     let image_user = ImageUser::of(order);
-    let (mounts, users) = namespaces::enter(order)?;
+    let (mount_namespace, user_namespace) = namespaces::enter(order)?;
     // Open these before mounting anything, or their recursive binds would include the new mounts.
     let open = || HostPaths::open(order);
     let HostPaths { binds: job_binds, workdir } = match job_mounts {
@@ -317,8 +318,8 @@ fn build_root(order: &Order) -> Result<Root, SetupError> {
     }
     // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
     // through it would lead to the node.
-    hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.top), tree.path()))?;
+    hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.writable_layer), tree.path()))?;
     tree::attach(proc_bind)?;
     tree::attach(job_binds)?;
-    Ok(Root { made: info, directory: tree.become_root()?, mounts, users })
+    Ok(Root { info, directory: tree.become_root()?, mount_namespace, user_namespace })
 }

@@ -1,6 +1,6 @@
 //! The namespaces that an image is mounted in.
 
-use super::{Failure, Order, step};
+use super::{Failure, RootRequest, step};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 use rustix::io::Errno;
@@ -16,7 +16,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 /// Enters a new mount namespace. Returns it, and the user namespace of the ranks if they need one:
 /// because the agent is not root, or because they run as root in the container.
-pub(super) fn enter(order: &Order) -> Result<(OwnedFd, Option<OwnedFd>), Failure> {
+pub(super) fn enter(order: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), Failure> {
     let (uid, gid) = order.user.ids;
     let inside = if order.as_root { (0, 0) } else { (uid, gid) };
     let users = if !geteuid().is_root() {

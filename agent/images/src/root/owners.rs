@@ -5,7 +5,7 @@
 //! image's as the owner of files, in the image's layers only.
 
 use super::tree::{TEXT_BYTES_MAX, Tree};
-use super::{Failure, Order, Unnamed, namespaces, step};
+use super::{Failure, ImageWorkdir, RootRequest, namespaces, step};
 use crate::unpack::Stack;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub(super) struct ImageUser {
 
 impl ImageUser {
     /// Looks the `USER` up in the image's account files.
-    pub(super) fn of(order: &Order) -> Option<ImageUser> {
+    pub(super) fn of(order: &RootRequest) -> Option<ImageUser> {
         named_user(order)?;
         let layers = order.layers.iter().map(|layer| Path::new(&order.store).join(layer));
         let stack = Stack(layers.collect());
@@ -43,7 +43,7 @@ impl ImageUser {
 
 /// Mounts the image with the file ownership that the job should see.
 pub(super) fn mount(
-    order: &Order,
+    order: &RootRequest,
     user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
@@ -101,13 +101,13 @@ pub(super) fn mount(
 /// as `uid`.
 fn take_over_directories(
     tree: &Tree,
-    order: &Order,
+    order: &RootRequest,
     user: &ImageUser,
     uid: u32,
 ) -> Result<(), Failure> {
-    let workdir = match &order.unnamed {
-        Some(Unnamed(Some(image_workdir))) => image_workdir,
-        Some(Unnamed(None)) | None => &order.workdir,
+    let workdir = match &order.default_workdir {
+        Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
+        Some(ImageWorkdir(None)) | None => &order.workdir,
     };
     let homes = tree.list("/home").into_iter().map(|name| Path::new("/home").join(name));
     let paths = homes.chain(user.home.clone()).chain([PathBuf::from("/root"), workdir.into()]);
@@ -118,7 +118,7 @@ fn take_over_directories(
 }
 
 /// The user part of `USER`, unless it is absent or root.
-fn named_user(order: &Order) -> Option<&str> {
+fn named_user(order: &RootRequest) -> Option<&str> {
     order.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
 }
 

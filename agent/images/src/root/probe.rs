@@ -1,6 +1,6 @@
 //! Probes whether this node can run ranks in images, by building the root of an empty image.
 
-use super::{Order, User};
+use super::{RootRequest, User};
 use crate::lock;
 use crate::reader::unsquashfs;
 use nix::unistd::{getegid, geteuid};
@@ -75,15 +75,15 @@ fn run_probe(root: &Path, program: &Path, as_root: bool) -> io::Result<Option<St
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     fs::create_dir(path("tmp"))?;
     let ids = if geteuid().is_root() { NOBODY } else { (geteuid().as_raw(), getegid().as_raw()) };
-    let order = Order {
+    let order = RootRequest {
         store: path("store"),
         layers: vec!["layer".into()],
-        top: path("top"),
+        writable_layer: path("top"),
         tmp: path("tmp"),
         user: User { name: "nobody".into(), home: "/".into(), ids, groups: Vec::new() },
         workdir: "/".into(),
         as_root,
-        ..Order::default()
+        ..RootRequest::default()
     };
     fs::write(path("order"), minicbor::to_vec(order).map_err(io::Error::other)?)?;
     let (ours, theirs) = UnixDatagram::pair()?;

@@ -1,7 +1,7 @@
 //! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
 //! and bind mounts from the node.
 
-use super::{Failure, Order, TEMPORARY, step};
+use super::{Failure, RootRequest, TEMPORARY, step};
 use crate::unpack::open_in;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
-use yard_agent_sys::Disguise;
+use yard_agent_sys::FsIdentityGuard;
 
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 const DIRECTORY: OFlags = PATH_ONLY.union(OFlags::DIRECTORY);
@@ -71,7 +71,7 @@ impl Bind {
     /// Binds a path that a job names, opened as its user. If symlinks lead elsewhere, the resolved
     /// path gets a second bind.
     pub(super) fn as_user(path: &Path, user: (u32, u32)) -> io::Result<Vec<Bind>> {
-        let disguise = Disguise::of(user);
+        let disguise = FsIdentityGuard::switch_to(user);
         // Root could follow the magic links in `/proc` into other users' directories.
         let open = |flags| openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
         // Only `O_DIRECTORY` triggers the automounter.
@@ -116,7 +116,7 @@ fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
 }
 
 /// Opens the layers, the highest first. `users` is the user namespace for an ID-mapped mount.
-fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, Failure> {
+fn open_layers(order: &RootRequest, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, Failure> {
     let mut store =
         open(&order.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
     if let Some(users) = users {
@@ -124,7 +124,7 @@ fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, F
         store = clone_mount(&store).map_err(&failed)?;
         sys::map_ids(store.as_fd(), users.as_fd()).map_err(&failed)?;
         // overlayfs accepts only mounts that are attached.
-        let mount_point = Path::new(&order.top).join("layers");
+        let mount_point = Path::new(&order.writable_layer).join("layers");
         let moved =
             move_mount(&store, "", CWD, mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
         moved.map_err(|errno| failed(errno.into()))?;
@@ -151,11 +151,11 @@ impl Tree {
     /// `users` is the user namespace that maps the owners of their files. `is_rootless` is whether
     /// this process is in a user namespace with a single user.
     pub(super) fn mount(
-        order: &Order,
+        order: &RootRequest,
         users: Option<&OwnedFd>,
         is_rootless: bool,
     ) -> Result<Tree, Failure> {
-        let top = Path::new(&order.top);
+        let top = Path::new(&order.writable_layer);
         // A failed mount leaves a mark in `work` that would fail the next one.
         let _ = fs::remove_dir_all(top.join("work"));
         let mut builder = DirBuilder::new();
@@ -335,7 +335,7 @@ impl Tree {
 
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
     /// for the node's standard devices, `/proc` and `/sys`.
-    pub(super) fn mount_private(&self, order: &Order) -> Result<Vec<Bind>, Failure> {
+    pub(super) fn mount_private(&self, order: &RootRequest) -> Result<Vec<Bind>, Failure> {
         let shm = order.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
         let with_devices = MsFlags::MS_NOSUID;
         let without_devices = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;

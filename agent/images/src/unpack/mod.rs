@@ -505,8 +505,8 @@ fn replace<T>(
 /// Removes a file or a whole directory, if it exists. A symlink is removed, not followed.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match tree::remove(path, &mut || true) {
-        Removed::Refused(why) => Err(io::Error::other(why)),
-        Removed::All | Removed::Part => Ok(()),
+        Removed::Failed(why) => Err(io::Error::other(why)),
+        Removed::All | Removed::Interrupted => Ok(()),
     }
 }
 

@@ -25,14 +25,14 @@ use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_base::cache::take_order;
+use yard_agent_base::cache::read_request;
 use yard_agent_base::helper::record::Location;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The input of the program.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct Order {
+pub(crate) struct CheckpointFilesInput {
     /// `checkpoint.dir`.
     #[n(0)]
     pub(crate) root: String,
@@ -74,7 +74,7 @@ pub(crate) struct Order {
     /// `$YARD_JOB_ID.$YARD_TASK_INDEX`.
     #[n(13)]
     #[cbor(default)]
-    pub(crate) shown_task: String,
+    pub(crate) display_task: String,
     /// The id of the attempt's allocation.
     #[n(14)]
     #[cbor(default)]
@@ -92,7 +92,7 @@ pub(crate) struct Resume {
     pub(crate) notes: Vec<String>,
 }
 
-impl Order {
+impl CheckpointFilesInput {
     fn directory(&self) -> &Path {
         Path::new(&self.directory)
     }
@@ -112,10 +112,11 @@ fn exists((uri, _): &Location) -> bool {
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Runs the program with the arguments after its name. Reads its `Order` from standard input.
+/// Runs the program with the arguments after its name. Reads its `CheckpointFilesInput` from
+/// standard input.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let failure = match (arguments.next().as_deref(), take_order::<Order>()) {
+    let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((order, _))) => return watch::run(&order),
         (Some("resume"), Ok((order, mut result_file))) => {
             let stored = resume::prepare(&order).and_then(|resume| {
@@ -131,7 +132,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.why);
-    if failure.is_of_job {
+    if failure.is_job_fault {
         yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
     } else {
         ExitCode::FAILURE

@@ -1,13 +1,13 @@
 //! Finds the checkpoints that a task reported after the backup from which the cluster was restored
 //! (docs/adr/0068).
 
-use super::{Location, Order, Resume, exists};
+use super::{CheckpointFilesInput, Location, Resume, exists};
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, Record};
 
 /// The checkpoint to resume from, if the storage has a better one than the cluster knows.
-pub(super) fn newer_checkpoint(order: &Order) -> Option<Resume> {
+pub(super) fn newer_checkpoint(order: &CheckpointFilesInput) -> Option<Resume> {
     let directory = record::directory(order.directory(), &order.attempt.to_string());
     let known = order.last.clone().filter(exists);
     let is_better = |record: &Record| known.as_ref().is_none_or(|(_, step)| record.last.1 >= *step);
@@ -44,8 +44,8 @@ pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> 
 }
 
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
-fn recorded(order: &Order, directory: &Path) -> Option<Record> {
-    let records = numbered(directory, &record::prefix(&order.shown_task), "");
+fn recorded(order: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
+    let records = numbered(directory, &record::prefix(&order.display_task), "");
     records.iter().rev().find_map(|(_, path)| {
         let Record { last, previous } = Record::read(path)?;
         let mut existing = std::iter::once(last).chain(previous).filter(exists);
@@ -56,7 +56,7 @@ fn recorded(order: &Order, directory: &Path) -> Option<Record> {
 /// Agents before 0.5.0 write no records. If the known checkpoint is gone, the job has replaced it,
 /// and the later ones have its name with a higher step. The highest may be incomplete, unless it is
 /// the only one: a job deletes a checkpoint only after it has completed the next.
-fn successor(order: &Order, directory: &Path) -> Option<Record> {
+fn successor(order: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
     let (uri, step) = order.last.as_ref()?;
     let path = Path::new(&**uri);
     let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
@@ -80,11 +80,11 @@ fn successor(order: &Order, directory: &Path) -> Option<Record> {
 
 /// Returns the choice of whichever node of the gang recorded one first. Ranks from before the
 /// restore may still be reporting, so each node could find a different checkpoint.
-fn agree(order: &Order, directory: &Path, local_choice: Record) -> Record {
+fn agree(order: &CheckpointFilesInput, directory: &Path, local_choice: Record) -> Record {
     if order.nodes.len() < 2 {
         return local_choice;
     }
-    let path = directory.join(format!(".yard-resume-{}-{}", order.shown_task, order.allocation));
+    let path = directory.join(format!(".yard-resume-{}-{}", order.display_task, order.allocation));
     let writer = format!("{}-{}", order.allocation, order.node_rank);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so
     // their nodes keep their own choices.
@@ -101,22 +101,23 @@ mod tests {
     /// Task 3 of job 7 in published mode. Its backup knows `attempt-1/step-010`.
     struct Task {
         root: TempDir,
-        order: Order,
+        order: CheckpointFilesInput,
     }
 
     impl Task {
         fn new() -> Task {
-            let mut task = Task { root: tempfile::tempdir().unwrap(), order: Order::default() };
-            task.order = Order {
+            let mut task =
+                Task { root: tempfile::tempdir().unwrap(), order: CheckpointFilesInput::default() };
+            task.order = CheckpointFilesInput {
                 directory: task.directory(1_002).display().to_string(),
                 published: true,
-                shown_task: "7.3".into(),
+                display_task: "7.3".into(),
                 attempt: 1_002,
                 allocation: 9_000,
                 restored: true,
                 nodes: vec!["n1".into()],
                 last: Some(task.report(1, 10)),
-                ..Order::default()
+                ..CheckpointFilesInput::default()
             };
             task
         }
@@ -161,9 +162,9 @@ mod tests {
         assert_eq!(task.steps(), [Some(40), Some(30)]);
         fs::remove_file(&*newest).unwrap();
         assert_eq!(task.steps(), [Some(30), None]);
-        task.order.shown_task = "7.4".into();
+        task.order.display_task = "7.4".into();
         assert_eq!(task.steps(), [Some(10), None], "the records of another task");
-        task.order.shown_task = "7.3".into();
+        task.order.display_task = "7.3".into();
         task.order.restored = false;
         assert_eq!(task.steps(), [Some(10), None], "without a restore, the cluster decides");
     }

@@ -4,7 +4,7 @@
 //! program that searches the directory itself finds the same checkpoint.
 
 use super::layout::{self, Complete, LAST, Scan, name};
-use super::{Location, Order, Resume, exists, restore, sharing};
+use super::{CheckpointFilesInput, Location, Resume, exists, restore, sharing};
 use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ const SET_ASIDE: &str = ".set-aside";
 const STALE_LISTING: Duration = Duration::from_secs(15);
 
 /// Chooses the checkpoint, and prepares the directory.
-pub(super) fn prepare(order: &Order) -> Result<Resume, Failure> {
+pub(super) fn prepare(order: &CheckpointFilesInput) -> Result<Resume, Failure> {
     let mut notes = Vec::new();
     if order.directory != order.root && !order.published {
         // In simple mode, a directory that cannot be created is for the job to report.
@@ -36,7 +36,7 @@ pub(super) fn prepare(order: &Order) -> Result<Resume, Failure> {
 }
 
 /// Warns if the root holds other files: the job may expect all its tasks to share one directory.
-fn shared_files_note(order: &Order) -> Option<String> {
+fn shared_files_note(order: &CheckpointFilesInput) -> Option<String> {
     let entries = fs::read_dir(&order.root).ok().filter(|_| order.node_rank == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let other = names
@@ -49,7 +49,7 @@ fn shared_files_note(order: &Order) -> Option<String> {
 }
 
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
-fn from_reports(order: &Order) -> Result<Resume, Failure> {
+fn from_reports(order: &CheckpointFilesInput) -> Result<Resume, Failure> {
     if let Some(resume) = order.restored.then(|| restore::newer_checkpoint(order)).flatten() {
         return Ok(resume);
     }
@@ -64,22 +64,22 @@ fn from_reports(order: &Order) -> Result<Resume, Failure> {
     Ok(Resume { from: previous, previous: None, notes })
 }
 
-fn describe(order: &Order, (path, step): &Location) -> String {
+fn describe(order: &CheckpointFilesInput, (path, step): &Location) -> String {
     let node = order.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
     format!("the last checkpoint, {path} (step {step}{}),", node.unwrap_or_default())
 }
 
-fn cannot_resume(order: &Order, problem: &str) -> Failure {
+fn cannot_resume(order: &CheckpointFilesInput, problem: &str) -> Failure {
     let fix = if order.reported_by.as_deref() == Some(order.node()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Put checkpoint.dir on storage that all nodes share, and submit the job again"
     };
-    Failure { why: format!("cannot resume: {problem}. {fix}"), is_of_job: true }
+    Failure { why: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
 /// Earlier attempts may have saved checkpoints that the job did not report.
-fn unreported_note(order: &Order) -> Option<String> {
+fn unreported_note(order: &CheckpointFilesInput) -> Option<String> {
     if order.last.is_some() || order.attempt < 2 || order.node_rank > 0 {
         return None;
     }
@@ -117,7 +117,10 @@ fn unreported_note(order: &Order) -> Option<String> {
 
 /// Chooses the checkpoint by scanning the directory. Reports are not enough: a node may die between
 /// a save and its report.
-fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Failure> {
+fn from_directory(
+    order: &CheckpointFilesInput,
+    format: &CheckpointFormat,
+) -> Result<Resume, Failure> {
     let scan = layout::scan(format, order.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", order.directory))?;
     if let Some(last) = order.last.as_ref().filter(|_| scan.complete.is_empty()) {
@@ -154,8 +157,12 @@ fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Fa
     Ok(Resume { from, previous, notes })
 }
 
-fn start_note(order: &Order, format: &CheckpointFormat, from: Option<&Location>) -> Option<String> {
-    let Order { attempt, directory, .. } = order;
+fn start_note(
+    order: &CheckpointFilesInput,
+    format: &CheckpointFormat,
+    from: Option<&Location>,
+) -> Option<String> {
+    let CheckpointFilesInput { attempt, directory, .. } = order;
     let Some((path, step)) = from else {
         return (*attempt > 1).then(|| {
             format!(
@@ -190,7 +197,11 @@ fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
 }
 
 /// Sets incomplete checkpoints aside, and restores `last.ckpt`. Returns notes for the user.
-fn repair(order: &Order, scan: &Scan, stale_last: Option<&Path>) -> Result<Vec<String>, String> {
+fn repair(
+    order: &CheckpointFilesInput,
+    scan: &Scan,
+    stale_last: Option<&Path>,
+) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
     if let Some((last, best)) = stale_last.zip(scan.complete.first()) {
         // A link would not do: Lightning overwrites the file in place when $TMPDIR is on another
@@ -218,7 +229,7 @@ fn repair(order: &Order, scan: &Scan, stale_last: Option<&Path>) -> Result<Vec<S
 }
 
 /// Moves a checkpoint to an unused name in [`SET_ASIDE`], and returns the new path.
-fn set_aside(order: &Order, path: &Path) -> Result<PathBuf, String> {
+fn set_aside(order: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, String> {
     let directory = order.directory().join(SET_ASIDE);
     let name = |number: u32| directory.join(format!("{}.{number}", name(path)));
     let free = (1..u32::MAX).map(name).find(|path| path.symlink_metadata().is_err());

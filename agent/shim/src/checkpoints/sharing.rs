@@ -3,7 +3,7 @@
 //! Each node writes a marker file while it prepares. Ranks start only when all nodes are prepared,
 //! so from then on the first node must find every marker.
 
-use super::{Location, Order};
+use super::{CheckpointFilesInput, Location};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use std::fs;
 use std::io::{self, Read, Write};
@@ -29,7 +29,7 @@ pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
 
-fn marker(order: &Order, attempt: u32, node_rank: usize) -> String {
+fn marker(order: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
     format!(".yard-node-{}-{attempt}-{node_rank}", order.task)
 }
 
@@ -39,7 +39,7 @@ fn content(from: &Option<Location>) -> String {
 
 /// Writes this node's marker. In simple mode the job creates the directory, so the marker may have
 /// to go into a directory above it. A node that cannot write there counts as not sharing it.
-pub(super) fn write_marker(order: &Order, from: &Option<Location>) {
+pub(super) fn write_marker(order: &CheckpointFilesInput, from: &Option<Location>) {
     let ancestors = Path::new(&order.root).ancestors();
     let directory = ancestors.filter(|_| order.checks_sharing).find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
@@ -51,7 +51,7 @@ pub(super) fn write_marker(order: &Order, from: &Option<Location>) {
 }
 
 /// Reads a node's marker, and removes it.
-fn take_marker(order: &Order, node_rank: usize) -> Option<String> {
+fn take_marker(order: &CheckpointFilesInput, node_rank: usize) -> Option<String> {
     let name = marker(order, order.attempt, node_rank);
     let take = |path: PathBuf| -> io::Result<String> {
         let text = io::read_to_string(super::integrity::open(&path)?.take(32))?;
@@ -62,7 +62,7 @@ fn take_marker(order: &Order, node_rank: usize) -> Option<String> {
 }
 
 /// Checks the markers of all nodes. Runs on the first node.
-pub(super) fn check(order: &Order) -> Option<Problem> {
+pub(super) fn check(order: &CheckpointFilesInput) -> Option<Problem> {
     // Without a marker of its own, this node cannot expect any.
     let own_marker = order.checks_sharing.then(|| take_marker(order, 0)).flatten()?;
     let mut missing: Vec<usize> = (1..order.nodes.len()).collect();

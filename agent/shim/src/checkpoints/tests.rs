@@ -1,5 +1,5 @@
 use super::sharing::{self, Problem};
-use super::{Order, Resume, integrity, resume};
+use super::{CheckpointFilesInput, Resume, integrity, resume};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -23,20 +23,20 @@ const TRAINER_STATE: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
 
 struct Fixture {
     directory: TempDir,
-    order: Order,
+    order: CheckpointFilesInput,
 }
 
 impl Fixture {
     fn new(format: Option<&str>) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().display().to_string();
-        let order = Order {
+        let order = CheckpointFilesInput {
             directory: root.clone(),
             root,
             format: format.map(Into::into),
             attempt: 2,
             nodes: vec!["n1".into(), "n2".into()],
-            ..Order::default()
+            ..CheckpointFilesInput::default()
         };
         Fixture { directory, order }
     }
@@ -109,7 +109,9 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         } else {
             fixture.truncate(&name);
         }
-        let other_node = resume::prepare(&Order { node_rank: 1, ..fixture.order.clone() }).unwrap();
+        let other_node =
+            resume::prepare(&CheckpointFilesInput { node_rank: 1, ..fixture.order.clone() })
+                .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
         let Resume { from, previous, notes } = fixture.resume();
         assert_eq!(from, fixture.location("checkpoint-10", 10), "{name}");
@@ -176,7 +178,7 @@ fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exi
         fixture.order.reported_by = Some("n7".into());
         let failure = resume::prepare(&fixture.order).unwrap_err();
         let parts = ["saved on node n7", "does not exist on node n1", "all nodes share"];
-        assert!(failure.is_of_job && parts.iter().all(|part| failure.why.contains(part)));
+        assert!(failure.is_job_fault && parts.iter().all(|part| failure.why.contains(part)));
         fixture.write("s1", b"weights");
         let Resume { from, notes, .. } = fixture.resume();
         assert!(from == fixture.order.previous && notes[0].contains("s2 (step 2"), "{notes:?}");
@@ -190,7 +192,8 @@ fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     fixture.order.checks_sharing = true;
     let check = |root: &str, step| {
         sharing::write_marker(&fixture.order, &fixture.location("s", 1));
-        let second = Order { node_rank: 1, root: root.into(), ..fixture.order.clone() };
+        let second =
+            CheckpointFilesInput { node_rank: 1, root: root.into(), ..fixture.order.clone() };
         sharing::write_marker(&second, &fixture.location("s", step));
         sharing::check(&fixture.order)
     };

@@ -3,7 +3,7 @@
 
 use super::layout::{self, Candidate, Complete};
 use super::sharing::{self, Problem};
-use super::{Order, integrity};
+use super::{CheckpointFilesInput, integrity};
 use crate::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -29,7 +29,7 @@ const PAUSE_PER_SCAN: u32 = 20;
 /// The longest pause between two scans.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-pub(super) fn run(order: &Order) -> ExitCode {
+pub(super) fn run(order: &CheckpointFilesInput) -> ExitCode {
     // Stop and checkpoint signals are meant for the ranks.
     let _ = SigSet::all().thread_block();
     let shim = getppid();
@@ -96,7 +96,7 @@ fn warn(text: &str) {
 }
 
 struct Watcher<'a> {
-    order: &'a Order,
+    order: &'a CheckpointFilesInput,
     format: CheckpointFormat,
     /// The step that was reported last.
     step: Option<u64>,
@@ -130,9 +130,13 @@ impl Watcher<'_> {
         }
         let path = checkpoint.path.to_string_lossy();
         let checkpoint = (&*path, checkpoint.step);
-        match call::report(Report { checkpoint: Some(checkpoint), progress: false, waits: false }) {
+        match call::report(Report {
+            checkpoint: Some(checkpoint),
+            progress: false,
+            wait_for_publish: false,
+        }) {
             // The program has replaced it with a newer one.
-            Err(refusal) if refusal.exit == call::Refusal::NOT_FOUND => return,
+            Err(refusal) if refusal.exit == call::ReportError::NOT_FOUND => return,
             Err(refusal) => note(&format!("cannot report {path}: {}", refusal.message)),
             Ok(()) => {}
         }

@@ -72,7 +72,7 @@ pub struct Assignment {
     /// Tasks of the chain whose user-visible index differs from their position within the job.
     #[n(19)]
     #[cbor(default)]
-    pub shown: Vec<ShownTasks>,
+    pub display_indexes: Vec<TaskIndexRun>,
     /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
@@ -136,7 +136,7 @@ pub struct TaskParams {
 
 /// A run of tasks with consecutive indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ShownTasks {
+pub struct TaskIndexRun {
     /// Their positions within the job.
     #[n(0)]
     pub tasks: TaskRange,
@@ -149,8 +149,8 @@ impl Assignment {
     /// The user-visible index of a task: `array: 5,10` has the tasks 5 and 10, at positions 0 and
     /// 1.
     #[must_use]
-    pub fn shown(&self, task: TaskIndex) -> TaskIndex {
-        let shown = self.shown.iter().find(|shown| shown.tasks.contains(task));
+    pub fn display_index(&self, task: TaskIndex) -> TaskIndex {
+        let shown = self.display_indexes.iter().find(|shown| shown.tasks.contains(task));
         shown.map_or(task, |shown| shown.first.saturating_add(task - shown.tasks.first))
     }
 
@@ -162,7 +162,7 @@ impl Assignment {
 
     /// Whether this shim communicates with the shims of the other nodes. `is_local` means that all
     /// nodes run on this machine.
-    pub fn is_linked(&self, is_local: bool) -> bool {
+    pub fn needs_gang_link(&self, is_local: bool) -> bool {
         let needs_link = |launch: LaunchSpec| match launch.starts {
             Starts::Program(_) => true,
             // The first rank may have its own way to reach the other nodes, so the job also runs if
@@ -172,19 +172,19 @@ impl Assignment {
             }
             Starts::Ranks => launch.preflight,
         };
-        self.nodes.len() > 1 && self.launch().is_ok_and(needs_link)
+        self.nodes.len() > 1 && self.launch_spec().is_ok_and(needs_link)
     }
 
     /// A node that other nodes must connect to, but whose agent does not listen.
-    pub(super) fn unlinked(&self) -> Option<&GangNode> {
+    pub(super) fn unreachable_node(&self) -> Option<&GangNode> {
         let last = (self.nodes.len() as u32).checked_sub(1)?;
         // In the gang's tree, the nodes up to the last node's parent have children.
-        let last_parent = parent(last).filter(|_| self.is_linked(false))?;
+        let last_parent = parent(last).filter(|_| self.needs_gang_link(false))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.port == 0)
     }
 
     /// The error for an assignment whose node or gang is inconsistent with the job.
-    pub(super) fn misfit(&self) -> PrepareError {
+    pub(super) fn shape_error(&self) -> PrepareError {
         let node = self.node_rank;
         let nodes = self.nodes.len();
         let group = self.group;

@@ -2,8 +2,8 @@
 //! for one (by a file that it polls, and by a signal if it names one).
 
 use super::Sandbox;
-use super::task::{Process, text};
-use crate::checkpoints::{Order, Resume};
+use super::task::{Process, c_string};
+use crate::checkpoints::{CheckpointFilesInput, Resume};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, unlinkat};
@@ -46,7 +46,7 @@ impl Sandbox {
                 // The same index in another search has different parameters.
                 root.join(format!("search-{}/task-{task}", self.orders.assignment.job))
             } else {
-                root.join(format!("task-{}", self.orders.assignment.shown(task)))
+                root.join(format!("task-{}", self.orders.assignment.display_index(task)))
             }
         })
     }
@@ -67,7 +67,7 @@ impl Sandbox {
     /// Applies the result of the `resume_chooser` program, if it ran.
     pub(crate) fn adopt_resume(&mut self) -> Result<(), PrepareError> {
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
-        let path = self.home.join(RESUME);
+        let path = self.shim_dir.join(RESUME);
         let result = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_BYTES_MAX))),
@@ -97,7 +97,7 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.orders.assignment;
-        let order = Order {
+        let order = CheckpointFilesInput {
             root: spec.dir.to_string(),
             directory: self.checkpoint_directory(spec, task, attempt).to_string_lossy().into(),
             format: spec.format.clone(),
@@ -111,11 +111,11 @@ impl Sandbox {
             previous: spec.previous.clone(),
             reported_by: spec.reported_by.clone(),
             restored: spec.restored,
-            shown_task: format!("{}.{}", assignment.job, assignment.shown(task)),
+            display_task: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation: self.orders.id.allocation.0,
         };
         let bytes = minicbor::to_vec(&order).expect("writing to memory does not fail");
-        let path = self.home.join(subcommand);
+        let path = self.shim_dir.join(subcommand);
         let mut options = File::options();
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
@@ -123,9 +123,9 @@ impl Sandbox {
         let input = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
         // The watcher reports checkpoints with the same variables as `yard report`.
         let variables = vec![
-            text(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
-            text(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
-            text(&super::mark(
+            c_string(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
+            c_string(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
+            c_string(&super::assignment_marker(
                 &self.orders.settings,
                 &yard_agent_base::paths::tag(self.orders.id),
             ))?,

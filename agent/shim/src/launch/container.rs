@@ -38,8 +38,8 @@ impl Sandbox {
         let (name, home) =
             if image.root { ("root", "/root") } else { (&*self.account.name, &*self.account.home) };
         set("PATH", PATH);
-        set("SHELL", &root.made.shell);
-        config.env.iter().chain(&root.made.env).for_each(|(name, value)| set(name, value));
+        set("SHELL", &root.info.shell);
+        config.env.iter().chain(&root.info.env).for_each(|(name, value)| set(name, value));
         set("USER", name);
         set("LOGNAME", name);
         // The image's `HOME` belongs to its `USER`, and other users cannot write there.
@@ -50,7 +50,7 @@ impl Sandbox {
     /// come first, unless the job sets that variable itself.
     pub(super) fn set_libraries(&self, variables: &mut Variables) {
         let libraries =
-            self.container.as_ref().and_then(|container| container.root.made.libraries.as_ref());
+            self.container.as_ref().and_then(|container| container.root.info.libraries.as_ref());
         let Some(libraries) = libraries else { return };
         let others = variables.get("LD_LIBRARY_PATH").filter(|others| !others.is_empty());
         let is_set_by_job =
@@ -64,9 +64,9 @@ impl Sandbox {
     }
 
     /// A hint to append to the error message of a process that failed to start.
-    pub(crate) fn start_fix(&self, process: &Process, errno: i32) -> &'static str {
+    pub(crate) fn start_error_hint(&self, process: &Process, errno: i32) -> &'static str {
         let is_bash =
-            process.words.first().is_some_and(|program| program.as_bytes().ends_with(b"bash"));
+            process.argv.first().is_some_and(|program| program.as_bytes().ends_with(b"bash"));
         if self.container.is_none() || errno != nix::libc::ENOENT {
             ""
         } else if is_bash {

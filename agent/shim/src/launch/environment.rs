@@ -17,12 +17,12 @@ pub(crate) type Variables = BTreeMap<String, String>;
 
 /// The `NAME=value` variable that marks every process of an assignment. Without a cgroup, the
 /// processes are found by searching `/proc` for it.
-pub fn mark(settings: &NodeSettings, tag: &str) -> String {
+pub fn assignment_marker(settings: &NodeSettings, tag: &str) -> String {
     format!("YARD_ASSIGNMENT={}/{tag}", settings.root)
 }
 
 /// The common prefix of the marks of all assignments in an agent's data directory.
-pub fn mark_below(root: &Path) -> String {
+pub fn assignment_marker_prefix(root: &Path) -> String {
     format!("YARD_ASSIGNMENT={}/", root.to_string_lossy())
 }
 
@@ -55,7 +55,7 @@ impl Sandbox {
             // Ignore an environment that was active at submission: it has different packages.
             None if self.launch.packages.is_some() || self.launch.image.is_some() => {}
             None => {
-                virtual_env::activate(&self.launch.env, |path| self.outside(path), &mut env);
+                virtual_env::activate(&self.launch.env, |path| self.host_path(path), &mut env);
             }
         }
         self.set_libraries(&mut env);
@@ -73,7 +73,7 @@ impl Sandbox {
         let parts = [self.modules().map(|modules| modules.to_string()), job_path, Some(package)];
         set(&mut env, "PYTHONPATH", Vec::from_iter(parts.into_iter().flatten()).join(":"));
         let (name, value) =
-            mark(&self.orders.settings, &yard_agent_base::paths::tag(self.orders.id))
+            assignment_marker(&self.orders.settings, &yard_agent_base::paths::tag(self.orders.id))
                 .split_once('=')
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .unwrap_or_default();
@@ -103,7 +103,7 @@ impl Sandbox {
         set(env, "YARD_WORKSPACE", &assignment.workspace);
         set(env, "YARD_EXPERIMENT", assignment.experiment.as_deref().unwrap_or_default());
         set(env, "YARD_OWNER", &assignment.owner);
-        set(env, "YARD_TASK_INDEX", assignment.shown(task.task));
+        set(env, "YARD_TASK_INDEX", assignment.display_index(task.task));
         set(env, "YARD_TASK_COUNT", assignment.task_count);
         set(env, "YARD_ATTEMPT", task.attempt);
         let last_cause = assignment.last_cause.map_or(String::new(), |cause| cause.to_string());
@@ -111,7 +111,7 @@ impl Sandbox {
         set(env, "YARD_ROLE", &assignment.group_name);
         let logs = task.files.directory.display();
         set(env, "YARD_LOG_DIR", &logs);
-        set(env, "YARD_METRICS_SOCKET", self.home.join(METRICS_SOCKET).display());
+        set(env, "YARD_METRICS_SOCKET", self.shim_dir.join(METRICS_SOCKET).display());
         set(env, "AZ_BATCHAI_STDOUTERR_DIR", &logs);
         if let Some(checkpoint) = &self.launch.checkpoint {
             let directory = self.checkpoint_directory(checkpoint, task.task, task.attempt);
@@ -196,7 +196,7 @@ impl Sandbox {
         let settings = &self.orders.settings;
         let granted = &self.orders.assignment.gpus;
         let is_filtered =
-            settings.cgroups().keeps_gpus_apart() && settings.gpu_nodes.rule(granted).is_some();
+            settings.cgroups().isolates_gpus() && settings.gpu_nodes.rule(granted).is_some();
         if is_filtered || self.launch.image.is_some() {
             granted.iter().filter(|other| other.index < gpu.index).count()
         } else {

@@ -2,8 +2,8 @@
 
 use super::Sandbox;
 use super::environment::Variables;
-use super::task::{Process, text};
-use crate::metric_reader::Order;
+use super::task::{Process, c_string};
+use crate::metric_reader::ReaderConfig;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::paths::tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
-use yard_agent_sys::KEPT_FD;
+use yard_agent_sys::EXTRA_FD;
 use yard_core::launch::MetricSources;
 
 /// The file with the reader's input, in the shim's directory.
@@ -45,16 +45,16 @@ impl Sandbox {
                      put $YARD_TASK_INDEX in the path"
                 ));
             }
-            let full = Path::new(&*self.directory.to_string_lossy()).join(expand(path, &variables));
+            let full = Path::new(&*self.workdir.to_string_lossy()).join(expand(path, &variables));
             *path = full.components().collect::<PathBuf>().to_string_lossy().into();
         }
-        let order = Order {
+        let order = ReaderConfig {
             sources,
             root: self
                 .container
                 .as_ref()
-                .map_or(String::new(), |_| format!("/proc/self/fd/{KEPT_FD}")),
-            socket: self.home.join(METRICS_SOCKET),
+                .map_or(String::new(), |_| format!("/proc/self/fd/{EXTRA_FD}")),
+            socket: self.shim_dir.join(METRICS_SOCKET),
             agent_directory: self.orders.settings.root.clone(),
             job: assignment.job,
             task: context.task,
@@ -62,7 +62,7 @@ impl Sandbox {
             problems,
             baseline: Default::default(),
         };
-        let path = self.home.join(ORDER);
+        let path = self.shim_dir.join(ORDER);
         let written = minicbor::to_vec(order).map_err(std::io::Error::other).and_then(|bytes| {
             File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(&bytes)
         });
@@ -74,11 +74,14 @@ impl Sandbox {
         if self.metric_sources().is_none() {
             return Ok(None);
         }
-        let path = self.home.join(ORDER);
+        let path = self.shim_dir.join(ORDER);
         let order = File::options().read(true).write(true).open(&path);
         Ok(Some(Process {
             input: Some(order.map_err(|source| PrepareError::Scratch { path, source })?),
-            variables: vec![text(&super::mark(&self.orders.settings, &tag(self.orders.id)))?],
+            variables: vec![c_string(&super::assignment_marker(
+                &self.orders.settings,
+                &tag(self.orders.id),
+            ))?],
             directory: Some(c"/".into()),
             reads_image: true,
             ..self.own_tool(&["yard", "read-metrics", subcommand])?

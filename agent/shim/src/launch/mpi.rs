@@ -14,7 +14,7 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_sys::{CpuShare, Disguise, KEPT_FD, Space};
+use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, Namespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{Mpi, MpiKind, Starts};
 
@@ -55,12 +55,12 @@ impl Sandbox {
         let variables = self.environment(task, None);
         let words = self.words(self.program(), &variables);
         let variable = |name: &str| variables.get(name).map_or("", String::as_str);
-        let directory = Path::new(OsStr::from_bytes(self.directory.to_bytes()));
+        let directory = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
         // All nodes use the MPI family of the first node.
         let kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
         // Search as the job's user, who may have more access to a share than root.
-        let disguise = Disguise::of(self.owner());
-        let outside = &|path: &Path| self.outside(path);
+        let disguise = FsIdentityGuard::switch_to(self.owner());
+        let outside = &|path: &Path| self.host_path(path);
         let path = variable("PATH");
         let libraries = variable("LD_LIBRARY_PATH");
         let detected =
@@ -82,7 +82,7 @@ impl Sandbox {
 
     /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. The nodes have
     /// exchanged their offers, so all reach the same decision.
-    pub(crate) fn choose_starter(&mut self) {
+    pub(crate) fn choose_mpi_launcher(&mut self) {
         if self.mpi().is_none() {
             return;
         }
@@ -110,9 +110,9 @@ impl Sandbox {
         &self,
         (task, attempt): (TaskIndex, AttemptNumber),
         socket: File,
-    ) -> Result<(Process, Space), PrepareError> {
+    ) -> Result<(Process, Namespace), PrepareError> {
         let Some(Pmix { library, space }) = &self.pmix else {
-            return Err(self.orders.assignment.misfit());
+            return Err(self.orders.assignment.shape_error());
         };
         let task = self.before_task(task, attempt)?;
         let job_env = self.environment(&task, None);
@@ -131,15 +131,15 @@ impl Sandbox {
         let words = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
         let server = own_process(&words, &variables, task.files.streams("prepare"))?;
         let assignment = &self.orders.assignment;
-        let here = assignment.node_rank;
+        let node_index = assignment.node_rank;
         let tmp = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.ranks));
-        let space = Space {
+        let space = Namespace {
             name: space.clone(),
             nodes: nodes.collect(),
-            here,
+            node_index,
             // Include the node rank, since several nodes may share the directory.
-            directory: format!("{tmp}/{space}-{here}"),
+            directory: format!("{tmp}/{space}-{node_index}"),
         };
         // In the job's working directory, the server would keep a volume busy.
         let directory = Some(c"/".into());
@@ -178,7 +178,7 @@ impl Sandbox {
         let local_rank = local_rank.into();
         let variables = match protocol {
             Protocol::Pmi => [
-                ("PMI_FD", i64::from(KEPT_FD)),
+                ("PMI_FD", i64::from(EXTRA_FD)),
                 ("PMI_RANK", rank),
                 ("PMI_SIZE", size),
                 ("PMI_SPAWNED", 0),

@@ -65,7 +65,7 @@ pub(super) fn find(
     let linked = programs(words, context).find_map(|program| {
         let mut libraries = elf::needed(&(context.outside)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
-            let kind = of_library(&library)?;
+            let kind = family_of_library(&library)?;
             Some((library, kind))
         })?;
         Some((program, library, kind))
@@ -88,7 +88,7 @@ pub(super) fn find(
 }
 
 /// The family of an MPI library, by its soname version. All MPICH derivatives share one version.
-pub(crate) fn of_library(name: &str) -> Option<MpiKind> {
+pub(crate) fn family_of_library(name: &str) -> Option<MpiKind> {
     // Also matches the Fortran and C++ libraries, such as `libmpi_mpifh`.
     let (_, version) = name.strip_prefix("libmpi")?.split_once(".so.")?;
     match version.split('.').next()? {
@@ -108,7 +108,7 @@ fn name(kind: MpiKind) -> &'static str {
 }
 
 /// Parses a family's name as job files spell it.
-pub(crate) fn of_word(word: &str) -> Option<MpiKind> {
+pub(crate) fn parse_family(word: &str) -> Option<MpiKind> {
     [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| self::word(*kind) == word)
 }
 
@@ -179,7 +179,7 @@ mod tests {
             ("libmpi.so", None),
             ("libmpfr.so.6", None),
         ] {
-            assert_eq!(of_library(library), kind, "{library}");
+            assert_eq!(family_of_library(library), kind, "{library}");
         }
     }
 

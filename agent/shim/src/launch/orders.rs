@@ -3,7 +3,7 @@
 use super::assignment::Assignment;
 use minicbor::{Decode, Encode};
 use std::path::PathBuf;
-use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::packages;
 use yard_common::id::BootId;
@@ -81,11 +81,11 @@ pub struct NodeSettings {
     /// Where the device files of GPUs are described.
     #[n(13)]
     #[cbor(default)]
-    pub gpu_nodes: GpuNodes,
+    pub gpu_nodes: GpuDeviceFiles,
     /// Whether the file system cannot punch holes in files.
     #[n(14)]
     #[cbor(default)]
-    pub lacks_holes: bool,
+    pub lacks_hole_punching: bool,
     /// Programs that mount volumes of the kind `custom`, by name.
     #[n(15)]
     #[cbor(default)]
@@ -110,20 +110,20 @@ pub struct NodeSettings {
 impl NodeSettings {
     /// Stores the node's cgroup support in the settings.
     #[must_use]
-    pub fn with_cgroups(mut self, support: &Support) -> NodeSettings {
+    pub fn with_cgroups(mut self, support: &CgroupSupport) -> NodeSettings {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         self.cgroup_v2 = support.v2.as_ref().map(text);
         self.cgroup_controllers = support.controllers.clone();
         self.cgroup_v1 =
             support.v1.iter().map(|(controller, path)| (controller.clone(), text(path))).collect();
-        self.cgroup_programs = support.programs;
+        self.cgroup_programs = support.has_device_bpf;
         self
     }
 
     /// The node's cgroup support.
     #[must_use]
-    pub fn cgroups(&self) -> Support {
-        Support {
+    pub fn cgroups(&self) -> CgroupSupport {
+        CgroupSupport {
             v2: self.cgroup_v2.as_ref().map(PathBuf::from),
             controllers: self.cgroup_controllers.clone(),
             v1: self
@@ -131,9 +131,9 @@ impl NodeSettings {
                 .iter()
                 .map(|(controller, path)| (controller.clone(), path.into()))
                 .collect(),
-            programs: self.cgroup_programs,
+            has_device_bpf: self.cgroup_programs,
             // This applies to the agent as a whole, which handles it itself.
-            refuses: false,
+            blocks_addresses: false,
         }
     }
 }

@@ -24,7 +24,7 @@ impl Sandbox {
                 let mut path = PathBuf::from(&**prefix);
                 path.extend([assignment.workspace.as_str(), experiment, job.as_str()]);
                 if assignment.task_count > 1 {
-                    path.push(assignment.shown(task).to_string());
+                    path.push(assignment.display_index(task).to_string());
                 }
                 path.push(&*output.id);
                 path.extend(suffix.as_deref());

@@ -14,11 +14,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_agent_base::account::{self, Account};
-use yard_agent_base::cgroup::{Group, Lack};
+use yard_agent_base::cgroup::{Cgroup, OomCause};
 use yard_agent_base::paths::{Paths, tag};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
-use yard_agent_sys::{Entrance, ProcessLimit};
+use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
 use yard_core::launch::{LaunchSpec, Program, Reader, Script, Starts};
@@ -50,11 +50,11 @@ pub(crate) struct Sandbox {
     /// The account that the job's processes run as.
     pub(crate) account: Account,
     /// The directory of the shim, which the job cannot change.
-    pub(crate) home: PathBuf,
+    pub(crate) shim_dir: PathBuf,
     /// The job's scratch directory, which is deleted with the assignment.
     pub(crate) scratch: PathBuf,
     /// The working directory of the job's processes.
-    pub(crate) directory: CString,
+    pub(crate) workdir: CString,
     /// The environment variables that the prepare steps add.
     pub(crate) variables: Variables,
     /// Per-process resource limits.
@@ -62,13 +62,13 @@ pub(crate) struct Sandbox {
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
     /// The cgroup of the job's processes. `entrance` has the descriptors by which they enter it.
-    pub(crate) group: Group,
-    pub(crate) entrance: Option<Entrance>,
+    pub(crate) cgroup: Cgroup,
+    pub(crate) entrance: Option<CgroupHandle>,
     /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
     /// share the shim's.
     pub(crate) mounts: Option<OwnedFd>,
     /// Directories that are bind-mounted in that namespace: the job's path, and the shim's.
-    pub(crate) moved: Vec<(&'static str, PathBuf)>,
+    pub(crate) bind_mounts: Vec<(&'static str, PathBuf)>,
     /// While the image is being mounted, the socket pair over which the shim receives its
     /// namespace. The shim's end is first.
     pub(crate) handover: Option<[OwnedFd; 2]>,
@@ -99,15 +99,15 @@ impl Sandbox {
     /// If the assignment is invalid, a required agent does not listen, or the account is unusable.
     pub(crate) fn new(orders: Orders, home: &Path) -> Result<Sandbox, PrepareError> {
         let Orders { id, assignment, settings, .. } = &orders;
-        assignment.node().ok_or_else(|| assignment.misfit())?;
-        let launch = assignment.launch()?;
-        if let Some(node) = assignment.unlinked().filter(|_| settings.gang_dir.is_none()) {
+        assignment.node().ok_or_else(|| assignment.shape_error())?;
+        let launch = assignment.launch_spec()?;
+        if let Some(node) = assignment.unreachable_node().filter(|_| settings.gang_dir.is_none()) {
             return Err(PrepareError::Unlinked { node: node.name.clone() });
         }
         let policy = account::Policy {
             node: &settings.node,
             as_agent: settings.jobs_as_agent,
-            roots: &settings.root_logins,
+            root_logins: &settings.root_logins,
             dropped_groups: &settings.dropped_groups,
         };
         let account = account::resolve(assignment.login.as_deref(), &policy)?;
@@ -122,16 +122,16 @@ impl Sandbox {
         }
         Ok(Sandbox {
             account,
-            home: home.into(),
+            shim_dir: home.into(),
             scratch: Paths::new(&settings.root).scratch(assignment.job, *id),
-            directory: c"/".into(),
+            workdir: c"/".into(),
             variables: Variables::new(),
             limits: Vec::new(),
             notes,
-            group: settings.cgroups().find(&tag(*id)),
+            cgroup: settings.cgroups().find(&tag(*id)),
             entrance: None,
             mounts: None,
-            moved: Vec::new(),
+            bind_mounts: Vec::new(),
             handover: None,
             container: None,
             virtual_env: None,
@@ -153,7 +153,7 @@ impl Sandbox {
     }
 
     /// The remaining time of the job's prepare timeout, in milliseconds.
-    pub(crate) fn left_to_prepare_ms(&self) -> u64 {
+    pub(crate) fn remaining_prepare_ms(&self) -> u64 {
         let elapsed_ms = sys::boot_ms().saturating_sub(self.since_ms);
         self.launch.prepare_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(elapsed_ms))
     }
@@ -167,11 +167,11 @@ impl Sandbox {
 
     /// Translates a path of the job into the shim's path for it, and resolves symlinks. Returns
     /// `None` for a path on a volume, which only the job sees and which may hang.
-    pub(super) fn outside(&self, path: &Path) -> Option<PathBuf> {
+    pub(super) fn host_path(&self, path: &Path) -> Option<PathBuf> {
         follow(path, |path| self.translate(path))
     }
 
-    /// Like `outside`, for a path without symlinks.
+    /// Like `host_path`, for a path without symlinks.
     fn translate(&self, path: &Path) -> Option<PathBuf> {
         if self.is_on_volume(path) {
             return None;
@@ -179,7 +179,7 @@ impl Sandbox {
         if let Some(container) = &self.container {
             return Some(container.translate(path));
         }
-        let moved = self.moved.iter().find_map(|(inside, outside)| {
+        let moved = self.bind_mounts.iter().find_map(|(inside, outside)| {
             let below = path.strip_prefix(inside).ok()?;
             Some(outside.join(below))
         });
@@ -190,7 +190,7 @@ impl Sandbox {
     /// of being cloned into it: Linux 6.14 and later, and kernels with that backport, immediately
     /// kill a process that is cloned into a cgroup on which `cgroup.kill` was ever used.
     pub(crate) fn kill(&mut self) {
-        self.group.kill();
+        self.cgroup.kill();
         if let Some(entrance) = &mut self.entrance {
             entrance.directory = None;
         }
@@ -207,7 +207,7 @@ impl Sandbox {
     }
 
     /// The error for a working directory that does not exist on this node.
-    pub(crate) fn lacks_directory(&self, path: &Path) -> PrepareError {
+    pub(crate) fn missing_workdir_error(&self, path: &Path) -> PrepareError {
         PrepareError::Workdir { path: path.into(), node: self.orders.settings.node.clone() }
     }
 
@@ -215,7 +215,7 @@ impl Sandbox {
     /// processes on other nodes or has checkpoints.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
         let is_needed = self.launch.starts != Starts::Ranks || self.launch.checkpoint.is_some();
-        is_needed.then(|| self.home.join("job.sock"))
+        is_needed.then(|| self.shim_dir.join("job.sock"))
     }
 
     /// Builds the offer that this node sends to the rest of its gang before the start.
@@ -256,19 +256,19 @@ impl Sandbox {
         NamedProgram { program, name }: NamedProgram<'_>,
     ) -> Option<PathBuf> {
         let name = script_name(name, &program.script.as_ref()?.extension);
-        Some(self.home.join(SCRIPTS).join(name))
+        Some(self.shim_dir.join(SCRIPTS).join(name))
     }
 
     /// The directory of wrapper programs; `None` if the job needs none.
     pub(crate) fn wrappers(&self) -> Option<PathBuf> {
         let has_any = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
-        has_any.then(|| self.home.join(WRAPPERS))
+        has_any.then(|| self.shim_dir.join(WRAPPERS))
     }
 
     /// A directory in which the job finds a program named `yard`.
     pub(crate) fn programs(&self) -> PathBuf {
         match self.launch.image {
-            Some(_) => self.home.join(WRAPPERS),
+            Some(_) => self.shim_dir.join(WRAPPERS),
             None => Paths::new(&self.orders.settings.root).programs(),
         }
     }
@@ -276,7 +276,7 @@ impl Sandbox {
     /// The path by which the job's processes run `yard`. An image gets a small static helper.
     pub(crate) fn own_program(&self) -> PathBuf {
         match self.launch.image {
-            Some(_) => self.home.join(WRAPPERS).join("yard"),
+            Some(_) => self.shim_dir.join(WRAPPERS).join("yard"),
             None => self.orders.settings.program.clone().into(),
         }
     }
@@ -285,7 +285,7 @@ impl Sandbox {
     /// must still find the modules that were next to it.
     pub(super) fn modules(&self) -> Option<&str> {
         let is_python = self.scripts().any(|(script, _)| script.reader == Reader::Python);
-        self.directory.to_str().ok().filter(|_| is_python)
+        self.workdir.to_str().ok().filter(|_| is_python)
     }
 
     /// How to request a checkpoint; `None` if the job has no checkpoints.
@@ -302,32 +302,32 @@ impl Sandbox {
         attempt: AttemptNumber,
     ) -> Option<PathBuf> {
         let checkpoint = self.launch.checkpoint.as_ref().filter(|spec| spec.published)?;
-        Some(Path::new(&*checkpoint.dir).join(self.attempt_folder(task, attempt)))
+        Some(Path::new(&*checkpoint.dir).join(self.attempt_subdirectory(task, attempt)))
     }
 
     /// The attempt's subdirectory within a directory that jobs share.
-    pub(super) fn attempt_folder(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
+    pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.orders.assignment;
         let job = assignment.job;
         if self.launch.output.by_task {
-            format!("{job}/task-{}/attempt-{attempt}", assignment.shown(task))
+            format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
         } else {
             format!("{job}/attempt-{attempt}")
         }
     }
 
     /// Whether the job has its own rule for this exit cause, and so expects it.
-    pub(crate) fn names(&self, cause: ExitCause) -> bool {
+    pub(crate) fn expects_cause(&self, cause: ExitCause) -> bool {
         self.launch.expected.iter().any(|pattern| pattern.matches(cause))
     }
 
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
-    pub(crate) fn cause_of(&self, lack: Lack) -> ExitCause {
+    pub(crate) fn oom_cause(&self, lack: OomCause) -> ExitCause {
         match lack {
-            Lack::Machine if self.orders.assignment.level >= FeatureLevel(1) => {
+            OomCause::Node if self.orders.assignment.level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }
-            Lack::Machine | Lack::Limit => ExitCause::OutOfMemory,
+            OomCause::Node | OomCause::Limit => ExitCause::OutOfMemory,
         }
     }
 

@@ -23,7 +23,7 @@ use yard_core::launch::{RANK_OUTPUT, Starts};
 
 /// This node's role in a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum NodeRole {
     /// The shim starts this node's ranks.
     Ranks,
     /// The shim starts a launcher, which starts the ranks of the whole gang.
@@ -40,7 +40,7 @@ pub(crate) struct Process {
     /// The executable's candidate paths, in search order.
     pub(crate) paths: Vec<CString>,
     /// The argument vector, starting with the program's name.
-    pub(crate) words: Vec<CString>,
+    pub(crate) argv: Vec<CString>,
     /// The environment, as `NAME=value` strings.
     pub(crate) variables: Vec<CString>,
     /// The log files for stdout and stderr.
@@ -48,7 +48,7 @@ pub(crate) struct Process {
     /// The CPUs that it is bound to; none: it may use all.
     pub(crate) cpus: Option<CpuShare>,
     /// Text to write at the start of its stderr, such as a warning about a missing environment.
-    pub(crate) remark: Option<String>,
+    pub(crate) stderr_preamble: Option<String>,
     /// Its standard input, if any.
     pub(crate) input: Option<File>,
     /// Its working directory; `None` for that of the ranks.
@@ -56,7 +56,7 @@ pub(crate) struct Process {
     /// Whether it keeps the agent's user and privileges, instead of running as the job's user.
     pub(crate) is_privileged: bool,
     /// Whether the executable is on the node, so that it runs outside the job's image.
-    pub(crate) is_of_node: bool,
+    pub(crate) runs_outside_image: bool,
     /// Whether it gets the root directory of the job's image as its extra file descriptor.
     pub(crate) reads_image: bool,
 }
@@ -86,7 +86,7 @@ pub(super) struct TaskContext {
 #[derive(Debug)]
 pub(crate) struct TaskPlan {
     /// This node's role.
-    pub(crate) part: Part,
+    pub(crate) part: NodeRole,
     /// The processes to start immediately.
     pub(crate) processes: Vec<Process>,
     /// The MPI of the ranks; `None` if they use none.
@@ -98,7 +98,7 @@ pub(crate) struct TaskPlan {
     /// The log pipes of ranks that a launcher starts.
     pub(crate) output_pipes: Vec<OutputPipe>,
     /// The pipes on which those ranks report how they failed, by local rank.
-    pub(crate) end_pipes: Vec<(u32, PathBuf)>,
+    pub(crate) exit_pipes: Vec<(u32, PathBuf)>,
     context: TaskContext,
     /// Variables of the gang's launcher and of what it starts; none: there is no launcher.
     launcher: Option<Variables>,
@@ -110,17 +110,22 @@ impl Sandbox {
         let Orders { settings, .. } = &self.orders;
         let output = &self.launch.output;
         let dir = output.dir.as_ref()?.to_string();
-        let folder = self.attempt_folder(task, attempt);
+        let subdirectory = self.attempt_subdirectory(task, attempt);
         let target = Target::new(dir, self.account.identity.as_ref(), self.umask());
-        Some(LogExport { target, folder, node: settings.node.clone(), bytes_max: output.bytes_max })
+        Some(LogExport {
+            target,
+            subdirectory,
+            node: settings.node.clone(),
+            bytes_max: output.bytes_max,
+        })
     }
 
     /// Creates the log directory of a task, and records its log export and result paths there.
     fn files(&self, task: TaskIndex, attempt: AttemptNumber) -> Result<TaskFiles, PrepareError> {
-        let files = task_files::make_task(self.log_directory(task, attempt), &self.account)?;
+        let files = task_files::create_task_logs(self.log_directory(task, attempt), &self.account)?;
         if let Some(export) = self.export(task, attempt) {
             let path = || files.directory.clone();
-            let noted = export.note(&files.directory);
+            let noted = export.save(&files.directory);
             noted.map_err(|source| PrepareError::Scratch { path: path(), source })?;
         }
         self.record_result_paths(task, attempt);
@@ -180,19 +185,19 @@ impl Sandbox {
         let mpi = self.find_mpi(&context)?;
         let protocol = self.protocol(mpi.as_ref());
         let part = match &self.launch.starts {
-            Starts::Ranks => Part::Ranks,
-            Starts::Program(_) if protocol.is_some() => Part::Ranks,
-            Starts::FirstRank if is_first_node => Part::Ranks,
-            Starts::Program(_) if is_first_node => Part::Launcher,
-            Starts::FirstRank | Starts::Program(_) => Part::Helpers,
+            Starts::Ranks => NodeRole::Ranks,
+            Starts::Program(_) if protocol.is_some() => NodeRole::Ranks,
+            Starts::FirstRank if is_first_node => NodeRole::Ranks,
+            Starts::Program(_) if is_first_node => NodeRole::Launcher,
+            Starts::FirstRank | Starts::Program(_) => NodeRole::Helpers,
         };
-        let mut launcher = (part != Part::Ranks).then(|| self.environment(&context, None));
+        let mut launcher = (part != NodeRole::Ranks).then(|| self.environment(&context, None));
         if let (Starts::FirstRank, Some(variables)) = (&self.launch.starts, &mut launcher) {
             self.avoid_bridges(variables);
         }
         let mut processes = Vec::new();
         let mut output_pipes = Vec::new();
-        let mut end_pipes = Vec::new();
+        let mut exit_pipes = Vec::new();
         if let (Starts::Program(starter), Some(variables)) = (&self.launch.starts, &mut launcher) {
             environment::fill(&starter.variables, variables);
             if starter.mpi.is_some() {
@@ -200,14 +205,14 @@ impl Sandbox {
             }
             self.avoid_bridges(variables);
             output_pipes = self.output_pipes(&context.files)?;
-            end_pipes = self.end_pipes();
-            if part == Part::Launcher {
+            exit_pipes = self.end_pipes();
+            if part == NodeRole::Launcher {
                 let mut line = words(&starter.words, "", variables);
                 line.extend(self.rank_words(variables));
                 processes.push(process(None, &line, variables, context.files.streams("launcher"))?);
             }
         }
-        for local_rank in self.ranks().filter(|_| part == Part::Ranks) {
+        for local_rank in self.ranks().filter(|_| part == NodeRole::Ranks) {
             let mut variables = self.environment(&context, Some(local_rank));
             if let (Some(protocol), Starts::Program(starter)) = (protocol, &self.launch.starts) {
                 environment::fill(&starter.variables, &mut variables);
@@ -221,14 +226,14 @@ impl Sandbox {
             processes.push(Process { cpus: self.cpus(local_rank), ..process });
         }
         if let Some(first) = processes.first_mut().filter(|_| self.container.is_none()) {
-            let outside = |path: &Path| self.outside(path);
-            first.remark = match &self.virtual_env {
-                Some(activation) => activation.remark(),
+            let outside = |path: &Path| self.host_path(path);
+            first.stderr_preamble = match &self.virtual_env {
+                Some(activation) => activation.warnings_text(),
                 None => virtual_env::remark(&self.launch.env, outside, &self.orders.settings.node),
             };
         }
         if let Some(process) = processes.first_mut() {
-            self.add_checkpoint_notes(&mut process.remark);
+            self.add_checkpoint_notes(&mut process.stderr_preamble);
         }
         Ok(TaskPlan {
             part,
@@ -237,7 +242,7 @@ impl Sandbox {
             protocol,
             is_alone: assignment.world_size() == 1,
             output_pipes,
-            end_pipes,
+            exit_pipes,
             context,
             launcher,
         })
@@ -245,7 +250,7 @@ impl Sandbox {
 
     /// The log pipes for ranks that a launcher starts.
     fn output_pipes(&self, files: &TaskFiles) -> Result<Vec<OutputPipe>, PrepareError> {
-        let directory = self.home.join(RANK_OUTPUT);
+        let directory = self.shim_dir.join(RANK_OUTPUT);
         task_files::make_dir(&directory, 0o711)?;
         let streams = self.ranks().flat_map(|rank| files.streams(&self.log_name(rank)));
         let output_pipe = |stream: PathBuf| {
@@ -256,7 +261,7 @@ impl Sandbox {
 
     /// The pipes on which those ranks report their exit.
     fn end_pipes(&self) -> Vec<(u32, PathBuf)> {
-        let directory = self.home.join(RANK_OUTPUT);
+        let directory = self.shim_dir.join(RANK_OUTPUT);
         let name = |rank| directory.join(format!("{}.end", self.log_name(rank)));
         self.ranks().map(|rank| (rank, name(rank))).collect()
     }
@@ -302,17 +307,17 @@ impl Sandbox {
     }
 
     /// The program that creates the log export directory; `None` without a log export.
-    pub(crate) fn directory_maker(&self) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn log_directory_creator(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let Some(export) = self.export(task, attempt) else { return Ok(None) };
-        let LogExport { target, folder, node, .. } = export;
-        let words = ["yard".into(), "deliver".into(), target.dir, folder, node];
+        let LogExport { target, subdirectory, node, .. } = export;
+        let words = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
         own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))
             .map(Some)
     }
 
     /// A `yard` subcommand that runs as root, before any of the job's own programs.
-    pub(crate) fn tool_of_root(&self, name: &str, input: File) -> Result<Process, PrepareError> {
+    pub(crate) fn root_helper(&self, name: &str, input: File) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let words = ["yard", name].map(str::to_string);
         let base =
@@ -332,7 +337,7 @@ impl Sandbox {
     }
 
     /// A `yard` subcommand that has the job's environment, and reads `order` on standard input.
-    pub(crate) fn helper_of_job(
+    pub(crate) fn job_helper(
         &self,
         name: &str,
         order: File,
@@ -362,7 +367,10 @@ impl Sandbox {
         let (task, attempt) = self.first_task()?;
         let words: Vec<String> = words.iter().map(ToString::to_string).collect();
         let streams = self.files(task, attempt)?.streams("prepare");
-        Ok(Process { is_of_node: true, ..process(None, &words, &Variables::new(), streams)? })
+        Ok(Process {
+            runs_outside_image: true,
+            ..process(None, &words, &Variables::new(), streams)?
+        })
     }
 
     /// Like `tool`, but runs the `yard` executable.
@@ -377,13 +385,13 @@ impl Sandbox {
 
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
         let first = self.orders.chain.tasks().next();
-        first.ok_or_else(|| self.orders.assignment.misfit())
+        first.ok_or_else(|| self.orders.assignment.shape_error())
     }
 
     /// The shell of an exec session: the user's login shell, or the job's if logins are disabled.
     fn shell(&self) -> String {
         if let Some(container) = &self.container {
-            return container.root.made.shell.clone();
+            return container.root.info.shell.clone();
         }
         let login_shell = self.account.shell.as_str();
         let is_shell = login_shell.starts_with('/')
@@ -410,7 +418,7 @@ impl TaskPlan {
 
     /// An error if another program holds the rendezvous port. Call this after all ranks have
     /// exited.
-    pub(crate) fn stolen_port(&self, sandbox: &Sandbox) -> Option<PrepareError> {
+    pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let port = self.context.port;
         let node = &sandbox.orders.settings.node;
         let is_stolen = sandbox.hosts_rendezvous() && !port::is_free(port);
@@ -424,7 +432,7 @@ impl TaskPlan {
     ) -> Result<(), PrepareError> {
         for (process, variables) in self.processes.iter_mut().zip(per_rank) {
             for (name, value) in variables {
-                process.variables.push(text(&format!("{name}={value}"))?);
+                process.variables.push(c_string(&format!("{name}={value}"))?);
             }
         }
         Ok(())
@@ -432,7 +440,7 @@ impl TaskPlan {
 
     /// Whether the ranks may load a different MPI than they were started for. With PMIx they always
     /// may, since a node can have several Open MPI installations.
-    pub(crate) fn is_mpi_unsure(&self) -> bool {
+    pub(crate) fn may_load_other_mpi(&self) -> bool {
         let may_load_other = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
         may_load_other || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
     }
@@ -509,7 +517,7 @@ pub(super) fn own_process(
     streams: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
     let base = process(None, words, variables, streams)?;
-    Ok(Process { paths: vec![c"/proc/self/exe".into()], is_of_node: true, ..base })
+    Ok(Process { paths: vec![c"/proc/self/exe".into()], runs_outside_image: true, ..base })
 }
 
 pub(super) fn process(
@@ -520,7 +528,8 @@ pub(super) fn process(
 ) -> Result<Process, PrepareError> {
     let path = variables.get("PATH").map_or("", String::as_str);
     let program = words.first().map_or("", String::as_str);
-    let texts = |list: Vec<String>| list.iter().map(|item| text(item)).collect::<Result<_, _>>();
+    let texts =
+        |list: Vec<String>| list.iter().map(|item| c_string(item)).collect::<Result<_, _>>();
     let variable = |(name, value): (&String, &String)| {
         let bytes = [name, "=", value, "\0"].concat().into_bytes();
         CString::from_vec_with_nul(bytes).map_err(|_| PrepareError::Nul(format!("{name}={value}")))
@@ -528,21 +537,21 @@ pub(super) fn process(
     Ok(Process {
         local_rank,
         paths: texts(search_path::paths(program, path))?,
-        words: texts(words.to_vec())?,
+        argv: texts(words.to_vec())?,
         variables: variables.iter().map(variable).collect::<Result<_, _>>()?,
         streams,
         cpus: None,
-        remark: None,
+        stderr_preamble: None,
         input: None,
         directory: None,
         is_privileged: false,
-        is_of_node: false,
+        runs_outside_image: false,
         reads_image: false,
     })
 }
 
 /// Converts a string for `execve`. Fails if it contains a NUL byte.
-pub(crate) fn text(text: &str) -> Result<CString, PrepareError> {
+pub(crate) fn c_string(text: &str) -> Result<CString, PrepareError> {
     CString::new(text).map_err(|_| PrepareError::Nul(text.to_string()))
 }
 

@@ -22,7 +22,7 @@ impl Sandbox {
         };
         let mut set = |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
         let job = assignment.job;
-        let task = assignment.shown(task);
+        let task = assignment.display_index(task);
         let id = format!("yard-{}-{job}-{task}", tracker.cluster);
         let name = if self.launch.output.by_task {
             format!("{}-{job}-{task}", assignment.job_name)

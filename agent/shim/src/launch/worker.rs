@@ -10,7 +10,7 @@ impl Sandbox {
             [
                 self.own_program().to_string_lossy().into(),
                 "run-batches".into(),
-                self.home.join(WORK_SOCKET).to_string_lossy().into(),
+                self.shim_dir.join(WORK_SOCKET).to_string_lossy().into(),
                 self.orders.assignment.job.to_string(),
                 worker.items.clone(),
                 worker.output.clone(),

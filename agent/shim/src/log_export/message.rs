@@ -50,7 +50,7 @@ impl ToWriter {
 
 /// The reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Answer {
+pub enum FromWriter {
     /// The size of the opened file, after any truncation.
     #[n(0)]
     Size(#[n(0)] u64),

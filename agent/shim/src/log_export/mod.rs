@@ -13,7 +13,7 @@ mod directory;
 mod message;
 mod program;
 
-pub use message::{Answer, ToWriter, read_frame, write_frame};
+pub use message::{FromWriter, ToWriter, read_frame, write_frame};
 pub use program::main;
 
 use minicbor::{Decode, Encode};
@@ -35,7 +35,7 @@ pub struct Target {
     pub dir: String,
     /// The user, group and supplementary groups; `None` if the agent already runs as that user.
     #[n(1)]
-    pub(crate) who: Option<(u32, u32, Vec<u32>)>,
+    pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
     /// Mode bits that new files do not get.
     #[n(2)]
     pub(crate) umask: u32,
@@ -45,7 +45,7 @@ impl Target {
     /// The target directory, with the identity and umask that files are written with.
     pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> Target {
         let who = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
-        Target { dir, who, umask }
+        Target { dir, identity: who, umask }
     }
 }
 
@@ -57,7 +57,7 @@ pub struct LogExport {
     pub target: Target,
     /// The attempt's subdirectory of the destination.
     #[n(1)]
-    pub folder: String,
+    pub subdirectory: String,
     /// The node's name.
     #[n(2)]
     pub node: String,
@@ -68,7 +68,7 @@ pub struct LogExport {
 
 impl LogExport {
     /// Saves this export in the attempt's log directory, unless one is saved there already.
-    pub fn note(&self, attempt: &Path) -> io::Result<()> {
+    pub fn save(&self, attempt: &Path) -> io::Result<()> {
         let path = attempt.join(MARKER_FILE);
         if path.exists() {
             return Ok(());
@@ -77,13 +77,13 @@ impl LogExport {
     }
 
     /// Loads the export saved in an attempt's log directory; `None` if no export is pending.
-    pub fn noted(attempt: &Path) -> Option<LogExport> {
+    pub fn load(attempt: &Path) -> Option<LogExport> {
         let bytes = files::read(&attempt.join(MARKER_FILE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
     /// Marks the attempt's export as finished, by removing the saved file.
-    pub fn over(attempt: &Path) -> io::Result<()> {
+    pub fn mark_finished(attempt: &Path) -> io::Result<()> {
         match fs::remove_file(attempt.join(MARKER_FILE)) {
             // The attempt's logs were deleted in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -94,15 +94,15 @@ impl LogExport {
     /// The path of a stream below the target. Rank numbers are unique in the gang; the other
     /// writers exist on every node, so their paths include the node's name.
     pub fn path(&self, writer: Writer, kind: Kind) -> String {
-        let LogExport { folder, node, .. } = self;
+        let LogExport { subdirectory, node, .. } = self;
         let kind = match kind {
             Kind::Out => "out",
             Kind::Err => "err",
         };
         match writer {
-            Writer::Rank(rank) => format!("{folder}/{rank}.{kind}"),
-            Writer::Launcher => format!("{folder}/launcher-{node}.{kind}"),
-            Writer::Prepare => format!("{folder}/prepare-{node}.{kind}"),
+            Writer::Rank(rank) => format!("{subdirectory}/{rank}.{kind}"),
+            Writer::Launcher => format!("{subdirectory}/launcher-{node}.{kind}"),
+            Writer::Prepare => format!("{subdirectory}/prepare-{node}.{kind}"),
         }
     }
 }
@@ -121,26 +121,26 @@ mod tests {
     fn a_saved_export_is_loaded_until_it_is_finished() {
         let directory = tempfile::tempdir().unwrap();
         let logs_dir = directory.path();
-        assert_eq!(LogExport::noted(logs_dir), None);
+        assert_eq!(LogExport::load(logs_dir), None);
         let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9] };
         let target = Target::new("/share".into(), Some(&identity), 0o022);
-        let folder = "8/attempt-1".into();
+        let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
-        let export = LogExport { target, folder, node, bytes_max: 1 << 20 };
-        export.note(logs_dir).unwrap();
+        let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
+        export.save(logs_dir).unwrap();
         let other = LogExport { node: "n2".into(), ..export.clone() };
-        other.note(logs_dir).unwrap();
-        assert_eq!(LogExport::noted(logs_dir), Some(export));
-        LogExport::over(logs_dir).unwrap();
-        assert_eq!(LogExport::noted(logs_dir), None);
+        other.save(logs_dir).unwrap();
+        assert_eq!(LogExport::load(logs_dir), Some(export));
+        LogExport::mark_finished(logs_dir).unwrap();
+        assert_eq!(LogExport::load(logs_dir), None);
     }
 
     #[test]
     fn no_two_nodes_write_one_file() {
         let target = Target::new("/share".into(), None, 0);
-        let folder = "8/attempt-1".into();
+        let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
-        let export = LogExport { target, folder, node, bytes_max: 1 << 20 };
+        let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
         for (writer, kind, path) in [
             (Writer::Rank(12), Kind::Out, "8/attempt-1/12.out"),
             (Writer::Launcher, Kind::Err, "8/attempt-1/launcher-n1.err"),

@@ -7,7 +7,7 @@
 
 use super::Target;
 use super::directory::ExportDirectory;
-use super::message::{Answer, ToWriter, read_frame, write_frame};
+use super::message::{FromWriter, ToWriter, read_frame, write_frame};
 use crate::limits::LOG_EXPORT_FILES_MAX;
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
@@ -68,7 +68,7 @@ fn serve() -> io::Result<()> {
     let mut output = io::stdout().lock();
     let agent = getppid();
     let Some(target) = read_frame::<Target>(&mut input)? else { return Ok(()) };
-    if let Some((uid, gid, groups)) = target.who {
+    if let Some((uid, gid, groups)) = target.identity {
         become_user(&Identity { uid, gid, groups })?;
     }
     umask(Mode::from_bits_truncate(target.umask));
@@ -83,7 +83,7 @@ fn serve() -> io::Result<()> {
         let answer = files.handle(&message).unwrap_or_else(|error| {
             // The open directory may belong to a share that has been unmounted.
             files.directory = None;
-            Answer::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
+            FromWriter::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
         write_frame(&mut output, &answer)?;
     }
@@ -116,7 +116,7 @@ struct ExportFiles {
 }
 
 impl ExportFiles {
-    fn handle(&mut self, message: &ToWriter) -> io::Result<Answer> {
+    fn handle(&mut self, message: &ToWriter) -> io::Result<FromWriter> {
         match message {
             ToWriter::Open { path, len_max } => {
                 self.open.remove(path);
@@ -127,7 +127,7 @@ impl ExportFiles {
                 if len > len_max {
                     truncate_file(file, len_max, agent)?;
                 }
-                Ok(Answer::Size(len.min(len_max)))
+                Ok(FromWriter::Size(len.min(len_max)))
             }
             ToWriter::Write { path, offset, data } => {
                 let agent = self.agent;
@@ -140,7 +140,7 @@ impl ExportFiles {
                     let _ = truncate_file(file, *offset, agent);
                     return Err(error);
                 }
-                Ok(Answer::Done)
+                Ok(FromWriter::Done)
             }
             ToWriter::Close(path) => {
                 let file = match self.open.remove(path) {
@@ -148,7 +148,7 @@ impl ExportFiles {
                     None => self.directory()?.file(path)?,
                 };
                 file.sync_all()?;
-                Ok(Answer::Done)
+                Ok(FromWriter::Done)
             }
         }
     }
@@ -201,16 +201,16 @@ mod tests {
     fn unacknowledged_bytes_are_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files(directory.path(), getppid());
-        assert_eq!(files.handle(&open(None)).unwrap(), Answer::Size(0));
-        assert_eq!(files.handle(&write(0, b"abc")).unwrap(), Answer::Done);
+        assert_eq!(files.handle(&open(None)).unwrap(), FromWriter::Size(0));
+        assert_eq!(files.handle(&write(0, b"abc")).unwrap(), FromWriter::Done);
         // A write of which the share stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
-        assert_eq!(files.handle(&open(Some(3))).unwrap(), Answer::Size(3));
+        assert_eq!(files.handle(&open(Some(3))).unwrap(), FromWriter::Size(3));
         assert_eq!(std::fs::read(&path).unwrap(), b"abc");
         // A file that is shorter than the limit is not extended.
-        assert_eq!(files.handle(&open(Some(9))).unwrap(), Answer::Size(3));
-        assert_eq!(files.handle(&open(None)).unwrap(), Answer::Size(3));
+        assert_eq!(files.handle(&open(Some(9))).unwrap(), FromWriter::Size(3));
+        assert_eq!(files.handle(&open(None)).unwrap(), FromWriter::Size(3));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Follows a JSON Lines file, and the event files below a TensorBoard directory.
 
 use super::event_writer::other_writer;
-use super::{Order, READ_BYTES, Sink};
+use super::{READ_BYTES, ReaderConfig, Sink};
 use crate::limits::METRIC_DIRECTORY_ENTRIES_MAX;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,7 +31,7 @@ pub(crate) struct Position {
 }
 
 pub(super) struct Files<'a> {
-    order: &'a Order,
+    order: &'a ReaderConfig,
     followed: BTreeMap<String, FollowedFile>,
     /// The job fields whose files had values.
     fields_with_values: BTreeSet<&'static str>,
@@ -56,7 +56,7 @@ struct Source {
 }
 
 /// The current end position of every file.
-pub(super) fn baseline(order: &Order) -> BTreeMap<String, Position> {
+pub(super) fn baseline(order: &ReaderConfig) -> BTreeMap<String, Position> {
     let end = |source: Source| {
         let file = open(order, &source).ok()?;
         let metadata = file.metadata().ok()?;
@@ -69,7 +69,7 @@ pub(super) fn baseline(order: &Order) -> BTreeMap<String, Position> {
 }
 
 impl Files<'_> {
-    pub(super) fn new(order: &Order) -> Files<'_> {
+    pub(super) fn new(order: &ReaderConfig) -> Files<'_> {
         let resume = |(path, position): (&String, &Position)| {
             // A TensorBoard writer always starts a new file.
             let is_events = order.sources.file.as_ref() != Some(path);
@@ -191,7 +191,7 @@ fn overlaps(
 }
 
 /// Lists the files, sorted by path. The name of an event file starts with its creation time.
-fn list(order: &Order, problems: &mut Vec<String>) -> Vec<Source> {
+fn list(order: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
     let file =
         order.sources.file.iter().map(|path| Source { path: path.clone(), event_prefix: None });
     let mut sources: Vec<Source> = file.collect();
@@ -225,7 +225,7 @@ fn list(order: &Order, problems: &mut Vec<String>) -> Vec<Source> {
     sources
 }
 
-fn open(order: &Order, source: &Source) -> io::Result<File> {
+fn open(order: &ReaderConfig, source: &Source) -> io::Result<File> {
     // Opening a named pipe would wait for a writer.
     File::options()
         .read(true)

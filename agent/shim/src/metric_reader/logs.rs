@@ -78,10 +78,10 @@ impl Logs {
                     stream.offset += bytes.len() as u64;
                     self.parse(index, &bytes, sink)?;
                 }
-                Piece::Gap { upto, why } if upto > stream.offset => {
+                Piece::Gap { upto, reason } if upto > stream.offset => {
                     stream.offset = upto;
                     stream.lines = Lines::default();
-                    sink(Report::problem(format!("some log lines were not read: {why}")))?;
+                    sink(Report::problem(format!("some log lines were not read: {reason}")))?;
                 }
                 Piece::Bytes(_) | Piece::Gap { .. } => break,
             }

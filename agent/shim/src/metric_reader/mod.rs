@@ -24,7 +24,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use yard_agent_base::cache::take_order;
+use yard_agent_base::cache::read_request;
 use yard_agent_base::helper::call::connect;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::paths::Paths;
@@ -44,7 +44,7 @@ type Sink<'a> = dyn FnMut(Report) -> io::Result<()> + 'a;
 
 /// The program's configuration, which it reads from stdin.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct Order {
+pub(crate) struct ReaderConfig {
     /// With absolute paths, as the ranks see them.
     #[n(0)]
     pub(crate) sources: MetricSources,
@@ -74,7 +74,7 @@ pub(crate) struct Order {
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     // The stop signal is for the ranks, whose last values are still to be read.
     let _ = SigSet::all().thread_block();
-    let result = take_order().and_then(|(order, _)| match arguments.next().as_deref() {
+    let result = read_request().and_then(|(order, _)| match arguments.next().as_deref() {
         Some("baseline") => save_baseline(order),
         _ => follow(&order),
     });
@@ -83,13 +83,13 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn save_baseline(mut order: Order) -> io::Result<()> {
+fn save_baseline(mut order: ReaderConfig) -> io::Result<()> {
     order.baseline = files::baseline(&order);
     let bytes = minicbor::to_vec(order).map_err(io::Error::other)?;
     File::from(io::stdin().as_fd().try_clone_to_owned()?).write_all_at(&bytes, 0)
 }
 
-fn follow(order: &Order) -> io::Result<()> {
+fn follow(order: &ReaderConfig) -> io::Result<()> {
     let shim = getppid();
     let finish = SignalFd::new(&FINISH_SIGNAL.into())?;
     let mut socket = BufWriter::new(connect(&order.socket)?);

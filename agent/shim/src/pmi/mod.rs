@@ -13,4 +13,4 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use server::{Act, Server};
+pub(crate) use server::{Action, Server};

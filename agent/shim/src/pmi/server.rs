@@ -20,19 +20,19 @@ const DEFERRED_MAX: usize = 8;
 
 /// An action for the shim to perform. Ranks are local ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Send a reply line to a rank.
-    Say(u32, String),
+    Reply(u32, String),
     /// Send this node's part of the next round to all nodes.
     Share(Vec<u8>),
     /// Disconnect a rank that violates the protocol, with the reason for the user.
-    HangUp(u32, String),
+    Disconnect(u32, String),
     /// A rank aborts the gang with this exit code.
     Abort(u32, i32),
     /// A rank exited without finalizing MPI, so other ranks may wait for it forever.
-    Left(u32),
+    ExitedWithoutFinalize(u32),
     /// Every rank of the gang has exited.
-    Over,
+    AllExited,
 }
 
 /// The state of one node's ranks, and its copy of the key-value space.
@@ -101,13 +101,13 @@ impl Server {
     }
 
     /// Handles a request line from a rank.
-    pub(crate) fn on_line(&mut self, rank: u32, line: &str) -> Vec<Act> {
+    pub(crate) fn on_line(&mut self, rank: u32, line: &str) -> Vec<Action> {
         let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
         let ends_session =
             matches!(Command::parse(line), Some(Command::Finalize | Command::Abort { .. }));
         if let Some(deferred) = state.deferred.as_mut().filter(|_| !ends_session) {
             if deferred.len() == DEFERRED_MAX {
-                return vec![Act::HangUp(
+                return vec![Action::Disconnect(
                     rank,
                     "the rank sent too many PMI requests without waiting for replies".into(),
                 )];
@@ -118,11 +118,11 @@ impl Server {
         if state.is_in_spawn {
             state.is_in_spawn = line != SPAWN_END;
             let refused = (!state.is_in_spawn).then(|| refusal("spawn_result"));
-            return refused.map(|answer| Act::Say(rank, answer)).into_iter().collect();
+            return refused.map(|answer| Action::Reply(rank, answer)).into_iter().collect();
         }
         let Some(command) = Command::parse(line) else {
             let start: String = line.chars().take(80).collect();
-            return vec![Act::HangUp(rank, format!("{start:?} is not a PMI-1 command"))];
+            return vec![Action::Disconnect(rank, format!("{start:?} is not a PMI-1 command"))];
         };
         let answer = match command {
             // Also reply with 1.1 to a client that offers 1.2, which adds barriers of rank subsets.
@@ -136,7 +136,7 @@ impl Server {
                     "the rank's MPI library uses PMI-{version}, but only PMI-1 is supported: \
                      use an MPI built without PMI-{version}"
                 );
-                return vec![Act::HangUp(rank, why)];
+                return vec![Action::Disconnect(rank, why)];
             }
             Command::Maxes => {
                 let [name, key, value] = MAXES;
@@ -160,23 +160,23 @@ impl Server {
                 state.is_in_session = false;
                 "cmd=finalize_ack rc=0".into()
             }
-            Command::Abort { code } => return vec![Act::Abort(rank, code)],
+            Command::Abort { code } => return vec![Action::Abort(rank, code)],
             Command::Spawn => {
                 state.is_in_spawn = true;
                 return Vec::new();
             }
             Command::Refused { answer } => refusal(answer),
         };
-        vec![Act::Say(rank, answer)]
+        vec![Action::Reply(rank, answer)]
     }
 
     /// Whether every rank of this node has sent `init`.
-    pub(crate) fn have_come(&self) -> bool {
+    pub(crate) fn all_initialized(&self) -> bool {
         self.ranks.iter().all(|rank| rank.has_initialized)
     }
 
     /// Completes the current round with the parts of all nodes.
-    pub(crate) fn shared(&mut self, parts: &[Vec<u8>]) -> Vec<Act> {
+    pub(crate) fn on_round_complete(&mut self, parts: &[Vec<u8>]) -> Vec<Action> {
         self.has_shared = false;
         // Treat an undecodable part as a node whose ranks never reach the barrier.
         let lost = || Part { new_values: Vec::new(), has_missing_rank: true, all_exited: false };
@@ -196,7 +196,7 @@ impl Server {
             }
         }
         if all_exited {
-            return vec![Act::Over];
+            return vec![Action::AllExited];
         }
         let answer = format!("cmd=barrier_out rc={}", if has_missing_rank { -1 } else { 0 });
         let mut acts = Vec::new();
@@ -204,7 +204,7 @@ impl Server {
         for (rank, state) in (0..).zip(&mut self.ranks) {
             state.is_at_barrier = false;
             if std::mem::take(&mut state.awaits_reply) {
-                acts.push(Act::Say(rank, answer.clone()));
+                acts.push(Action::Reply(rank, answer.clone()));
             }
             deferred_lines
                 .extend(state.deferred.take().into_iter().flatten().map(|line| (rank, line)));
@@ -217,7 +217,7 @@ impl Server {
     }
 
     /// Whether any rank is waiting in a barrier.
-    pub(crate) fn is_waited(&self) -> bool {
+    pub(crate) fn has_barrier_waiters(&self) -> bool {
         self.ranks.iter().any(|rank| rank.awaits_reply)
     }
 
@@ -226,21 +226,22 @@ impl Server {
     ///
     /// Before MPICH 4.2, a finalizing rank waits in a barrier without serving its TCP peers, which
     /// need its response to reach that barrier: github.com/pmodels/mpich/pull/6596.
-    pub(crate) fn release(&mut self) -> Vec<Act> {
+    pub(crate) fn release(&mut self) -> Vec<Action> {
         let waiting = (0..).zip(&mut self.ranks).filter(|(_, state)| state.awaits_reply);
         let released = waiting.map(|(rank, state)| {
             state.awaits_reply = false;
             state.deferred = Some(Vec::new());
-            Act::Say(rank, "cmd=barrier_out rc=0".into())
+            Action::Reply(rank, "cmd=barrier_out rc=0".into())
         });
         released.collect()
     }
 
     /// Handles a rank's exit. A barrier that the rank has not reached fails instead of waiting for
     /// it.
-    pub(crate) fn ended(&mut self, rank: u32) -> Vec<Act> {
+    pub(crate) fn on_exit(&mut self, rank: u32) -> Vec<Action> {
         let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
-        let left = std::mem::take(&mut state.is_in_session).then_some(Act::Left(rank));
+        let left =
+            std::mem::take(&mut state.is_in_session).then_some(Action::ExitedWithoutFinalize(rank));
         state.has_exited = true;
         // A rank that exits while it waits, unlike one that was released, counts as missing.
         state.is_at_barrier &= !std::mem::take(&mut state.awaits_reply);
@@ -248,7 +249,7 @@ impl Server {
     }
 
     /// This node's part, once all of its ranks are in the barrier or have exited.
-    fn next_part(&mut self) -> Option<Act> {
+    fn next_part(&mut self) -> Option<Action> {
         let all_exited = self.ranks.iter().all(|rank| rank.has_exited);
         let any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
         let all_arrived = self.ranks.iter().all(|rank| rank.is_at_barrier || rank.has_exited);
@@ -261,7 +262,7 @@ impl Server {
         self.bytes -= new_values.iter().map(|(key, value)| size(key, value)).sum::<usize>();
         let has_missing_rank = self.ranks.iter().any(|rank| rank.has_exited && !rank.is_at_barrier);
         let part = Part { new_values, has_missing_rank, all_exited };
-        Some(Act::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
+        Some(Action::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
     }
 
     /// Stores a value, and returns the reply line.
@@ -308,16 +309,16 @@ mod tests {
         let uneven: Vec<u32> = (0..200).map(|node| 1 + node % 2).collect();
         let get = "cmd=get kvsname=yard key=PMI_process_mapping";
         let answer = Server::new(&uneven, 0).on_line(0, get);
-        assert_eq!(answer, [Act::Say(0, "cmd=get_result rc=-1 msg=key_not_found".into())]);
+        assert_eq!(answer, [Action::Reply(0, "cmd=get_result rc=-1 msg=key_not_found".into())]);
     }
 
     #[test]
     fn the_size_of_stored_values_is_limited() {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 2));
-        assert_eq!(server.on_line(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
+        assert_eq!(server.on_line(0, &put), [Action::Reply(0, "cmd=put_result rc=0".into())]);
         let refused = format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
-        assert_eq!(server.on_line(0, &put), [Act::Say(0, refused)]);
+        assert_eq!(server.on_line(0, &put), [Action::Reply(0, refused)]);
     }
 
     #[test]
@@ -325,10 +326,10 @@ mod tests {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 3));
         for _ in 0..10 {
-            assert_eq!(server.on_line(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
+            assert_eq!(server.on_line(0, &put), [Action::Reply(0, "cmd=put_result rc=0".into())]);
             let acts = server.on_line(0, "cmd=barrier_in");
-            let [Act::Share(part)] = &acts[..] else { panic!("{acts:?}") };
-            server.shared(std::slice::from_ref(part));
+            let [Action::Share(part)] = &acts[..] else { panic!("{acts:?}") };
+            server.on_round_complete(std::slice::from_ref(part));
         }
     }
 
@@ -339,6 +340,6 @@ mod tests {
             server.on_line(0, "cmd=put kvsname=yard key= value=");
         }
         let reply = server.on_line(0, "cmd=put kvsname=yard key= value=");
-        assert_ne!(reply, [Act::Say(0, "cmd=put_result rc=0".into())]);
+        assert_ne!(reply, [Action::Reply(0, "cmd=put_result rc=0".into())]);
     }
 }

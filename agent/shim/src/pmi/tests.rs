@@ -1,7 +1,7 @@
 //! Replays transcripts of ranks and the PMI servers of their nodes. Each line is a rank's request
 //! or action, and the indented lines below it are the expected results.
 
-use super::{Act, Server};
+use super::{Action, Server};
 
 const CONVERSATIONS: [(&str, &str); 6] = [
     ("mpich", include_str!("conversations/mpich.txt")),
@@ -40,16 +40,18 @@ impl Gang {
         (node, rank - self.first[node])
     }
 
-    fn act(&mut self, node: usize, acts: Vec<Act>) {
+    fn act(&mut self, node: usize, acts: Vec<Action>) {
         for act in acts {
             let first = self.first[node];
             let text = match act {
-                Act::Say(rank, line) => format!("{} <- {line}", first + rank),
-                Act::HangUp(rank, why) => format!("{} is hung up on: {why}", first + rank),
-                Act::Abort(rank, code) => format!("{} ends the gang with {code}", first + rank),
-                Act::Left(rank) => format!("{} has left without MPI_Finalize", first + rank),
-                Act::Over => format!("node {node} knows that all have ended"),
-                Act::Share(part) => {
+                Action::Reply(rank, line) => format!("{} <- {line}", first + rank),
+                Action::Disconnect(rank, why) => format!("{} is hung up on: {why}", first + rank),
+                Action::Abort(rank, code) => format!("{} ends the gang with {code}", first + rank),
+                Action::ExitedWithoutFinalize(rank) => {
+                    format!("{} has left without MPI_Finalize", first + rank)
+                }
+                Action::AllExited => format!("node {node} knows that all have ended"),
+                Action::Share(part) => {
                     assert!(self.parts[node].is_none(), "a node has one part in a round");
                     self.parts[node] = Some(part);
                     continue;
@@ -60,7 +62,7 @@ impl Gang {
         if self.parts.iter().all(Option::is_some) {
             let parts: Vec<Vec<u8>> = self.parts.iter_mut().filter_map(Option::take).collect();
             for node in 0..self.servers.len() {
-                let acts = self.servers[node].shared(&parts);
+                let acts = self.servers[node].on_round_complete(&parts);
                 self.act(node, acts);
             }
         }
@@ -70,7 +72,7 @@ impl Gang {
         let (rank, action) = line.split_once(' ').expect("a rank and what it does");
         let (node, local) = self.locate(rank.parse().expect("the number of a rank"));
         let acts = match action {
-            "ends" => self.servers[node].ended(local),
+            "ends" => self.servers[node].on_exit(local),
             "waits for long" => self.servers[node].release(),
             request => self.servers[node].on_line(local, request),
         };

@@ -18,11 +18,11 @@ mod program;
 mod ranks;
 
 pub use program::main;
-pub(crate) use ranks::{Act, Ranks};
+pub(crate) use ranks::{Action, Ranks};
 
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
-use yard_agent_sys::Space;
+use yard_agent_sys::Namespace;
 
 /// Variables of a rank.
 pub(crate) type Variables = Vec<(String, String)>;
@@ -32,16 +32,16 @@ pub(crate) type Variables = Vec<(String, String)>;
 pub(crate) enum ToServer {
     /// The first message.
     #[n(0)]
-    Begin(#[n(0)] Space),
+    Begin(#[n(0)] Namespace),
     /// Completes the oldest open fence with the data of all nodes.
     #[n(1)]
-    Fenced(#[n(0)] Option<ByteVec>),
+    FenceComplete(#[n(0)] Option<ByteVec>),
     /// Requests a rank's published data from this node: a request id, and the rank.
     #[n(2)]
-    Find(#[n(0)] u64, #[n(1)] u32),
-    /// The answer to [`FromServer::Find`].
+    Lookup(#[n(0)] u64, #[n(1)] u32),
+    /// The answer to [`FromServer::Lookup`].
     #[n(3)]
-    Found(#[n(0)] u64, #[n(1)] Option<ByteVec>),
+    LookupResult(#[n(0)] u64, #[n(1)] Option<ByteVec>),
 }
 
 /// A message from the server to the shim. Ranks are local ranks, unless noted otherwise.
@@ -55,10 +55,10 @@ pub(crate) enum FromServer {
     Failed(#[n(0)] String),
     /// A rank has initialized MPI.
     #[n(2)]
-    Came(#[n(0)] u32),
+    Initialized(#[n(0)] u32),
     /// A rank has finalized MPI.
     #[n(3)]
-    Left(#[n(0)] u32),
+    Finalized(#[n(0)] u32),
     /// A rank aborts the gang with this exit code.
     #[n(4)]
     Aborted(#[n(0)] u32, #[n(1)] i32),
@@ -67,10 +67,10 @@ pub(crate) enum FromServer {
     Fence(#[n(0)] ByteVec),
     /// Requests the published data of a rank on another node: a request id, and the global rank.
     #[n(6)]
-    Find(#[n(0)] u64, #[n(1)] u32),
-    /// The answer to [`ToServer::Find`].
+    Lookup(#[n(0)] u64, #[n(1)] u32),
+    /// The answer to [`ToServer::Lookup`].
     #[n(7)]
-    Found(#[n(0)] u64, #[n(1)] Option<ByteVec>),
+    LookupResult(#[n(0)] u64, #[n(1)] Option<ByteVec>),
 }
 
 #[cfg(test)]
@@ -80,8 +80,12 @@ mod tests {
     #[test]
     fn global_ranks_map_to_their_nodes() {
         let nodes = [("a", 2), ("b", 0), ("c", 1)].map(|(name, ranks)| (name.into(), ranks));
-        let space =
-            Space { name: "x".into(), nodes: nodes.into(), here: 2, directory: "/t".into() };
+        let space = Namespace {
+            name: "x".into(),
+            nodes: nodes.into(),
+            node_index: 2,
+            directory: "/t".into(),
+        };
         assert_eq!(space.ranks(), 2..3);
         assert_eq!([0, 1, 2, 3].map(|rank| space.node_of(rank)), [Some(0), Some(0), Some(2), None]);
     }

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
-use yard_agent_sys::{Answer, Event, PmixError, Server, Space};
+use yard_agent_sys::{Event, Namespace, PmixError, Reply, Server};
 
 /// Signals that are meant for the ranks, which need their server until they exit.
 const IGNORED_SIGNALS: [Signal; 6] = [
@@ -62,21 +62,21 @@ fn run(library: &Path) -> io::Result<()> {
     loop {
         match wire::read(&mut stream, PMI_BYTES_MAX) {
             Ok(ToServer::Begin(_)) => {}
-            Ok(ToServer::Fenced(bytes)) => {
+            Ok(ToServer::FenceComplete(bytes)) => {
                 let reply = shim.waiting().fences.pop_front();
-                reply.into_iter().for_each(|reply| reply.give(bytes.clone().map(Into::into)));
+                reply.into_iter().for_each(|reply| reply.send(bytes.clone().map(Into::into)));
             }
-            Ok(ToServer::Find(request_id, rank)) => server.find(rank, request_id),
-            Ok(ToServer::Found(request_id, bytes)) => {
+            Ok(ToServer::Lookup(request_id, rank)) => server.request_data(rank, request_id),
+            Ok(ToServer::LookupResult(request_id, bytes)) => {
                 let reply = shim.waiting().lookups.remove(&request_id);
-                reply.into_iter().for_each(|reply| reply.give(bytes.clone().map(Into::into)));
+                reply.into_iter().for_each(|reply| reply.send(bytes.clone().map(Into::into)));
             }
             // No rank is left.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
             Err(error) => return Err(error),
         }
     }
-    server.clean();
+    server.deregister();
     match std::fs::remove_dir_all(&space.directory) {
         // The job may have removed it already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -85,7 +85,7 @@ fn run(library: &Path) -> io::Result<()> {
 }
 
 /// Starts the library's server, and sends each rank's variables to the shim.
-fn start(library: &Path, space: &Space, shim: &Arc<Shim>) -> Result<Server, PmixError> {
+fn start(library: &Path, space: &Namespace, shim: &Arc<Shim>) -> Result<Server, PmixError> {
     let ranks = space.ranks();
     let host = shim.clone();
     let first = ranks.start;
@@ -104,8 +104,8 @@ struct Shim {
 #[derive(Default)]
 struct Waiting {
     /// Oldest first.
-    fences: VecDeque<Answer>,
-    lookups: BTreeMap<u64, Answer>,
+    fences: VecDeque<Reply>,
+    lookups: BTreeMap<u64, Reply>,
     last_request_id: u64,
 }
 
@@ -129,22 +129,22 @@ impl Shim {
     fn on_event(&self, event: Event, first: u32) {
         let local = |rank: u32| rank.saturating_sub(first);
         let message = match event {
-            Event::Came(rank) => FromServer::Came(local(rank)),
-            Event::Left(rank) => FromServer::Left(local(rank)),
+            Event::Connected(rank) => FromServer::Initialized(local(rank)),
+            Event::Finalized(rank) => FromServer::Finalized(local(rank)),
             Event::Aborted(rank, code) => FromServer::Aborted(local(rank), code),
             Event::Fence(bytes, reply) => {
                 self.waiting().fences.push_back(reply);
                 FromServer::Fence(bytes.into())
             }
-            Event::Asked(rank, reply) => {
+            Event::DataRequested(rank, reply) => {
                 let mut waiting = self.waiting();
                 waiting.last_request_id += 1;
                 let request_id = waiting.last_request_id;
                 waiting.lookups.insert(request_id, reply);
-                FromServer::Find(request_id, rank)
+                FromServer::Lookup(request_id, rank)
             }
-            Event::Found(request_id, bytes) => {
-                FromServer::Found(request_id, bytes.map(ByteVec::from))
+            Event::DataReady(request_id, bytes) => {
+                FromServer::LookupResult(request_id, bytes.map(ByteVec::from))
             }
         };
         self.send(&message);

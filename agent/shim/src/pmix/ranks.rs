@@ -6,15 +6,15 @@ use std::collections::VecDeque;
 
 /// An action for the shim to perform. Ranks are local ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Send this node's part of the next round to all nodes.
     Share(Vec<u8>),
     /// Complete the oldest fence with the data of all nodes; `None` if some rank never reaches it.
-    Pass(Option<Vec<u8>>),
+    CompleteFence(Option<Vec<u8>>),
     /// A rank has exited while other ranks of its node wait for it, or will.
-    Left(u32),
+    Missing(u32),
     /// Every rank of the gang has exited.
-    Over,
+    AllExited,
 }
 
 /// The state of one node. All nodes exchange parts, a round for each fence and one at the end.
@@ -34,7 +34,7 @@ struct Rank {
     /// The rank has initialized MPI, and not finalized it.
     is_in_session: bool,
     has_exited: bool,
-    /// The rank was already reported with `Act::Left`.
+    /// The rank was already reported with `Action::Missing`.
     is_reported: bool,
 }
 
@@ -49,7 +49,7 @@ impl Ranks {
     }
 
     /// Handles a rank's initialization of MPI.
-    pub(crate) fn came(&mut self, rank: u32) -> Vec<Act> {
+    pub(crate) fn on_init(&mut self, rank: u32) -> Vec<Action> {
         if let Some(rank) = self.ranks.get_mut(rank as usize) {
             rank.sessions += 1;
             rank.is_in_session = true;
@@ -58,19 +58,19 @@ impl Ranks {
     }
 
     /// Handles a rank's finalization of MPI. The rank may initialize it again.
-    pub(crate) fn left(&mut self, rank: u32) {
+    pub(crate) fn on_finalize(&mut self, rank: u32) {
         if let Some(rank) = self.ranks.get_mut(rank as usize) {
             rank.is_in_session = false;
         }
     }
 
     /// Whether every rank has initialized MPI.
-    pub(crate) fn have_come(&self) -> bool {
+    pub(crate) fn all_initialized(&self) -> bool {
         self.ranks.iter().all(|rank| rank.sessions > 0)
     }
 
     /// Handles a fence that all ranks of this node have entered with this data.
-    pub(crate) fn fence(&mut self, bytes: Vec<u8>) -> Vec<Act> {
+    pub(crate) fn fence(&mut self, bytes: Vec<u8>) -> Vec<Action> {
         self.fences.push_back(bytes);
         self.next_part().into_iter().collect()
     }
@@ -81,30 +81,30 @@ impl Ranks {
     }
 
     /// Handles a rank's exit.
-    pub(crate) fn ended(&mut self, number: u32) -> Vec<Act> {
+    pub(crate) fn on_exit(&mut self, number: u32) -> Vec<Action> {
         let Some(rank) = self.ranks.get_mut(number as usize) else { return Vec::new() };
         rank.has_exited = true;
         let left = std::mem::take(&mut rank.is_in_session).then(|| {
             rank.is_reported = true;
-            Act::Left(number)
+            Action::Missing(number)
         });
         let missing = left.or_else(|| self.report_missing());
         missing.into_iter().chain(self.next_part()).collect()
     }
 
     /// Completes the current round with the parts of all nodes.
-    pub(crate) fn shared(&mut self, parts: &[Vec<u8>]) -> Vec<Act> {
+    pub(crate) fn on_round_complete(&mut self, parts: &[Vec<u8>]) -> Vec<Action> {
         // Treat an undecodable part as a node whose ranks have exited.
         let parts = parts.iter().map(|part| minicbor::decode::<Part>(part).unwrap_or_default());
         let parts: Vec<Part> = parts.collect();
         let mut acts = Vec::new();
         if self.shared.take() == Some(true) {
             let bytes: Option<Vec<ByteVec>> = parts.into_iter().collect();
-            acts.push(Act::Pass(
+            acts.push(Action::CompleteFence(
                 bytes.map(|bytes| bytes.iter().flat_map(|part| part.to_vec()).collect()),
             ));
         } else if parts.iter().all(Option::is_none) {
-            return vec![Act::Over];
+            return vec![Action::AllExited];
         }
         acts.extend(self.next_part());
         acts
@@ -112,18 +112,18 @@ impl Ranks {
 
     /// Reports a rank that exited after fewer sessions than an active rank, which would wait for it
     /// forever.
-    fn report_missing(&mut self) -> Option<Act> {
+    fn report_missing(&mut self) -> Option<Action> {
         let active = self.ranks.iter().filter(|rank| rank.is_in_session);
         let sessions = active.map(|rank| rank.sessions).max()?;
         let is_missing =
             |rank: &Rank| rank.has_exited && !rank.is_reported && rank.sessions < sessions;
         let number = self.ranks.iter().position(is_missing)?;
         self.ranks[number].is_reported = true;
-        Some(Act::Left(number as u32))
+        Some(Action::Missing(number as u32))
     }
 
     /// This node's part, if it has one.
-    fn next_part(&mut self) -> Option<Act> {
+    fn next_part(&mut self) -> Option<Action> {
         if self.shared.is_some() {
             return None;
         }
@@ -132,7 +132,7 @@ impl Ranks {
             return None;
         }
         self.shared = Some(part.is_some());
-        Some(Act::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
+        Some(Action::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
     }
 }
 
@@ -142,64 +142,67 @@ mod tests {
 
     /// Completes a round with the part that each node shared. Returns each node's resulting
     /// actions.
-    fn exchange(nodes: &mut [Ranks], parts: Vec<Vec<Act>>) -> Vec<Vec<Act>> {
-        let part = |acts: &Vec<Act>| match acts.as_slice() {
-            [.., Act::Share(part)] => part.clone(),
+    fn exchange(nodes: &mut [Ranks], parts: Vec<Vec<Action>>) -> Vec<Vec<Action>> {
+        let part = |acts: &Vec<Action>| match acts.as_slice() {
+            [.., Action::Share(part)] => part.clone(),
             other => panic!("no part: {other:?}"),
         };
         let parts: Vec<Vec<u8>> = parts.iter().map(part).collect();
-        nodes.iter_mut().map(|node| node.shared(&parts)).collect()
+        nodes.iter_mut().map(|node| node.on_round_complete(&parts)).collect()
     }
 
     #[test]
     fn fence_data_reaches_all_nodes_in_node_order() {
         let mut nodes = [Ranks::new(2), Ranks::new(1)];
         for (node, rank) in [(0, 0), (0, 1), (1, 0)] {
-            assert_eq!(nodes[node].came(rank), []);
+            assert_eq!(nodes[node].on_init(rank), []);
         }
-        assert!(nodes.iter().all(Ranks::have_come));
+        assert!(nodes.iter().all(Ranks::all_initialized));
         let parts = vec![nodes[0].fence(b"ab".to_vec()), nodes[1].fence(b"c".to_vec())];
         // A fast node's next fence is queued until the round completes.
         assert_eq!(nodes[0].fence(Vec::new()), []);
         let results = exchange(&mut nodes, parts);
-        let passed = Act::Pass(Some(b"abc".to_vec()));
+        let passed = Action::CompleteFence(Some(b"abc".to_vec()));
         assert_eq!(results[1], std::slice::from_ref(&passed));
         let next = vec![results[0].clone(), nodes[1].fence(Vec::new())];
         assert_eq!(results[0][0], passed);
-        assert_eq!(exchange(&mut nodes, next), vec![vec![Act::Pass(Some(Vec::new()))]; 2]);
+        assert_eq!(
+            exchange(&mut nodes, next),
+            vec![vec![Action::CompleteFence(Some(Vec::new()))]; 2]
+        );
         for (node, rank) in [(0, 0), (0, 1), (1, 0)] {
-            nodes[node].left(rank);
+            nodes[node].on_finalize(rank);
         }
-        assert_eq!(nodes[0].ended(1), []);
-        let over = vec![nodes[0].ended(0), nodes[1].ended(0)];
-        assert_eq!(exchange(&mut nodes, over), [[Act::Over], [Act::Over]]);
+        assert_eq!(nodes[0].on_exit(1), []);
+        let over = vec![nodes[0].on_exit(0), nodes[1].on_exit(0)];
+        assert_eq!(exchange(&mut nodes, over), [[Action::AllExited], [Action::AllExited]]);
     }
 
     #[test]
     fn a_fence_fails_if_the_ranks_of_a_node_have_exited() {
         let mut nodes = [Ranks::new(1), Ranks::new(1)];
-        nodes[1].came(0);
-        let parts = vec![nodes[0].ended(0), nodes[1].fence(Vec::new())];
+        nodes[1].on_init(0);
+        let parts = vec![nodes[0].on_exit(0), nodes[1].fence(Vec::new())];
         let results = exchange(&mut nodes, parts);
-        assert_eq!(results[1], [Act::Pass(None)]);
-        let parts = vec![results[0].clone(), nodes[1].ended(0)];
-        assert_eq!(parts[1][0], Act::Left(0), "it was in the middle of MPI");
-        assert_eq!(exchange(&mut nodes, parts), [[Act::Over], [Act::Over]]);
+        assert_eq!(results[1], [Action::CompleteFence(None)]);
+        let parts = vec![results[0].clone(), nodes[1].on_exit(0)];
+        assert_eq!(parts[1][0], Action::Missing(0), "it was in the middle of MPI");
+        assert_eq!(exchange(&mut nodes, parts), [[Action::AllExited], [Action::AllExited]]);
     }
 
     #[test]
     fn a_rank_that_exits_without_initializing_is_reported_once() {
         let mut node = Ranks::new(3);
-        assert_eq!(node.ended(1), []);
-        assert_eq!(node.came(0), [Act::Left(1)]);
-        assert_eq!(node.came(2), [], "already reported");
+        assert_eq!(node.on_exit(1), []);
+        assert_eq!(node.on_init(0), [Action::Missing(1)]);
+        assert_eq!(node.on_init(2), [], "already reported");
         // Rank 0 runs a second MPI program, and rank 1 does not.
         let mut node = Ranks::new(2);
         for rank in [0, 1] {
-            node.came(rank);
-            node.left(rank);
+            node.on_init(rank);
+            node.on_finalize(rank);
         }
-        assert_eq!(node.ended(1), []);
-        assert_eq!(node.came(0), [Act::Left(1)]);
+        assert_eq!(node.on_exit(1), []);
+        assert_eq!(node.on_init(0), [Action::Missing(1)]);
     }
 }

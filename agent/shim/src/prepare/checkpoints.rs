@@ -56,9 +56,12 @@ impl Step for ChooseResume {
             process,
             name: "checkpoint selection",
             timeout_ms,
-            late: format!("scanning checkpoint.dir timed out after {} s", timeout_ms / 1_000),
+            timeout_message: format!(
+                "scanning checkpoint.dir timed out after {} s",
+                timeout_ms / 1_000
+            ),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

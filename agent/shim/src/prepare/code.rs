@@ -6,7 +6,7 @@ use crate::launch::Sandbox;
 use std::fs::File;
 use std::path::PathBuf;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::STREAM;
+use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_common::cause::PrepareStep;
 
 /// The timeout for unpacking.
@@ -33,14 +33,17 @@ impl Step for Code {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(directory) = directory(sandbox) else { return Ok(None) };
-        let stream = File::open(sandbox.home.join(STREAM)).map_err(PrepareError::Code)?;
+        let stream = File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::Code)?;
         Ok(Some(StepProgram {
             process: sandbox.unpacker(&directory, stream)?,
             name: "the code unpacker",
             timeout_ms: TIMEOUT_MS,
-            late: format!("unpacking the job's code timed out after {} s", TIMEOUT_MS / 1_000),
+            timeout_message: format!(
+                "unpacking the job's code timed out after {} s",
+                TIMEOUT_MS / 1_000
+            ),
             step: PrepareStep::Code,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

@@ -20,11 +20,11 @@ impl Step for Command {
             process,
             name: "the prepare command",
             timeout_ms,
-            late: format!(
+            timeout_message: format!(
                 "the prepare command took longer than its prepare_timeout of {limit_s} s"
             ),
             step: PrepareStep::Setup,
-            explains: false,
+            prints_own_error: false,
         }))
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn restrict(sandbox: &mut Sandbox) -> io::Result<()> {
     let rules = rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
     let rules: Vec<_> =
         rules.iter().map(|(to, allowed)| (to.address, to.prefix, *allowed)).collect();
-    let group = sandbox.group.v2().ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
+    let group = sandbox.cgroup.v2().ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
     EgressFilter::new(&rules)?.attach(std::fs::File::open(group)?.as_fd())?;
     if sandbox.orders.assignment.node_rank == 0 {
         sandbox.notes.push(format!("network: jobs in this pool {policy}"));

@@ -33,7 +33,7 @@ impl Step for Gang {
             sandbox.set("YARD_SOCKET", socket.display());
         }
         if sandbox.launch.starts != Starts::Ranks {
-            let path = sandbox.home.join("rsh");
+            let path = sandbox.shim_dir.join("rsh");
             let text = remote_shell(&sandbox.own_program().to_string_lossy());
             scripts::write(&path, &text, 0o755, &sandbox.account)?;
             sandbox.set("YARD_RSH", path.display());
@@ -49,7 +49,7 @@ fn write_hosts(
     variables: [&str; 2],
     line: impl Fn(&GangNode) -> String,
 ) -> Result<(), PrepareError> {
-    let path = sandbox.home.join(name);
+    let path = sandbox.shim_dir.join(name);
     let lines: String = sandbox.orders.assignment.nodes.iter().map(line).collect();
     let written = fs::write(&path, lines);
     written.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;

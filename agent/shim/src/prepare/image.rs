@@ -2,7 +2,7 @@
 //! of the earlier steps at their usual paths. From then on, the job's own programs start there.
 
 use super::{Step, StepProgram, scratch, scripts};
-use crate::launch::{Container, Sandbox, text};
+use crate::launch::{Container, Sandbox, c_string};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,9 +12,9 @@ use yard_agent_base::helper::PROGRAM;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
-use yard_agent_base::secret_files::Place;
-use yard_agent_base::shim_dir::{STAGED_IMAGE, TOP};
-use yard_agent_images::root::{Gpus, Order, Root, StagedImage, Unnamed, User};
+use yard_agent_base::secret_files::SecretDirectory;
+use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
+use yard_agent_images::root::{Gpus, ImageWorkdir, Root, RootRequest, StagedImage, User};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
@@ -40,7 +40,7 @@ impl Step for Mount {
         python_package::install(&path).map_err(|source| PrepareError::Scratch { path, source })?;
         let order = order(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
-        let path = sandbox.home.join(ORDER);
+        let path = sandbox.shim_dir.join(ORDER);
         fs::write(&path, bytes).map_err(|source| PrepareError::Scratch { path, source })?;
         let (ours, theirs) = UnixDatagram::pair().map_err(PrepareError::Image)?;
         ours.set_nonblocking(true).map_err(PrepareError::Image)?;
@@ -51,15 +51,18 @@ impl Step for Mount {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some([_, theirs]) = &sandbox.handover else { return Ok(None) };
         let input = File::from(theirs.try_clone().map_err(PrepareError::Image)?);
-        let mut process = sandbox.tool_of_root("image-root", input)?;
-        process.words.push(text(&sandbox.home.join(ORDER).to_string_lossy())?);
+        let mut process = sandbox.root_helper("image-root", input)?;
+        process.argv.push(c_string(&sandbox.shim_dir.join(ORDER).to_string_lossy())?);
         Ok(Some(StepProgram {
             process,
             name: "container setup",
             timeout_ms: TIMEOUT_MS,
-            late: format!("image: mounting the image timed out after {} s", TIMEOUT_MS / 1_000),
+            timeout_message: format!(
+                "image: mounting the image timed out after {} s",
+                TIMEOUT_MS / 1_000
+            ),
             step: PrepareStep::Image,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }
@@ -76,13 +79,13 @@ impl Step for Mounted {
         let Some([ours, _]) = sandbox.handover.take() else { return Ok(()) };
         let root = Root::receive(ours.as_fd()).map_err(PrepareError::Image)?;
         let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
-        sandbox.directory = text(&root.made.directory)?;
+        sandbox.workdir = c_string(&root.info.directory)?;
         sandbox.set("TMPDIR", "/tmp");
         sandbox.set("YARD_IMAGE_DIGEST", image.digest);
         sandbox.notes.extend(note.map(|note| format!("image: {note}")));
-        sandbox.notes.extend(root.made.notes.clone());
+        sandbox.notes.extend(root.info.notes.clone());
         let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
-        let store = Order::of(&Paths::new(&sandbox.orders.settings.root), &image).store;
+        let store = RootRequest::of(&Paths::new(&sandbox.orders.settings.root), &image).store;
         super::note_kept(sandbox, key, &Path::new(&store).join(&image.largest));
         sandbox.container = Some(Container { root, config: image.config });
         Ok(())
@@ -90,11 +93,15 @@ impl Step for Mounted {
 }
 
 fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
-    let bytes = fs::read(sandbox.home.join(STAGED_IMAGE)).map_err(PrepareError::Image)?;
+    let bytes = fs::read(sandbox.shim_dir.join(STAGED_IMAGE)).map_err(PrepareError::Image)?;
     minicbor::decode(&bytes).map_err(|error| PrepareError::Image(io::Error::other(error)))
 }
 
-fn order(sandbox: &Sandbox, image: &ImageSpec, staged: StagedImage) -> Result<Order, PrepareError> {
+fn order(
+    sandbox: &Sandbox,
+    image: &ImageSpec,
+    staged: StagedImage,
+) -> Result<RootRequest, PrepareError> {
     let account = &sandbox.account;
     let assignment = &sandbox.orders.assignment;
     let settings = &sandbox.orders.settings;
@@ -107,20 +114,22 @@ fn order(sandbox: &Sandbox, image: &ImageSpec, staged: StagedImage) -> Result<Or
     let nodes = settings.gpu_nodes.clone();
     let cdi_dirs = staged.cdi_dirs;
     let memory = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
-    Ok(Order {
-        top: text(&sandbox.home.join(TOP)),
+    Ok(RootRequest {
+        writable_layer: text(&sandbox.shim_dir.join(WRITABLE_LAYER)),
         user: User { name, home, ids: sandbox.owner(), groups },
         as_root: image.root,
         tmp: text(&scratch::tmp(&sandbox.scratch)),
         shm_bytes: image.shm_bytes.or(memory),
-        shown: bind_paths(sandbox, image)?.iter().map(|path| text(path)).collect(),
+        host_paths: bind_paths(sandbox, image)?.iter().map(|path| text(path)).collect(),
         has_job_mounts: sandbox.mounts.is_some(),
-        workdir: sandbox.directory.to_string_lossy().into(),
-        unnamed: image.use_workdir.then(|| Unnamed(staged.image.config.workdir.clone())),
+        workdir: sandbox.workdir.to_string_lossy().into(),
+        default_workdir: image
+            .use_workdir
+            .then(|| ImageWorkdir(staged.image.config.workdir.clone())),
         devices: staged.devices,
         rdma: !uuids.is_empty() || assignment.nodes.len() > 1,
         gpus: (!uuids.is_empty()).then_some(Gpus { uuids, nodes, cdi_dirs }),
-        ..Order::of(&Paths::new(&settings.root), &staged.image)
+        ..RootRequest::of(&Paths::new(&settings.root), &staged.image)
     })
 }
 
@@ -128,7 +137,7 @@ fn order(sandbox: &Sandbox, image: &ImageSpec, staged: StagedImage) -> Result<Or
 fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
     let launch = &sandbox.launch;
     let orders = &sandbox.orders;
-    let mut paths = vec![sandbox.scratch.clone(), sandbox.home.clone(), sandbox.first_logs()?];
+    let mut paths = vec![sandbox.scratch.clone(), sandbox.shim_dir.clone(), sandbox.first_logs()?];
     // Relative targets are in the scratch directory.
     paths.extend(launch.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
     let named = sandbox.variables.iter();
@@ -141,7 +150,8 @@ fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, Prep
     paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output)));
     if launch.secrets.iter().any(|secret| !secret.as_value) {
         paths.extend(
-            Place::of(Path::new(&orders.settings.root), orders.id).map(|place| place.files()),
+            SecretDirectory::of(Path::new(&orders.settings.root), orders.id)
+                .map(|place| place.files()),
         );
     }
     paths.extend(image.home.then(|| PathBuf::from(&sandbox.account.home)));

@@ -13,7 +13,8 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{JOB_INPUT_NOTES, JOB_INPUTS};
 use yard_agent_data::inputs::{
-    ABSENT, Input, LACKS, Location, Order, PRIVATE, PublicPlace, job_input_path, name_of,
+    ABSENT, Input, InputsRequest, Location, MISSING_ON_NODE, PRIVATE, PublicVolumePath,
+    cached_file_name, job_input_path,
 };
 use yard_agent_volumes::mounts::{BINDS, Binds, ROOT, Source};
 use yard_common::cause::PrepareStep;
@@ -37,9 +38,9 @@ impl Step for Find {
         if sandbox.launch.inputs.iter().all(|input| input.job.is_none()) {
             return Ok(());
         }
-        let notes = std::fs::read_to_string(sandbox.home.join(JOB_INPUT_NOTES));
+        let notes = std::fs::read_to_string(sandbox.shim_dir.join(JOB_INPUT_NOTES));
         sandbox.notes.extend(notes.unwrap_or_default().lines().map(String::from));
-        sandbox.account.give(&sandbox.home.join(JOB_INPUTS))
+        sandbox.account.chown(&sandbox.shim_dir.join(JOB_INPUTS))
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
@@ -51,9 +52,12 @@ impl Step for Find {
             process: own_program(sandbox, "find-inputs", order)?,
             name: "the input check",
             timeout_ms: TIMEOUT_MS,
-            late: format!("inputs: checking the paths timed out after {} s", TIMEOUT_MS / 1_000),
+            timeout_message: format!(
+                "inputs: checking the paths timed out after {} s",
+                TIMEOUT_MS / 1_000
+            ),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }
@@ -68,8 +72,8 @@ impl Step for CopyPublic {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let answers = cache::answers(&sandbox.home, Kind::Inputs);
-        if let Some(lack) = answers.iter().find_map(|line| line.strip_prefix(LACKS)) {
+        let answers = cache::read_response(&sandbox.shim_dir, Kind::Inputs);
+        if let Some(lack) = answers.iter().find_map(|line| line.strip_prefix(MISSING_ON_NODE)) {
             let (at, why) = lack.trim_start().split_once(' ').unwrap_or_default();
             return Err(PrepareError::Input { at: at.parse().unwrap_or(0), why: why.into() });
         }
@@ -86,7 +90,7 @@ impl Step for CopyPublic {
             return Ok(None);
         }
         let order = order(sandbox, Kind::Public, inputs(sandbox))?;
-        let process = sandbox.tool_of_root("copy-public-inputs", order)?;
+        let process = sandbox.root_helper("copy-public-inputs", order)?;
         Ok(Some(copy_program(process, "the copy to the shared input cache")))
     }
 }
@@ -101,7 +105,9 @@ impl Step for Copy {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut inputs = inputs(sandbox);
-        for (input, answer) in inputs.iter_mut().zip(cache::answers(&sandbox.home, Kind::Public)) {
+        for (input, answer) in
+            inputs.iter_mut().zip(cache::read_response(&sandbox.shim_dir, Kind::Public))
+        {
             input.spec.cached &= answer == PRIVATE;
         }
         inputs.iter_mut().for_each(|input| input.public = None);
@@ -128,7 +134,7 @@ impl Step for Copied {
             return Ok(());
         }
         for kind in [Kind::Public, Kind::Inputs] {
-            let answers = cache::answers(&sandbox.home, kind);
+            let answers = cache::read_response(&sandbox.shim_dir, kind);
             if answers.is_empty() {
                 continue;
             }
@@ -140,7 +146,7 @@ impl Step for Copied {
                 set_variables(
                     sandbox,
                     input,
-                    &entry.join(name_of(Path::new(source))).to_string_lossy(),
+                    &entry.join(cached_file_name(Path::new(source))).to_string_lossy(),
                 );
                 // For a public volume, the locality key refers only to the shared copy.
                 let is_public = is_on_public(sandbox, input);
@@ -175,16 +181,16 @@ fn own_program(sandbox: &Sandbox, name: &str, order: File) -> Result<Process, Pr
 fn order(sandbox: &Sandbox, kind: Kind, inputs: Vec<Input>) -> Result<File, PrepareError> {
     let settings = &sandbox.orders.settings;
     let cache = directory(sandbox, kind)?;
-    let share = || disk::share(&cache, CACHE_DISK_PERCENT);
-    let order = Order {
+    let share = || disk::percent_of_capacity(&cache, CACHE_DISK_PERCENT);
+    let order = InputsRequest {
         node: settings.node.clone(),
         inputs,
         bytes_max: settings.cache_bytes.unwrap_or_else(share),
         cache: cache.to_string_lossy().into_owned(),
         // Leave the other half for the remaining steps.
-        copy_ms: Some(sandbox.left_to_prepare_ms() / 2),
+        copy_ms: Some(sandbox.remaining_prepare_ms() / 2),
     };
-    cache::ask(&sandbox.home, kind, &order)
+    cache::write_request(&sandbox.shim_dir, kind, &order)
 }
 
 /// A copy program. It needs no timeout, since it enforces `copy_ms` itself.
@@ -193,16 +199,16 @@ fn copy_program(process: Process, name: &'static str) -> StepProgram {
         process,
         name,
         timeout_ms: u64::MAX,
-        late: String::new(),
+        timeout_message: String::new(),
         step: PrepareStep::Mount,
-        explains: true,
+        prints_own_error: true,
     }
 }
 
 fn directory(sandbox: &Sandbox, kind: Kind) -> Result<PathBuf, PrepareError> {
     let paths = Paths::new(&sandbox.orders.settings.root);
     match kind {
-        Kind::Public => directory_of(&paths, kind, &Account::everybody()),
+        Kind::Public => directory_of(&paths, kind, &Account::public_cache_owner()),
         _ => directory_of(&paths, kind, &sandbox.account),
     }
 }
@@ -218,7 +224,9 @@ fn input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let mounted = sandbox.scratch.join(ROOT).join(named);
     let code = code::directory(sandbox).map(|code| code.join(named));
     let (path, location, other) = match code {
-        _ if spec.job.is_some() => (job_input_path(&sandbox.home, spec), Location::InCode, None),
+        _ if spec.job.is_some() => {
+            (job_input_path(&sandbox.shim_dir, spec), Location::InCode, None)
+        }
         _ if named.is_absolute() && sandbox.is_on_volume(named) => {
             (named.into(), Location::OnVolume, None)
         }
@@ -239,9 +247,9 @@ fn input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     Input {
         spec: InputSpec { cached, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),
-        lies: location,
+        location,
         public,
-        other: other.map(|other| other.to_string_lossy().into_owned()),
+        alternative_path: other.map(|other| other.to_string_lossy().into_owned()),
         origin,
     }
 }
@@ -271,17 +279,17 @@ fn is_on_public(sandbox: &Sandbox, input: &Input) -> bool {
 }
 
 /// An input's location on a public volume; `None` if its copy is private to the account.
-fn public_place(sandbox: &Sandbox, path: &Path) -> Option<PublicPlace> {
+fn public_place(sandbox: &Sandbox, path: &Path) -> Option<PublicVolumePath> {
     let (index, path) =
         volume_of(sandbox, path).filter(|(index, _)| sandbox.launch.mounts[*index].public)?;
     // Written by the agent, in the order of the volumes.
-    let binds = std::fs::read(sandbox.home.join(BINDS)).ok()?;
+    let binds = std::fs::read(sandbox.shim_dir.join(BINDS)).ok()?;
     let binds: Binds = minicbor::decode(&binds).ok()?;
-    match &binds.all.get(index)?.source {
+    match &binds.mounts.get(index)?.source {
         Source::Volume(directory) => {
             let volume = directory.clone();
             let path = path.to_string_lossy().into_owned();
-            Some(PublicPlace { volume, path })
+            Some(PublicVolumePath { volume, path })
         }
         Source::Local(_) | Source::Memory(_) => None,
     }
@@ -289,7 +297,7 @@ fn public_place(sandbox: &Sandbox, path: &Path) -> Option<PublicPlace> {
 
 /// Whether a path is in one of the job's private temporary directories, or its `/dev/shm`.
 fn is_in_private_tmp(sandbox: &Sandbox, path: &Path) -> bool {
-    let mut private = sandbox.moved.iter().map(|(inside, _)| *inside);
+    let mut private = sandbox.bind_mounts.iter().map(|(inside, _)| *inside);
     private.any(|directory| path.starts_with(directory))
-        || !sandbox.moved.is_empty() && path.starts_with(MEMORY)
+        || !sandbox.bind_mounts.is_empty() && path.starts_with(MEMORY)
 }

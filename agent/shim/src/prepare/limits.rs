@@ -5,7 +5,7 @@ use crate::launch::{Orders, Sandbox};
 use crate::limits::ASSIGNMENT_PIDS_MIN;
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use yard_agent_base::cgroup::{CpuBound, Group, GroupLimits};
+use yard_agent_base::cgroup::{Cgroup, CpuLimit, GroupLimits};
 use yard_agent_base::paths::tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::CPUS;
@@ -24,8 +24,8 @@ impl Step for Limits {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.group = make_group(sandbox)?;
-        sandbox.entrance = sandbox.group.open_v2()?;
+        sandbox.cgroup = make_group(sandbox)?;
+        sandbox.entrance = sandbox.cgroup.open_v2()?;
         let (limits, notes) = process_limits(&sandbox.launch.limits);
         sandbox.limits = limits;
         sandbox.notes.extend(notes);
@@ -33,10 +33,10 @@ impl Step for Limits {
     }
 }
 
-fn make_group(sandbox: &Sandbox) -> Result<Group, PrepareError> {
+fn make_group(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
     let Orders { id, assignment, settings, .. } = &sandbox.orders;
     let amounts = &assignment.amounts;
-    let cpu_list = std::fs::read_to_string(sandbox.home.join(CPUS)).ok();
+    let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS)).ok();
     let limits = GroupLimits {
         memory_bytes: Some(amounts.memory_bytes).filter(|bytes| *bytes > 0),
         pids: match sandbox.launch.limits.pids {
@@ -46,14 +46,14 @@ fn make_group(sandbox: &Sandbox) -> Result<Group, PrepareError> {
         },
         cpu_milli: Some(amounts.cpu_milli).filter(|milli| *milli > 0),
         cpus: match cpu_list.and_then(|text| text.parse().ok()) {
-            Some(cpus) => CpuBound::Own(cpus),
-            None if settings.cpus_bound && amounts.cpu_milli > 0 => CpuBound::Time,
-            None => CpuBound::Free,
+            Some(cpus) => CpuLimit::Pinned(cpus),
+            None if settings.cpus_bound && amounts.cpu_milli > 0 => CpuLimit::Quota,
+            None => CpuLimit::Unlimited,
         },
     };
     let group = settings.cgroups().group(&tag(*id), &limits)?;
     if sandbox.launch.worker.is_some() {
-        group.kill_singly()?;
+        group.disable_oom_group()?;
     }
     if let Some(rule) = settings.gpu_nodes.rule(&assignment.gpus) {
         group.allow_devices(&rule, settings.cgroup_programs)?;

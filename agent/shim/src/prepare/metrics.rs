@@ -21,9 +21,9 @@ impl Step for Baseline {
             process,
             name: "the scan of the metric files",
             timeout_ms: sandbox.launch.prepare_ms.unwrap_or(u64::MAX),
-            late: "metrics: scanning the files took longer than prepare_timeout".into(),
+            timeout_message: "metrics: scanning the files took longer than prepare_timeout".into(),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

@@ -18,18 +18,18 @@ mod gang;
 mod image;
 mod inputs;
 mod limits;
+mod log_directory;
 mod metrics;
 mod mounts;
 mod namespaces;
 mod network_check;
-mod output_directory;
 mod outputs;
 mod packages;
 mod path_outputs;
 mod scratch;
 mod scripts;
 mod secrets;
-mod shared;
+mod shared_temp;
 mod workdir;
 mod wrappers;
 
@@ -62,10 +62,10 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &gang::Gang,
     &scripts::Scripts,
     &wrappers::Wrappers,
-    &output_directory::OutputDirectory,
+    &log_directory::OutputDirectory,
     &checkpoints::Checkpoints,
     &batch::BatchOutput,
-    &shared::Shared,
+    &shared_temp::Shared,
     &inputs::Find,
     &inputs::CopyPublic,
     &inputs::Copy,
@@ -91,7 +91,7 @@ pub(crate) trait Step: Sync {
     fn name(&self) -> &'static str;
 
     /// Whether all nodes of the gang must have completed the earlier steps first.
-    fn is_of_gang(&self) -> bool {
+    fn needs_gang_barrier(&self) -> bool {
         false
     }
 
@@ -127,11 +127,11 @@ pub(crate) struct StepProgram {
     /// The timeout, in milliseconds.
     pub(crate) timeout_ms: u64,
     /// The error message for a timeout.
-    pub(crate) late: String,
+    pub(crate) timeout_message: String,
     /// The step that a failure is attributed to.
     pub(crate) step: PrepareStep,
     /// Whether the program prints its own error message.
-    pub(crate) explains: bool,
+    pub(crate) prints_own_error: bool,
 }
 
 /// An assignment whose processes have all exited.
@@ -148,7 +148,7 @@ pub struct Finished<'a> {
 /// nodes that lack the entry.
 fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     let paths = Paths::new(&sandbox.orders.settings.root);
-    let noted = key.map_or(Ok(()), |key| cache::note(&paths, key, entry));
+    let noted = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));
     if let Err(error) = noted {
         log(format_args!(
             "shim: cannot record cache entry {} for locality scheduling: {error}",
@@ -175,8 +175,8 @@ fn create_directory(
         process: sandbox.tool(&["/bin/sh", "-c", &line, path])?,
         name: "mkdir",
         timeout_ms: CHECKPOINT_DIR_MS,
-        late: format!("{field} did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
+        timeout_message: format!("{field} did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
         step: PrepareStep::Mount,
-        explains: true,
+        prints_own_error: true,
     })
 }

@@ -33,15 +33,18 @@ impl Step for Mounts {
         if sandbox.mounts.is_none() {
             return Err(PrepareError::NoMounts { node: sandbox.orders.settings.node.clone() });
         }
-        let path = sandbox.home.join(BINDS);
+        let path = sandbox.shim_dir.join(BINDS);
         let binds = File::open(&path).map_err(|source| PrepareError::Scratch { path, source })?;
         Ok(Some(StepProgram {
-            process: sandbox.tool_of_root("bind-volumes", binds)?,
+            process: sandbox.root_helper("bind-volumes", binds)?,
             name: "the volume mount helper",
             timeout_ms: TIMEOUT_MS,
-            late: format!("mounts: mounting the volumes timed out after {} s", TIMEOUT_MS / 1_000),
+            timeout_message: format!(
+                "mounts: mounting the volumes timed out after {} s",
+                TIMEOUT_MS / 1_000
+            ),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

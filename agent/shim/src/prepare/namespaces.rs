@@ -66,7 +66,7 @@ impl Step for Namespaces {
 /// mounts must not hide them.
 fn needs_shared(sandbox: &Sandbox) -> bool {
     let settings = &sandbox.orders.settings;
-    let workdir = sandbox.directory.to_string_lossy();
+    let workdir = sandbox.workdir.to_string_lossy();
     let needed = [&*settings.root, &*settings.program, &*sandbox.account.home, &*workdir];
     needed.into_iter().any(|path| is_shared(Path::new(path)))
 }
@@ -79,7 +79,7 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
             if let Some(private_tmp) = private_tmp {
                 // If the shim stayed inside the namespace, it needs no path translation.
                 if mounts.is_some() {
-                    sandbox.moved = TEMP_DIRECTORIES
+                    sandbox.bind_mounts = TEMP_DIRECTORIES
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))
                         .into();
                 }

@@ -3,7 +3,7 @@
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
-use crate::network_check::{Place, table};
+use crate::network_check::{NodeEndpoint, format_table};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
@@ -30,9 +30,9 @@ impl Step for TorchProbe {
             process,
             name: "the check for PyTorch",
             timeout_ms: TIMEOUT_MS / 2,
-            late: String::new(),
+            timeout_message: String::new(),
             step: PrepareStep::Barrier,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 
@@ -58,9 +58,9 @@ impl Step for AllReduce {
             name: "the all-reduce",
             // The program has its own shorter timeout, but importing PyTorch can be slow.
             timeout_ms: 5 * TIMEOUT_MS,
-            late: "the all-reduce took longer than five minutes".into(),
+            timeout_message: "the all-reduce took longer than five minutes".into(),
             step: PrepareStep::Barrier,
-            explains: false,
+            prints_own_error: false,
         }))
     }
 }
@@ -70,7 +70,7 @@ impl Step for NetworkCheck {
         "network check"
     }
 
-    fn is_of_gang(&self) -> bool {
+    fn needs_gang_barrier(&self) -> bool {
         true
     }
 
@@ -82,21 +82,21 @@ impl Step for NetworkCheck {
             return Ok(None);
         }
         let nodes = sandbox.orders.assignment.nodes.iter().zip(ports);
-        let place = |(node, port): (&crate::launch::GangNode, u16)| Place {
+        let place = |(node, port): (&crate::launch::GangNode, u16)| NodeEndpoint {
             name: node.name.clone(),
             address: node.address.clone(),
             port,
         };
-        let path = sandbox.home.join("network");
-        let written = fs::write(&path, table(&nodes.map(place).collect::<Vec<_>>()));
+        let path = sandbox.shim_dir.join("network");
+        let written = fs::write(&path, format_table(&nodes.map(place).collect::<Vec<_>>()));
         written.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
         Ok(Some(StepProgram {
             process: sandbox.network_check(&path)?,
             name: "the network check",
             timeout_ms: TIMEOUT_MS,
-            late: "the network check took longer than a minute".into(),
+            timeout_message: "the network check took longer than a minute".into(),
             step: PrepareStep::Barrier,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

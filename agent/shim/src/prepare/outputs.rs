@@ -65,7 +65,7 @@ impl Step for Outputs {
             if output.to == OutputPlace::Kept {
                 path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711))?;
                 make_dir(&path, 0o700)?;
-                sandbox.account.give(&path)?;
+                sandbox.account.chown(&path)?;
             }
             if output.from.is_none() {
                 set_variables(sandbox, &output.id, &path);
@@ -96,12 +96,12 @@ impl Step for Outputs {
             process: sandbox.tool(&argv.collect::<Vec<_>>())?,
             name: "mkdir for the output directories",
             timeout_ms: TIMEOUT_MS,
-            late: format!(
+            timeout_message: format!(
                 "creating the output directories timed out after {} s",
                 TIMEOUT_MS / 1_000
             ),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

@@ -2,12 +2,12 @@
 //! or finds one in the cache.
 
 use super::{Step, StepProgram, code};
-use crate::launch::{Sandbox, text};
+use crate::launch::{Sandbox, c_string};
 use std::path::PathBuf;
 use yard_agent_base::cache::{self, Kind, directory_of};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_data::packages::{Activation, ENVIRONMENT, Order};
+use yard_agent_data::packages::{Activation, ENVIRONMENT, EnvironmentRequest};
 use yard_common::cause::PrepareStep;
 
 pub(super) struct Packages;
@@ -23,27 +23,27 @@ impl Step for Packages {
         };
         let cache_directory = directory(sandbox)?;
         let code = code.to_string_lossy();
-        let order = Order {
+        let order = EnvironmentRequest {
             cache: cache_directory.to_string_lossy().into_owned(),
             code: code.to_string(),
-            tree: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.tree),
+            code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.tree),
             file: file.to_string(),
             settings: sandbox.orders.settings.packages.clone(),
             node: sandbox.orders.settings.node.clone(),
             options: sandbox.launch.python.as_deref().cloned().unwrap_or_default(),
         };
-        let order = cache::ask(&sandbox.home, Kind::Packages, &order)?;
+        let order = cache::write_request(&sandbox.shim_dir, Kind::Packages, &order)?;
         let limit_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
         Ok(Some(StepProgram {
-            process: sandbox.helper_of_job("python-packages", order, text(&code)?)?,
+            process: sandbox.job_helper("python-packages", order, c_string(&code)?)?,
             name: "the Python package installer",
-            timeout_ms: sandbox.left_to_prepare_ms(),
-            late: format!(
+            timeout_ms: sandbox.remaining_prepare_ms(),
+            timeout_message: format!(
                 "python: the packages were not installed within the job's prepare_timeout of \
                  {limit_s} s; raise it"
             ),
             step: PrepareStep::Code,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }
@@ -58,7 +58,7 @@ impl Step for Environment {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.packages.is_some() {
-            let answers = cache::answers(&sandbox.home, Kind::Packages);
+            let answers = cache::read_response(&sandbox.shim_dir, Kind::Packages);
             let entry = answers.iter().rfind(|line| cache::is_key(line));
             let cache_directory = directory(sandbox)?;
             if let Some(entry) = entry.map(|entry| cache_directory.join(entry)) {

@@ -9,7 +9,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_data::outputs::{Base, PLAN, PathOutput, Place, Plan, Source};
+use yard_agent_data::outputs::{Base, BasedPath, PLAN, PathOutput, Plan, Source};
 
 /// Sets `YARD_OUTPUT_<ID>` for each output below the working directory.
 pub(super) struct Variables;
@@ -39,11 +39,12 @@ impl Step for Collection {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if !yard_agent_data::outputs::collects(&sandbox.launch) {
+        if !yard_agent_data::outputs::needs_collection(&sandbox.launch) {
             return Ok(());
         }
-        let written = plan(sandbox)?.write(&sandbox.home);
-        written.map_err(|source| PrepareError::Scratch { path: sandbox.home.join(PLAN), source })
+        let written = plan(sandbox)?.write(&sandbox.shim_dir);
+        written
+            .map_err(|source| PrepareError::Scratch { path: sandbox.shim_dir.join(PLAN), source })
     }
 }
 
@@ -60,7 +61,8 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
         Some(PathOutput { name, path: path.into(), job_path, source })
     });
     let outputs = outputs.collect();
-    let searched = match code::directory(sandbox).map_or(workdir, |code| locate(sandbox, &code)) {
+    let search_root = match code::directory(sandbox).map_or(workdir, |code| locate(sandbox, &code))
+    {
         Source::Temporary(place) => Some(place),
         Source::Permanent | Source::Volume => None,
     };
@@ -74,20 +76,20 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
         scratch: text(&sandbox.scratch),
         destination: text(&sandbox.outputs(task, attempt)),
         outputs,
-        searched,
+        search_root,
         undeclared_name,
     })
 }
 
 /// The absolute path of something below the working directory, without `.` and trailing slashes.
 fn job_path(sandbox: &Sandbox, below: &str) -> PathBuf {
-    Path::new(&*sandbox.directory.to_string_lossy()).join(below).components().collect()
+    Path::new(&*sandbox.workdir.to_string_lossy()).join(below).components().collect()
 }
 
 /// Where the agent will find a directory of the job.
 fn locate(sandbox: &Sandbox, directory: &Path) -> Source {
     let temporary = |base, path: &Path| {
-        Source::Temporary(Place { base, path: path.to_string_lossy().into_owned() })
+        Source::Temporary(BasedPath { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
         return Source::Volume;

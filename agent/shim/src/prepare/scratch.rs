@@ -52,8 +52,8 @@ pub(super) fn tmp(scratch: &Path) -> PathBuf {
 
 /// Transfers ownership to the job's user. From then on, root must not trust the contents.
 pub(super) fn give(scratch: &Path, account: &Account) -> Result<(), PrepareError> {
-    account.give(&tmp(scratch))?;
-    account.give(scratch)
+    account.chown(&tmp(scratch))?;
+    account.chown(scratch)
 }
 
 /// Creates the directory and its `tmp`. Fails if it exists, since its contents are not trusted.

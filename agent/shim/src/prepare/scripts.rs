@@ -38,5 +38,5 @@ pub(super) fn write(
     options.write(true).create(true).truncate(true).mode(mode);
     let written = options.open(path).and_then(|mut file| file.write_all(bytes.as_ref()));
     written.map_err(|source| PrepareError::Scratch { path: path.into(), source })?;
-    account.give(path)
+    account.chown(path)
 }

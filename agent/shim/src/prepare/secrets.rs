@@ -6,7 +6,7 @@ use crate::launch::Sandbox;
 use std::io;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::secret_files::{LACKS, Place};
+use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory};
 use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
@@ -50,7 +50,7 @@ impl Step for Secrets {
         }
         // If the job shares the node's tmpfs, it lacks the permission to create this directory.
         make_dir(&place.files(), 0o700)?;
-        sandbox.account.give(&place.files())
+        sandbox.account.chown(&place.files())
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
@@ -70,17 +70,17 @@ impl Step for Secrets {
             process,
             name: "the secret file writer",
             timeout_ms: TIMEOUT_MS,
-            late: "writing the secret files timed out after one minute".into(),
+            timeout_message: "writing the secret files timed out after one minute".into(),
             step: PrepareStep::Secret,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }
 
-fn place(sandbox: &Sandbox) -> Result<Place, PrepareError> {
+fn place(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
     let orders = &sandbox.orders;
-    let place = Place::of(Path::new(&orders.settings.root), orders.id);
-    place.ok_or_else(|| failed(io::Error::other(LACKS)))
+    let place = SecretDirectory::of(Path::new(&orders.settings.root), orders.id);
+    place.ok_or_else(|| failed(io::Error::other(NO_TMPFS_MESSAGE)))
 }
 
 fn failed(error: io::Error) -> PrepareError {

@@ -1,7 +1,7 @@
 //! The directory that ranks start in.
 
 use super::{Step, code};
-use crate::launch::{Sandbox, text};
+use crate::launch::{Sandbox, c_string};
 use std::io::ErrorKind;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
@@ -23,7 +23,7 @@ impl Step for Workdir {
         let path = workdir.map_or_else(|| root.to_path_buf(), |workdir| root.join(workdir));
         if code.is_some_and(|code| path.starts_with(code)) || sandbox.launch.image.is_some() {
             // It does not exist yet, or may be in the image. Starting a process there checks it.
-            sandbox.directory = text(&path.to_string_lossy())?;
+            sandbox.workdir = c_string(&path.to_string_lossy())?;
             return Ok(());
         }
         match path.metadata() {
@@ -31,9 +31,9 @@ impl Step for Workdir {
             _ if sandbox.is_on_volume(&path) => {}
             Ok(metadata) if metadata.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-            Ok(_) | Err(_) => return Err(sandbox.lacks_directory(&path)),
+            Ok(_) | Err(_) => return Err(sandbox.missing_workdir_error(&path)),
         }
-        sandbox.directory = text(&path.to_string_lossy())?;
+        sandbox.workdir = c_string(&path.to_string_lossy())?;
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ fn info() -> AssignmentInfo {
         first_rank: 0,
         job: JobId(1),
         tasks: (3..6).map(|task| (task, AttemptNumber(1))).collect(),
-        group: yard_agent_base::cgroup::Support::none().find("x"),
+        group: yard_agent_base::cgroup::CgroupSupport::none().find("x"),
         mark: String::new(),
         ranks: 8,
         gpus: vec!["a".into(), "b".into()],
@@ -72,7 +72,7 @@ fn the_network_rate_needs_two_traffic_samples() {
 fn the_next_task_of_a_chain_is_not_compared_with_the_one_before() {
     let history = history(&[sample(1_000, 0, 0, 900), sample(2_000, 1, 9_000_000, 1)]);
     let report = history.report(2_000).expect("it runs");
-    assert_eq!((report.task, report.rates, report.silent_ms), (4, None, 0));
+    assert_eq!((report.task, report.rates, report.idle_ms), (4, None, 0));
 }
 
 #[test]
@@ -81,15 +81,15 @@ fn idle_time_is_counted_from_the_last_activity() {
         (0..4).map(move |index| sample(start_ms + index * 1_000, 0, index * 5_000, 7))
     };
     let mut samples: Vec<Sample> = quiet(1_000).collect();
-    assert_eq!(history(&samples).report(4_000).map(|report| report.silent_ms), Some(3_000));
+    assert_eq!(history(&samples).report(4_000).map(|report| report.idle_ms), Some(3_000));
     samples.push(sample(5_000, 0, 15_000, 8));
     assert_eq!(
-        history(&samples).report(5_000).map(|report| report.silent_ms),
+        history(&samples).report(5_000).map(|report| report.idle_ms),
         Some(0),
         "it wrote a byte"
     );
     samples.push(sample(6_000, 0, 15_000, 8));
-    assert_eq!(history(&samples).report(9_000).map(|report| report.silent_ms), Some(1_000));
+    assert_eq!(history(&samples).report(9_000).map(|report| report.idle_ms), Some(1_000));
 }
 
 #[test]
@@ -103,14 +103,14 @@ fn one_busy_rank_counts_as_activity_among_many_idle_ones() {
     };
     let samples: Vec<Sample> = (0..40).map(sample_at).collect();
     let report = history(&samples).report(200_000).expect("it runs");
-    assert!(report.silent_ms < 60_000, "{report:?}");
+    assert!(report.idle_ms < 60_000, "{report:?}");
     assert_eq!(report.ranks[0], (0, 195_000));
     assert!(report.ranks[1].1 < 60_000, "{report:?}");
 }
 
 #[test]
 fn gpu_usage_is_reported_only_for_exclusive_gpus() {
-    let gpu = |busy_percent, used_bytes| Gpu { busy_percent, used_bytes, is_part: false };
+    let gpu = |busy_percent, used_bytes| Gpu { busy_percent, used_bytes, is_partition: false };
     let mut gpus =
         Gpus::from([("a".into(), gpu(100, 5)), ("b".into(), gpu(0, 7)), ("c".into(), gpu(9, 9))]);
     let both = GpuUse { count: 2, busy_percent: Some(50), used_bytes: 12 };
@@ -118,7 +118,7 @@ fn gpu_usage_is_reported_only_for_exclusive_gpus() {
     let shared = AssignmentInfo { has_whole_gpus: false, ..info() };
     assert_eq!(gpu_use(&shared, &gpus), (None, true), "it may be the work of others");
     assert_eq!(gpu_use(&AssignmentInfo { gpus: Vec::new(), ..info() }, &gpus), (None, false));
-    gpus.insert("a".into(), Gpu { is_part: true, ..gpu(0, 5) });
+    gpus.insert("a".into(), Gpu { is_partition: true, ..gpu(0, 5) });
     let parts = GpuUse { busy_percent: None, ..both };
     assert_eq!(gpu_use(&info(), &gpus), (Some(parts), false));
 }

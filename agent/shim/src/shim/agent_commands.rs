@@ -36,7 +36,7 @@ impl Shim {
                 }
                 Ok(())
             }
-            ToShim::Cut(len) => self.truncate_chain(*len),
+            ToShim::TruncateChain(len) => self.truncate_chain(*len),
             ToShim::SignalStop => self.stop(),
             ToShim::Kill => {
                 if self.journal.history.reaped {
@@ -45,8 +45,8 @@ impl Shim {
                 }
                 self.kill(KillReason::Ordered)
             }
-            ToShim::Full if self.journal.history.reaped => Ok(()),
-            ToShim::Full => self.kill(KillReason::Disk),
+            ToShim::DiskQuotaExceeded if self.journal.history.reaped => Ok(()),
+            ToShim::DiskQuotaExceeded => self.kill(KillReason::Disk),
             ToShim::Saved(ended) => {
                 self.journal.on_saved(*ended);
                 Ok(())
@@ -55,7 +55,7 @@ impl Shim {
                 self.time_limit_ms = *limit_ms;
                 Ok(())
             }
-            ToShim::AskBeforeStop(cause, stop_signal_by_ms) => {
+            ToShim::CheckpointBeforeStop(cause, stop_signal_by_ms) => {
                 self.request_checkpoint_before_stop(*cause, *stop_signal_by_ms);
                 Ok(())
             }
@@ -68,11 +68,11 @@ impl Shim {
                 Ok(())
             }
             // The main loop reads the lease again.
-            ToShim::LeaseMoved => {
+            ToShim::LeaseChanged => {
                 self.fence.has_lease_changed = true;
                 Ok(())
             }
-            ToShim::Leave => {
+            ToShim::Exit => {
                 self.should_exit = self.journal.history.reaped;
                 Ok(())
             }
@@ -83,11 +83,11 @@ impl Shim {
     fn truncate_chain(&mut self, len: u32) -> Result<(), ShimError> {
         let len = len.max(self.journal.history.started).max(self.journal.history.starting);
         if self.journal.history.start_given && len < self.journal.history.len {
-            self.journal.write(&Entry::Cut(len))?;
+            self.journal.write(&Entry::ChainTruncated(len))?;
         }
         let final_len =
             if self.journal.history.start_given { self.journal.history.len } else { len };
-        self.journal.report(FromShim::Cut(final_len));
+        self.journal.report(FromShim::ChainTruncated(final_len));
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Shim {
         if self.waits_for_lease && self.running.is_none() {
             self.waits_for_lease = false;
             if self.journal.history.starting > self.journal.history.started {
-                self.journal.write(&Entry::Held(self.journal.history.started))?;
+                self.journal.write(&Entry::StartCancelled(self.journal.history.started))?;
             }
         }
         Ok(())

@@ -2,11 +2,11 @@
 
 use super::run::Shim;
 use super::task::Running;
-use crate::launch::{Part, Sandbox};
+use crate::launch::{NodeRole, Sandbox};
 use crate::limits::CHECKPOINT_PAUSE_MS;
 use std::io::Write;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_output;
+use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
@@ -145,8 +145,8 @@ impl Shim {
         let count = running.mains.len() as u32;
         let has_signal = request.signal.is_some();
         let roots = match running.plan.part {
-            Part::Ranks | Part::Launcher => running.live_mains(),
-            Part::Helpers => self.helpers(),
+            NodeRole::Ranks | NodeRole::Launcher => running.live_mains(),
+            NodeRole::Helpers => self.helpers(),
         };
         if let Some(running) = self.running.as_mut().filter(|_| has_signal && !roots.is_empty()) {
             running.checkpoint_signal.request(&roots);
@@ -202,7 +202,7 @@ impl Running {
             processes.iter().find(|process| process.local_rank == rank).or(processes.first());
         if let Some(process) = process {
             // A full disk is no reason to fail the task.
-            let stderr = open_output(&process.streams[1], sandbox.owner());
+            let stderr = open_owned_stream(&process.streams[1], sandbox.owner());
             let _ =
                 stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }

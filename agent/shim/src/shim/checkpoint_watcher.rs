@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_output;
+use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::ExitCause;
@@ -96,10 +96,10 @@ fn start(sandbox: &Sandbox, first_rank: Option<&Process>) -> io::Result<Option<i
     let Some(watcher) = sandbox.checkpoint_watcher().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let watcher_log = open_output(&watcher.streams[1], sandbox.owner())?;
+    let watcher_log = open_owned_stream(&watcher.streams[1], sandbox.owner())?;
     // A segmented log allows only one writer.
-    let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_holes) {
-        Some(rank) => open_output(&rank.streams[1], sandbox.owner())?,
+    let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_hole_punching) {
+        Some(rank) => open_owned_stream(&rank.streams[1], sandbox.owner())?,
         None => File::options().write(true).open("/dev/null")?,
     };
     let order = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;

@@ -4,7 +4,7 @@
 //! cluster one log entry, however many tasks it covers. An exit after which no task starts is sent
 //! immediately, with all delayed events before it.
 
-use super::message::{End, FromShim};
+use super::message::{FromShim, TaskExit};
 use crate::limits::SHIM_HOLD_MS;
 use yard_agent_sys as sys;
 
@@ -14,7 +14,7 @@ pub(super) struct EventBatch {
     /// The number of tasks that have started.
     started: Option<u32>,
     /// The position of the first exited task, and the exits from that position on.
-    ends: Option<(u32, Vec<End>)>,
+    ends: Option<(u32, Vec<TaskExit>)>,
     /// When the batch must be sent.
     pub(super) due_ms: Option<u64>,
 }
@@ -27,7 +27,7 @@ impl EventBatch {
     }
 
     /// Records a task's exit. Exits must be added in chain order.
-    pub(super) fn ended(&mut self, position: u32, end: End) {
+    pub(super) fn ended(&mut self, position: u32, end: TaskExit) {
         self.ends.get_or_insert_with(|| (position, Vec::new())).1.push(end);
         self.due_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_HOLD_MS);
     }
@@ -49,8 +49,11 @@ mod tests {
     fn many_starts_and_exits_become_one_message_each() {
         let mut events = EventBatch::default();
         assert_eq!(events.take().count(), 0);
-        let end =
-            |code: u8| End { status: ExitCause::Exited(code.into()), stopped: false, rank: None };
+        let end = |code: u8| TaskExit {
+            status: ExitCause::Exited(code.into()),
+            stopped: false,
+            rank: None,
+        };
         for position in 3..6u8 {
             events.started(u32::from(position) + 1);
             events.ended(u32::from(position), end(position));

@@ -66,7 +66,7 @@ impl ExecSessions {
                 ExecSession::AwaitsRequest(wire, _)
                 | ExecSession::Running(wire, _)
                 | ExecSession::Done(wire) => {
-                    let has_unsent = wire.is_waiting();
+                    let has_unsent = wire.has_pending_output();
                     let writable = if has_unsent { PollFlags::POLLOUT } else { PollFlags::empty() };
                     add(wire.fd(), PollFlags::POLLIN | writable);
                 }
@@ -106,7 +106,7 @@ impl ExecSessions {
         };
         if let ExecSession::Running(mut wire, _) = self.connections.swap_remove(index) {
             // The client may have disconnected.
-            let _ = wire.send(&ExecReply::Ended(code));
+            let _ = wire.send(&ExecReply::Exited(code));
             self.connections.push(ExecSession::Done(wire));
         }
     }
@@ -189,7 +189,7 @@ impl Shim {
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
             ExecRequest::Checkpoint(tasks) => match self.request_checkpoint(*tasks, "user") {
-                Ok(count) => (ExecReply::Asked(count), None),
+                Ok(count) => (ExecReply::CheckpointRequested(count), None),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
         };
@@ -203,7 +203,7 @@ impl Shim {
 
     /// Every process of the assignment.
     fn members(&self) -> Vec<i32> {
-        let cgroup_members = self.sandbox.as_ref().map(|sandbox| sandbox.group.members());
+        let cgroup_members = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
         let descendants = process::descendants(std::process::id() as i32);
         descendants
             .into_iter()
@@ -220,10 +220,10 @@ impl Shim {
     ) -> Result<i32, String> {
         let files = <[OwnedFd; 3]>::try_from(files)
             .map_err(|files| format!("expected 3 file descriptors, received {}", files.len()))?;
-        if program.words.len() > EXEC_WORDS_MAX {
+        if program.arguments.len() > EXEC_WORDS_MAX {
             return Err(format!(
                 "the command has {} arguments; at most {EXEC_WORDS_MAX} are allowed",
-                program.words.len()
+                program.arguments.len()
             ));
         }
         let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else {
@@ -237,7 +237,8 @@ impl Shim {
             return Err("the attempt is being stopped on this node".into());
         }
         let term = program.term.as_deref();
-        let process = running.plan.exec_process(sandbox, program.local_rank, &program.words, term);
+        let process =
+            running.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
         let process = process.map_err(|error| error.to_string())?;
         let strict_ms =
             self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
@@ -246,7 +247,7 @@ impl Shim {
         let [stdin, stdout, stderr] = &files;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
         let started = start_with_stdio(sandbox, &process, (stdio, None), session_kind, strict_ms);
-        let name = process.words.first().map(|word| word.to_string_lossy().into_owned());
+        let name = process.argv.first().map(|word| word.to_string_lossy().into_owned());
         let pid = started.map_err(|error| {
             let reason = io::Error::from_raw_os_error(error.errno);
             let step = step_name(error.step);

@@ -16,7 +16,7 @@ pub enum ToShim {
     Start(#[n(0)] u32),
     /// Start no task from this position on.
     #[n(1)]
-    Cut(#[n(0)] u32),
+    TruncateChain(#[n(0)] u32),
     /// Send the stop signal, and start no further task.
     #[n(2)]
     SignalStop,
@@ -28,20 +28,20 @@ pub enum ToShim {
     Saved(#[n(0)] u32),
     /// The lease was regained, or one of its deadlines became earlier. Also sent on every connect.
     #[n(5)]
-    LeaseMoved,
+    LeaseChanged,
     /// Exit. Ignored until all processes have been reaped.
     #[n(6)]
-    Leave,
+    Exit,
     /// Kill all processes, because the assignment exceeds its disk quota.
     #[n(7)]
-    Full,
+    DiskQuotaExceeded,
     /// Stop a task that has run for this many milliseconds, even if no agent is connected.
     #[n(8)]
     TimeLimit(#[n(0)] Option<u64>),
     /// Request a checkpoint for a stop with this cause. The stop signal follows by this time of the
     /// boot clock.
     #[n(9)]
-    AskBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
+    CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
     /// The checkpoint with this number is published.
     #[n(10)]
     Published(#[n(0)] u64),
@@ -67,10 +67,10 @@ pub enum FromShim {
     Started(#[n(0)] u32),
     /// The exits of consecutive tasks, starting at this position.
     #[n(4)]
-    Ended(#[n(0)] u32, #[n(1)] Vec<End>),
+    Ended(#[n(0)] u32, #[n(1)] Vec<TaskExit>),
     /// The chain was truncated to this many tasks, including those that have started.
     #[n(5)]
-    Cut(#[n(0)] u32),
+    ChainTruncated(#[n(0)] u32),
     /// No process is left.
     #[n(6)]
     Reaped,
@@ -114,7 +114,7 @@ pub struct State {
     pub len: u32,
     /// How the finished tasks ended.
     #[n(5)]
-    pub endings: Vec<End>,
+    pub endings: Vec<TaskExit>,
     /// Whether no process of the assignment is left.
     #[n(6)]
     pub reaped: bool,
@@ -131,7 +131,7 @@ pub struct State {
 
 /// How a task ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct End {
+pub struct TaskExit {
     /// The exit cause.
     #[n(0)]
     pub status: ExitCause,
@@ -143,14 +143,14 @@ pub struct End {
     pub rank: Option<u32>,
 }
 
-impl From<Ending> for End {
-    fn from(ending: Ending) -> End {
-        End { status: ending.status, stopped: ending.stopped, rank: ending.rank }
+impl From<Ending> for TaskExit {
+    fn from(ending: Ending) -> TaskExit {
+        TaskExit { status: ending.status, stopped: ending.stopped, rank: ending.rank }
     }
 }
 
-impl From<End> for Ending {
-    fn from(end: End) -> Ending {
+impl From<TaskExit> for Ending {
+    fn from(end: TaskExit) -> Ending {
         Ending { status: end.status, stopped: end.stopped, rank: end.rank }
     }
 }
@@ -183,7 +183,7 @@ pub struct ExecProgram {
     pub local_rank: u32,
     /// The program and its arguments; if empty, the shell of the job's user.
     #[n(3)]
-    pub words: Vec<String>,
+    pub arguments: Vec<String>,
     /// Whether its stdin, stdout and stderr are a terminal.
     #[n(4)]
     pub on_terminal: bool,
@@ -200,7 +200,7 @@ pub enum ExecReply {
     Started,
     /// The program exited with this code, or with 128 plus the signal that killed it.
     #[n(1)]
-    Ended(#[n(0)] i32),
+    Exited(#[n(0)] i32),
     /// The request was rejected for this reason.
     #[n(2)]
     Refused(#[n(0)] String),
@@ -209,5 +209,5 @@ pub enum ExecReply {
     Members(#[n(0)] Vec<i32>),
     /// A checkpoint was requested from this many main processes.
     #[n(4)]
-    Asked(#[n(0)] u32),
+    CheckpointRequested(#[n(0)] u32),
 }

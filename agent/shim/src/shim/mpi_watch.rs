@@ -47,7 +47,7 @@ pub(super) struct MpiWatch {
 impl MpiWatch {
     /// Schedules the watcher for ranks that start now, if they need one.
     pub(super) fn new(plan: &TaskPlan) -> MpiWatch {
-        let start_at_ms = plan.is_mpi_unsure().then(|| sys::boot_ms() + START_DELAY_MS);
+        let start_at_ms = plan.may_load_other_mpi().then(|| sys::boot_ms() + START_DELAY_MS);
         MpiWatch { start_at_ms, pid: None }
     }
 
@@ -106,7 +106,7 @@ impl Shim {
 /// Runs the watcher with the arguments after the subcommand's name.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::of_word) else {
+    let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::parse_family) else {
         eprintln!("usage: mpi-watch openmpi|mpich [LIBRARY]");
         return ExitCode::from(64);
     };
@@ -171,7 +171,7 @@ fn is_rank(pid: i32) -> bool {
 fn loaded_library(maps: &str) -> Option<(PathBuf, MpiKind)> {
     let files = maps.lines().filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
     let mut libraries = files.filter_map(|path| {
-        Some((path.to_path_buf(), mpi_kind::of_library(path.file_name()?.to_str()?)?))
+        Some((path.to_path_buf(), mpi_kind::family_of_library(path.file_name()?.to_str()?)?))
     });
     // Prefer the main library to the Fortran and C++ bindings, which are loaded with it.
     let is_main_library = |(path, _): &(PathBuf, MpiKind)| {

@@ -19,7 +19,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::logs::{Kind, SegmentWriter, Writer, stream_of};
-use yard_agent_base::task_files::open_output;
+use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
 
@@ -101,14 +101,14 @@ impl SingleFile {
         let is_rank_stdout = matches!(stream_of(path), Some((_, (Writer::Rank(_), Kind::Out))));
         let create_now = is_rank_stdout || sandbox.launch.output.dir.is_some();
         let owner = sandbox.owner();
-        let file = create_now.then(|| open_output(path, owner)).transpose()?;
+        let file = create_now.then(|| open_owned_stream(path, owner)).transpose()?;
         Ok(SingleFile { path: path.into(), owner, file, lost_bytes: 0 })
     }
 
     fn file(&mut self) -> io::Result<&mut File> {
         match &mut self.file {
             Some(file) => Ok(file),
-            slot => Ok(slot.insert(open_output(&self.path, self.owner)?)),
+            slot => Ok(slot.insert(open_owned_stream(&self.path, self.owner)?)),
         }
     }
 
@@ -141,7 +141,7 @@ impl Sink {
     fn new(stream: &Path, sandbox: &Sandbox) -> io::Result<Sink> {
         // The two streams of a rank share its size limit.
         let bytes_max = sandbox.launch.output.bytes_max / 2;
-        if sandbox.orders.settings.lacks_holes {
+        if sandbox.orders.settings.lacks_hole_punching {
             SegmentWriter::new(stream, bytes_max, sandbox.owner()).map(Sink::Segmented)
         } else {
             SingleFile::new(stream, sandbox).map(Sink::SingleFile)

@@ -6,7 +6,7 @@
 use super::rank_server::ShimAction;
 use crate::launch::Sandbox;
 use crate::limits::PMI_LINE_BYTES_MAX;
-use crate::pmi::{Act, Server};
+use crate::pmi::{Action, Server};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -114,7 +114,7 @@ impl PmiRanks {
 
     /// Whether every rank of this node has connected to the server.
     pub(super) fn all_ranks_connected(&self) -> bool {
-        self.server.have_come()
+        self.server.all_initialized()
     }
 
     /// Answers the ranks' requests.
@@ -133,7 +133,7 @@ impl PmiRanks {
                 Err(LinkError::TooLong) => {
                     let reason =
                         format!("the rank sent a PMI line longer than {PMI_LINE_BYTES_MAX} bytes");
-                    self.perform(vec![Act::HangUp(local_rank, reason)]);
+                    self.perform(vec![Action::Disconnect(local_rank, reason)]);
                 }
             }
         }
@@ -141,21 +141,21 @@ impl PmiRanks {
 
     /// Handles the exit of a rank.
     pub(super) fn ended(&mut self, rank: u32) {
-        let acts = self.server.ended(rank);
+        let acts = self.server.on_exit(rank);
         self.perform(acts);
     }
 
     /// Handles a completed exchange, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
-        let acts = self.server.shared(parts);
+        let acts = self.server.on_round_complete(parts);
         self.perform(acts);
     }
 
-    fn perform(&mut self, acts: Vec<Act>) {
+    fn perform(&mut self, acts: Vec<Action>) {
         let mut acts = VecDeque::from(acts);
         while let Some(act) = acts.pop_front() {
             match act {
-                Act::Say(rank, line) => {
+                Action::Reply(rank, line) => {
                     if let Some(Some(link)) = self.links.get_mut(rank as usize) {
                         link.output.extend_from_slice(line.as_bytes());
                         link.output.push(b'\n');
@@ -163,26 +163,30 @@ impl PmiRanks {
                         let _ = link.flush();
                     }
                 }
-                Act::Share(part) if self.is_single_node => acts.extend(self.server.shared(&[part])),
-                Act::Share(part) => {
+                Action::Share(part) if self.is_single_node => {
+                    acts.extend(self.server.on_round_complete(&[part]))
+                }
+                Action::Share(part) => {
                     self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
-                Act::HangUp(rank, reason) => {
+                Action::Disconnect(rank, reason) => {
                     if let Some(link) = self.links.get_mut(rank as usize) {
                         *link = None;
                     }
                     self.pending.push_back(ShimAction::Warn(rank, reason));
                 }
-                Act::Abort(rank, code) => self.pending.push_back(ShimAction::Abort(rank, code)),
-                Act::Left(rank) => self.pending.push_back(ShimAction::Left(rank)),
-                Act::Over => {
+                Action::Abort(rank, code) => self.pending.push_back(ShimAction::Abort(rank, code)),
+                Action::ExitedWithoutFinalize(rank) => {
+                    self.pending.push_back(ShimAction::Left(rank))
+                }
+                Action::AllExited => {
                     self.all_ranks_exited = true;
                     self.pending.push_back(ShimAction::Wake);
                 }
             }
         }
-        let has_waiters = !self.is_single_node && self.server.is_waited();
+        let has_waiters = !self.is_single_node && self.server.has_barrier_waiters();
         let or_new_deadline =
             |at_ms: Option<u64>| at_ms.unwrap_or_else(|| sys::boot_ms() + BARRIER_TIMEOUT_MS);
         self.release_at_ms = has_waiters.then(|| or_new_deadline(self.release_at_ms));

@@ -6,7 +6,7 @@ use super::run::Shim;
 use super::task::start_with_log_files;
 use crate::launch::Sandbox;
 use crate::limits::PMI_BYTES_MAX;
-use crate::pmix::{Act, FromServer, Ranks, ToServer, Variables};
+use crate::pmix::{Action, FromServer, Ranks, ToServer, Variables};
 use minicbor::bytes::ByteVec;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -19,7 +19,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_sys as sys;
-use yard_agent_sys::{Space, StartError, StartStep, WaitStatus};
+use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
 
 /// How long the server may take to become ready. Its library may be on a slow share.
 const READY_TIMEOUT_MS: u64 = 60_000;
@@ -40,7 +40,7 @@ pub(super) struct PmixServer {
     pid: Option<i32>,
     /// `None` once the connection is closed.
     wire: Option<Wire>,
-    space: Space,
+    space: Namespace,
     state: State,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
     /// applies, or if it has been killed.
@@ -72,7 +72,7 @@ enum State {
 }
 
 impl PmixServer {
-    fn new(pid: i32, wire: Wire, space: Space) -> PmixServer {
+    fn new(pid: i32, wire: Wire, space: Namespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
             wire: Some(wire),
@@ -100,7 +100,8 @@ impl PmixServer {
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         if let Some(wire) = &self.wire {
-            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            let writable =
+                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
@@ -118,7 +119,7 @@ impl PmixServer {
     }
 
     pub(super) fn all_ranks_connected(&self) -> bool {
-        self.ranks.have_come()
+        self.ranks.all_initialized()
     }
 
     /// Handles the server's messages.
@@ -146,9 +147,9 @@ impl PmixServer {
         let acts = match message {
             FromServer::Ready(variables) => return self.set_state(State::Ready(variables)),
             FromServer::Failed(why) => return self.set_state(State::Failed(why)),
-            FromServer::Came(rank) => self.ranks.came(rank),
-            FromServer::Left(rank) => {
-                self.ranks.left(rank);
+            FromServer::Initialized(rank) => self.ranks.on_init(rank),
+            FromServer::Finalized(rank) => {
+                self.ranks.on_finalize(rank);
                 Vec::new()
             }
             FromServer::Aborted(rank, code) => {
@@ -161,8 +162,8 @@ impl PmixServer {
                 }
                 self.ranks.fence(bytes.into())
             }
-            FromServer::Find(number, rank) => return self.request_remote_data(number, rank),
-            FromServer::Found(number, bytes) => {
+            FromServer::Lookup(number, rank) => return self.request_remote_data(number, rank),
+            FromServer::LookupResult(number, bytes) => {
                 let requester = self.incoming_requests.remove(&number);
                 self.pending.extend(requester.map(|requester| reply_action(requester, bytes)));
                 return;
@@ -183,12 +184,12 @@ impl PmixServer {
             Some(_) if self.outgoing_requests >= OUTGOING_REQUESTS_MAX => {
                 self.disconnect("the ranks have too many pending requests to other nodes");
             }
-            Some(node) if node != self.space.here => {
+            Some(node) if node != self.space.node_index => {
                 self.outgoing_requests += 1;
                 let body = minicbor::to_vec(rank).expect("writing to memory does not fail");
                 self.pending.push_back(ShimAction::Ask(node, PMIX_REQUEST_BIT | number, body));
             }
-            Some(_) | None => self.send(&ToServer::Found(number, None)),
+            Some(_) | None => self.send(&ToServer::LookupResult(number, None)),
         }
     }
 
@@ -196,30 +197,32 @@ impl PmixServer {
     pub(super) fn ended(&mut self, rank: u32) {
         // First handle the messages that the rank caused before it exited.
         self.serve();
-        let acts = self.ranks.ended(rank);
+        let acts = self.ranks.on_exit(rank);
         self.perform(acts);
     }
 
     /// Handles a completed exchange, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
-        let acts = self.ranks.shared(parts);
+        let acts = self.ranks.on_round_complete(parts);
         self.perform(acts);
     }
 
-    fn perform(&mut self, acts: Vec<Act>) {
+    fn perform(&mut self, acts: Vec<Action>) {
         let mut acts = VecDeque::from(acts);
         while let Some(act) = acts.pop_front() {
             match act {
-                Act::Share(part) if self.space.nodes.len() == 1 => {
-                    acts.extend(self.ranks.shared(&[part]));
+                Action::Share(part) if self.space.nodes.len() == 1 => {
+                    acts.extend(self.ranks.on_round_complete(&[part]));
                 }
-                Act::Share(part) => {
+                Action::Share(part) => {
                     self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
-                Act::Pass(bytes) => self.send(&ToServer::Fenced(bytes.map(ByteVec::from))),
-                Act::Left(rank) => self.pending.push_back(ShimAction::Left(rank)),
-                Act::Over => {
+                Action::CompleteFence(bytes) => {
+                    self.send(&ToServer::FenceComplete(bytes.map(ByteVec::from)))
+                }
+                Action::Missing(rank) => self.pending.push_back(ShimAction::Left(rank)),
+                Action::AllExited => {
                     self.all_ranks_exited = true;
                     self.pending.push_back(ShimAction::Wake);
                 }
@@ -372,7 +375,7 @@ impl Shim {
         if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
             server.last_request_number += 1;
             server.incoming_requests.insert(server.last_request_number, (node, number));
-            server.send(&ToServer::Find(server.last_request_number, rank));
+            server.send(&ToServer::Lookup(server.last_request_number, rank));
         } else if let ShimAction::Answer(node, number, empty_reply) =
             reply_action((node, number), None)
         {
@@ -385,7 +388,7 @@ impl Shim {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
             server.outgoing_requests = server.outgoing_requests.saturating_sub(1);
             let found = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
-            server.send(&ToServer::Found(number & !PMIX_REQUEST_BIT, found));
+            server.send(&ToServer::LookupResult(number & !PMIX_REQUEST_BIT, found));
         }
     }
 }
@@ -408,7 +411,7 @@ fn start(sandbox: &Sandbox, position: u32, strict_ms: u64) -> Result<PmixServer,
     let (process, space) = process.map_err(StartFailure::Prepare)?;
     let pid = start_with_log_files(sandbox, &process, strict_ms).map_err(StartFailure::Process)?;
     let mut server =
-        PmixServer::new(pid, Wire::wide(ours, PMI_BYTES_MAX).map_err(setup_error)?, space);
+        PmixServer::new(pid, Wire::with_limit(ours, PMI_BYTES_MAX).map_err(setup_error)?, space);
     server.send(&ToServer::Begin(server.space.clone()));
     Ok(server)
 }

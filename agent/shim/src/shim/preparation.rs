@@ -10,11 +10,11 @@ use super::run::Shim;
 use super::task::{cause_of, cause_of_start, start_piped};
 use crate::prepare::{STEPS, StepProgram};
 use std::io::Write;
-use yard_agent_base::cgroup::{Lack, OutOfMemory};
+use yard_agent_base::cgroup::{OomCause, OomCounters};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::{explain, open_output};
+use yard_agent_base::task_files::{open_owned_stream, write_prepare_error};
 use yard_agent_images::root::EXIT_NO_WORKDIR;
 use yard_agent_sys as sys;
 use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
@@ -40,7 +40,7 @@ pub(super) struct Preparation {
     is_reported: bool,
     has_timed_out: bool,
     /// The cgroup's out-of-memory counters before the program started.
-    out_of_memory: OutOfMemory,
+    out_of_memory: OomCounters,
     status: Option<WaitStatus>,
 }
 
@@ -54,7 +54,7 @@ impl Preparation {
             since_ms: 0,
             is_reported: false,
             has_timed_out: false,
-            out_of_memory: OutOfMemory::default(),
+            out_of_memory: OomCounters::default(),
             status: None,
         }
     }
@@ -90,7 +90,7 @@ impl Preparation {
     /// Appends an explanation of the failure to the program's stderr.
     fn write_to_stderr(&self, text: &str) {
         // The cause is reported to the agent even if this write fails.
-        let stderr = open_output(&self.program.process.streams[1], self.owner);
+        let stderr = open_owned_stream(&self.program.process.streams[1], self.owner);
         let _ = stderr.and_then(|mut file| writeln!(file, "{text}"));
     }
 }
@@ -100,7 +100,7 @@ impl Shim {
     /// starts that program.
     pub(super) fn prepare_from(&mut self, first: usize) -> Result<(), ShimError> {
         for (step_index, step) in STEPS.iter().enumerate().skip(first) {
-            if step.is_of_gang() && self.enters_barrier(step_index) {
+            if step.needs_gang_barrier() && self.enters_barrier(step_index) {
                 return self.handle_gang_events();
             }
             let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
@@ -117,7 +117,7 @@ impl Shim {
         self.journal.write(&Entry::Prepared)?;
         self.journal.report(FromShim::Prepared);
         if let Some(sandbox) = &mut self.sandbox {
-            sandbox.choose_starter();
+            sandbox.choose_mpi_launcher();
         }
         self.start_pmix_ahead();
         Ok(())
@@ -129,7 +129,7 @@ impl Shim {
         if let Some(sandbox) = &self.sandbox
             && let Some((task, attempt)) = sandbox.orders.chain.tasks().next()
         {
-            explain(&sandbox.log_directory(task, attempt), &error.to_string());
+            write_prepare_error(&sandbox.log_directory(task, attempt), &error.to_string());
         }
         self.fail_preparation(error)
     }
@@ -146,7 +146,9 @@ impl Shim {
         let Some(pid) = preparation.pid.filter(|_| preparation.status.is_none()) else {
             return Ok(());
         };
-        if let WaitResult::Ended(_, status) = sys::wait(Some(pid), true).map_err(ShimError::Wait)? {
+        if let WaitResult::Terminated(_, status) =
+            sys::wait(Some(pid), true).map_err(ShimError::Wait)?
+        {
             preparation.status = Some(status);
         }
         Ok(())
@@ -209,7 +211,7 @@ impl Shim {
             self.waits_for_lease = true;
             return Ok(());
         }
-        preparation.out_of_memory = sandbox.group.out_of_memory();
+        preparation.out_of_memory = sandbox.cgroup.out_of_memory();
         let program = &preparation.program;
         match start_piped(sandbox, &program.process, None, strict_ms, &mut self.pipes) {
             Ok(pid) => {
@@ -234,7 +236,7 @@ impl Shim {
                     cause => cause,
                 };
                 let os_error = std::io::Error::from_raw_os_error(error.errno);
-                let fix = sandbox.start_fix(&program.process, error.errno);
+                let fix = sandbox.start_error_hint(&program.process, error.errno);
                 preparation
                     .write_to_stderr(&format!("{} did not start: {os_error}{fix}", program.name));
                 self.preparation_failed(cause)
@@ -257,28 +259,30 @@ impl Shim {
             self.is_killing &= !finished.has_timed_out;
             return self.continue_preparing(finished.step_index + 1);
         }
-        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.group.out_of_memory());
+        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
         let killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
         let oom_kind =
             oom_counts.unwrap_or_default().since(finished.out_of_memory).filter(|_| killed);
         let name = finished.program.name;
         match oom_kind {
-            _ if finished.has_timed_out => finished.write_to_stderr(&finished.program.late),
-            Some(Lack::Machine) => {
+            _ if finished.has_timed_out => {
+                finished.write_to_stderr(&finished.program.timeout_message)
+            }
+            Some(OomCause::Node) => {
                 finished.write_to_stderr(&format!("{name} was killed: the node ran out of memory"));
             }
-            Some(Lack::Limit) => {
+            Some(OomCause::Limit) => {
                 finished
                     .write_to_stderr(&format!("{name} ran out of memory: raise resources.memory"));
             }
-            None if finished.program.explains => {}
+            None if finished.program.prints_own_error => {}
             None => finished.write_to_stderr(&format!("{name} failed: {cause:#}")),
         }
         let node_cause = self
             .sandbox
             .as_ref()
             .zip(oom_kind)
-            .map(|(sandbox, oom_kind)| sandbox.cause_of(oom_kind));
+            .map(|(sandbox, oom_kind)| sandbox.oom_cause(oom_kind));
         let node_cause = node_cause
             .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !finished.has_timed_out);
         let step = failed_step(finished.program.step, finished.has_timed_out, cause, oom_kind);
@@ -304,7 +308,7 @@ fn failed_step(
     step: PrepareStep,
     has_timed_out: bool,
     cause: ExitCause,
-    oom_kind: Option<Lack>,
+    oom_kind: Option<OomCause>,
 ) -> PrepareStep {
     let is_job_error = !has_timed_out && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
     let lacks_workdir = !has_timed_out && cause == ExitCause::Exited(EXIT_NO_WORKDIR.into());
@@ -313,7 +317,9 @@ fn failed_step(
         PrepareStep::Image if is_job_error => PrepareStep::ImageRefused,
         PrepareStep::Image if lacks_workdir => PrepareStep::Workdir,
         // The job sets the time and memory limits for installing its packages.
-        PrepareStep::Code if has_timed_out || oom_kind == Some(Lack::Limit) => PrepareStep::Setup,
+        PrepareStep::Code if has_timed_out || oom_kind == Some(OomCause::Limit) => {
+            PrepareStep::Setup
+        }
         step => step,
     }
 }
@@ -334,8 +340,8 @@ mod tests {
     fn package_installs_that_exceed_the_jobs_limits_are_not_retried() {
         let killed = ExitCause::Signaled(9);
         let job_error = ExitCause::Exited(EXIT_JOB_ERROR.into());
-        let limit = Some(Lack::Limit);
-        let machine = Some(Lack::Machine);
+        let limit = Some(OomCause::Limit);
+        let machine = Some(OomCause::Node);
         let code = PrepareStep::Code;
         let mount = PrepareStep::Mount;
         let setup = PrepareStep::Setup;

@@ -14,7 +14,7 @@ use nix::poll::PollFd;
 use std::io::Write;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_output;
+use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
@@ -256,7 +256,7 @@ impl Shim {
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };
-        let stderr = open_output(&process.streams[1], sandbox.owner());
+        let stderr = open_owned_stream(&process.streams[1], sandbox.owner());
         let written = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
         if let Err(error) = written {
             log(format_args!(

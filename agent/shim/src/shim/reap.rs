@@ -8,7 +8,7 @@ use super::rank_server::RankServer;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
 use super::task::{Running, cause_of};
-use crate::launch::Part;
+use crate::launch::NodeRole;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_sys as sys;
@@ -27,7 +27,7 @@ impl Shim {
             if main.status.is_some() {
                 continue;
             }
-            if let WaitResult::Ended(_, status) =
+            if let WaitResult::Terminated(_, status) =
                 sys::wait(Some(main.pid), false).map_err(ShimError::Wait)?
             {
                 self.main_ended(index, status)?;
@@ -40,7 +40,7 @@ impl Shim {
     /// Reaps the children that are not main processes: remote commands of the gang's launcher,
     /// auxiliary processes, and orphans of the ranks.
     fn reap_others(&mut self) -> Result<(), ShimError> {
-        while let WaitResult::Ended(pid, status) =
+        while let WaitResult::Terminated(pid, status) =
             sys::wait(None, false).map_err(ShimError::Wait)?
         {
             if self.must_not_reap(pid) {
@@ -59,7 +59,7 @@ impl Shim {
             if self.must_not_reap(pid) {
                 continue;
             }
-            if let WaitResult::Ended(_, status) =
+            if let WaitResult::Terminated(_, status) =
                 sys::wait(Some(pid), true).map_err(ShimError::Wait)?
             {
                 self.on_other_reaped(pid, status);
@@ -151,11 +151,11 @@ impl Shim {
         let is_finished = match running.plan.part {
             // A helper node is finished when all processes that it started for the launcher have
             // exited. A script may request more, so it needs a stop.
-            Part::Helpers => {
+            NodeRole::Helpers => {
                 (running.has_run_helper && !is_script || stopping) && !self.has_helpers()
             }
             // The gang ends with its first node, so wait for remote ranks that may still write.
-            Part::Ranks | Part::Launcher => {
+            NodeRole::Ranks | NodeRole::Launcher => {
                 running.is_over() && (stopping || !self.waits_for_remote_ranks(running))
             }
         };
@@ -211,7 +211,7 @@ impl Shim {
 
     /// Whether all processes have exited, apart from zombies that wait to be reaped.
     pub(super) fn has_no_processes(&self) -> bool {
-        let members = self.sandbox.as_ref().map(|sandbox| sandbox.group.members());
+        let members = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
         members.is_none_or(|members| {
             members.iter().all(|pid| self.zombies.iter().any(|(_, zombie)| zombie == pid))
         }) && self.live_children().is_empty()
@@ -245,7 +245,7 @@ impl Shim {
         }
         // The order is: make the statuses durable, reap the zombies, report `Reaped`.
         if self.zombies.is_empty() && !self.journal.history.reaped {
-            if sys::wait(None, false).map_err(ShimError::Wait)? != WaitResult::Nobody {
+            if sys::wait(None, false).map_err(ShimError::Wait)? != WaitResult::NoChild {
                 return Ok(());
             }
             self.is_killing = false;
@@ -262,7 +262,7 @@ impl Shim {
     }
 
     fn report_stuck(&mut self, mut remaining: Vec<i32>) {
-        remaining.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.group.members()));
+        remaining.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.members()));
         let text = process::describe(&remaining);
         log(format_args!("processes have not exited after SIGKILL: {text}"));
         self.journal.report(FromShim::Stuck(text));

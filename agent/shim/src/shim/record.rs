@@ -29,7 +29,7 @@ const KIND_MAX: u16 = 14;
 pub enum Entry {
     /// The first entry, which identifies the assignment.
     #[n(1)]
-    Made {
+    Created {
         /// The assignment.
         #[n(0)]
         id: AssignmentId,
@@ -57,7 +57,7 @@ pub enum Entry {
     Starting(#[n(0)] u32),
     /// The task at this position did not start after all: no process ran under a valid lease.
     #[n(6)]
-    Held(#[n(0)] u32),
+    StartCancelled(#[n(0)] u32),
     /// A task's processes have started.
     #[n(7)]
     Started {
@@ -102,7 +102,7 @@ pub enum Entry {
     },
     /// No task from this position on will start.
     #[n(10)]
-    Cut(#[n(0)] u32),
+    ChainTruncated(#[n(0)] u32),
     /// The stop signal was sent.
     #[n(11)]
     Signalled,
@@ -164,16 +164,16 @@ pub enum RecordError {
 impl Entry {
     fn kind(&self) -> u16 {
         match self {
-            Entry::Made { .. } => 1,
+            Entry::Created { .. } => 1,
             Entry::Prepared => 2,
             Entry::Failed(_) => 3,
             Entry::StartGiven(_) => 4,
             Entry::Starting(_) => 5,
-            Entry::Held(_) => 6,
+            Entry::StartCancelled(_) => 6,
             Entry::Started { .. } => 7,
             Entry::RankEnded { .. } => 8,
             Entry::Ended { .. } => 9,
-            Entry::Cut(_) => 10,
+            Entry::ChainTruncated(_) => 10,
             Entry::Signalled => 11,
             Entry::Killing(_) => 12,
             Entry::Deadline(_) => 13,
@@ -276,7 +276,7 @@ impl History {
     /// Applies one entry.
     pub(super) fn apply(&mut self, entry: &Entry) {
         match entry {
-            Entry::Made { boot, .. } => self.boot = Some(*boot),
+            Entry::Created { boot, .. } => self.boot = Some(*boot),
             Entry::Prepared => self.prepared = true,
             Entry::Failed(cause) => self.failed = Some(*cause),
             Entry::StartGiven(len) => {
@@ -284,7 +284,7 @@ impl History {
                 self.len = *len;
             }
             Entry::Starting(position) => self.starting = self.starting.max(position + 1),
-            Entry::Held(position) => self.starting = *position,
+            Entry::StartCancelled(position) => self.starting = *position,
             Entry::Started { position, processes } => {
                 self.started = self.started.max(position + 1);
                 self.processes.clone_from(processes);
@@ -295,7 +295,7 @@ impl History {
                     self.endings.push(ending);
                 }
             }
-            Entry::Cut(len) => self.len = self.len.min(*len),
+            Entry::ChainTruncated(len) => self.len = self.len.min(*len),
             Entry::Signalled => self.signalled = true,
             Entry::Killing(reason) => self.killing = Some(*reason),
             Entry::Reaped => self.reaped = true,
@@ -329,7 +329,7 @@ impl History {
     /// agent's own record, `ordered` is the number of tasks whose start it ordered, and `ended` the
     /// number of exits that it knows.
     #[must_use]
-    pub fn found(
+    pub fn recovered_state(
         &self,
         id: AssignmentId,
         alive: bool,
@@ -391,7 +391,7 @@ mod tests {
         };
         let process = MainProcess { rank: Some(0), pid: 77, started: 5 };
         vec![
-            Entry::Made { id: ID, job: JobId(1), boot: boot(1), at_ms: 0 },
+            Entry::Created { id: ID, job: JobId(1), boot: boot(1), at_ms: 0 },
             Entry::Prepared,
             Entry::StartGiven(40),
             Entry::Starting(0),
@@ -417,9 +417,9 @@ mod tests {
         let history = History::read(&path).unwrap();
         assert_eq!((history.starting, history.started, history.len), (2, 1, 40));
         assert_eq!(history.processes[0].pid, 77);
-        let alive = history.found(ID, true, boot(1), 40, Some(40), 0);
+        let alive = history.recovered_state(ID, true, boot(1), 40, Some(40), 0);
         assert_eq!((alive.started, alive.endings.len()), (1, 1));
-        let dead = history.found(ID, false, boot(1), 40, Some(40), 0);
+        let dead = history.recovered_state(ID, false, boot(1), 40, Some(40), 0);
         assert_eq!(dead.started, 2, "it may have started");
     }
 
@@ -429,10 +429,10 @@ mod tests {
         let path = directory.path().join("record");
         write(&path, &sample_entries()[..2]);
         let history = History::read(&path).unwrap();
-        let found = history.found(ID, false, boot(2), 40, Some(40), 3);
+        let found = history.recovered_state(ID, false, boot(2), 40, Some(40), 3);
         assert_eq!((found.start_given, found.len), (true, 40));
         assert_eq!(found.started, 3 + SHIM_STARTS_AHEAD);
-        let never_ordered = history.found(ID, false, boot(2), 40, None, 0);
+        let never_ordered = history.recovered_state(ID, false, boot(2), 40, None, 0);
         assert_eq!((never_ordered.start_given, never_ordered.started), (false, 0));
     }
 
@@ -446,7 +446,7 @@ mod tests {
         std::fs::write(&path, &bytes).unwrap();
         let history = History::read(&path).unwrap();
         assert!(history.damaged);
-        assert_eq!(history.found(ID, false, boot(1), 40, None, 0).started, 40);
+        assert_eq!(history.recovered_state(ID, false, boot(1), 40, None, 0).started, 40);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 use super::ShimError;
 use super::run::Shim;
 use super::task::{start_with_log_files, step_name};
-use crate::launch::Part;
+use crate::launch::NodeRole;
 use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_BUFFERED_MAX, HELPERS_MAX};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
@@ -83,7 +83,8 @@ impl RemoteExec {
         let is_full = self.buffered() >= HELPERS_BUFFERED_MAX;
         for client in self.clients.iter().filter(|client| !is_full || !client.is_new()) {
             let Requester::Process(wire) = &client.requester else { continue };
-            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            let writable =
+                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
@@ -137,7 +138,7 @@ impl RemoteExec {
             std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(HELPERS_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_trusted(stream, Some(owner))) {
             if self.clients.len() < HELPERS_MAX
-                && let Ok(wire) = Wire::bounded(stream, HELPER_BYTES_MAX)
+                && let Ok(wire) = Wire::with_receive_limit(stream, HELPER_BYTES_MAX)
             {
                 self.add(Requester::Process(wire), ClientState::Reading);
             }
@@ -185,7 +186,7 @@ impl Client {
 
     /// Whether a part of a message has been read.
     fn has_begun(&self) -> bool {
-        matches!(&self.requester, Requester::Process(wire) if wire.has_begun())
+        matches!(&self.requester, Requester::Process(wire) if wire.has_partial_message())
     }
 
     /// Reads from a local client. Returns whether to keep the connection.
@@ -196,7 +197,8 @@ impl Client {
             Ok(requests) => {
                 let request = requests.into_iter().next();
                 // A connection carries only one request.
-                let has_extra_data = !is_reading && (request.is_some() || wire.has_begun());
+                let has_extra_data =
+                    !is_reading && (request.is_some() || wire.has_partial_message());
                 if let Some(request) = request.filter(|_| is_reading) {
                     self.state = ClientState::Queued(request);
                 }
@@ -285,11 +287,11 @@ impl Shim {
             let client = &mut self.remote_exec.clients[index];
             let ClientState::Queued(request) = &client.state else { continue };
             let request = request.clone();
-            if request.words.is_empty() || request.words.len() > HELPER_WORDS_MAX {
+            if request.arguments.is_empty() || request.arguments.len() > HELPER_WORDS_MAX {
                 client.refuse(format!(
                     "the command has {} arguments; expected at least 1 and at most \
                      {HELPER_WORDS_MAX}",
-                    request.words.len()
+                    request.arguments.len()
                 ));
                 continue;
             }
@@ -341,7 +343,7 @@ impl Shim {
         };
         let strict_ms =
             self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
-        let process = match running.plan.helper(sandbox, &request.words) {
+        let process = match running.plan.helper(sandbox, &request.arguments) {
             Ok(process) => process,
             Err(error) => {
                 client.refuse(error.to_string());
@@ -350,7 +352,7 @@ impl Shim {
         };
         match start_with_log_files(sandbox, &process, strict_ms) {
             Ok(pid) => {
-                running.has_run_helper |= running.plan.part == Part::Helpers;
+                running.has_run_helper |= running.plan.part == NodeRole::Helpers;
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {
@@ -370,15 +372,15 @@ mod tests {
     use yard_agent_base::wire::frame;
 
     fn add_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
-        let wire = Wire::bounded(stream, HELPER_BYTES_MAX).unwrap();
+        let wire = Wire::with_receive_limit(stream, HELPER_BYTES_MAX).unwrap();
         remote_exec.add(Requester::Process(wire), ClientState::Reading);
     }
 
     /// A client that has sent the first half of its request. Returns its socket and the other half.
     fn half_sent_request(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
-        let words = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
-        let request = frame(&RshRequest { host: None, words, report: None });
+        let arguments = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
+        let request = frame(&RshRequest { host: None, arguments, report: None });
         let (first, rest) = request.split_at(request.len() / 2);
         ours.write_all(first).unwrap();
         add_client(remote_exec, theirs);

@@ -135,13 +135,14 @@ impl Shim {
     /// Handles a report from a process of the job.
     pub(super) fn on_report(&mut self, wire: Wire, report: &JobReport) {
         // Drop waiters that have disconnected, or that keep sending and would fill the memory.
-        let is_still_waiting = |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_begun();
+        let is_still_waiting =
+            |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_partial_message();
         self.reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
         let path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
-        let needs_upload = path.map_or(report.waits, Path::is_absolute);
+        let needs_upload = path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
         let pids = || process::descendants(std::process::id() as i32);
-        let uploads = sandbox.map(|sandbox| Uploads::find(&sandbox.home, path, pids));
+        let uploads = sandbox.map(|sandbox| Uploads::find(&sandbox.shim_dir, path, pids));
         let mut uploads = uploads.unwrap_or_default();
         if uploads.are_done() {
             return self.accept_report(Some(wire), report);
@@ -154,7 +155,7 @@ impl Shim {
             );
         }
         let wire = match &uploads.still_open {
-            Some(open) if report.waits => {
+            Some(open) if report.wait_for_publish => {
                 let open = open.display();
                 let problem =
                     format!("{open} is still open, so it is not uploaded; close it first");
@@ -174,7 +175,7 @@ impl Shim {
     fn accept_report(&mut self, wire: Option<Wire>, report: &JobReport) {
         match (self.record_report(report), wire) {
             (Ok(Some(checkpoint)), Some(wire)) => {
-                let published = if report.waits { checkpoint.number } else { 0 };
+                let published = if report.wait_for_publish { checkpoint.number } else { 0 };
                 let awaits_signal = checkpoint.answers_stop;
                 self.reports.waiters.push(Waiter { wire, published, awaits_signal });
             }
@@ -255,7 +256,7 @@ impl Shim {
         let number = last.map_or(0, |last| last.number) + 1;
         let accepted =
             CheckpointReport { number, uri, step, answers_stop: self.stop_signal_by_ms.is_some() };
-        if let Err(error) = saved_report::write(&sandbox.home.join(CHECKPOINT), &accepted) {
+        if let Err(error) = saved_report::write(&sandbox.shim_dir.join(CHECKPOINT), &accepted) {
             log(format_args!(
                 "cannot save the checkpoint report for step {step}, keeping it in memory: \
                  {error}"

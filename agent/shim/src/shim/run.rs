@@ -27,7 +27,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use yard_agent_base::cgroup::OutOfMemory;
+use yard_agent_base::cgroup::OomCounters;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RECORD;
@@ -66,7 +66,7 @@ pub(super) struct Shim {
     /// ranks, because ranks on other nodes may still request their data.
     pub(super) rank_server: Option<RankServer>,
     /// The cgroup's out-of-memory counters when the last task finished.
-    pub(super) out_of_memory: Option<OutOfMemory>,
+    pub(super) out_of_memory: Option<OomCounters>,
     /// Main processes that have exited but are not reaped: task position and process id.
     pub(super) zombies: Vec<(u32, i32)>,
     /// When log sizes are checked next, while no agent is connected.
@@ -259,7 +259,8 @@ impl Shim {
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
         if let Some(agent) = &self.journal.agent {
-            let writable = if agent.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            let writable =
+                if agent.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | writable));
         }
         self.work.add_poll_fds(&mut fds);
@@ -267,7 +268,7 @@ impl Shim {
         self.gang.iter().for_each(|gang| gang.add_poll_fds(&mut fds));
         self.exec_sessions.add_poll_fds(&mut fds);
         if let Some(running) = &self.running {
-            running.rank_ends.add_poll_fds(&mut fds);
+            running.rank_exit_pipes.add_poll_fds(&mut fds);
         }
         let control_fd_count = fds.len();
         self.pipes.add_poll_fds(&mut fds);

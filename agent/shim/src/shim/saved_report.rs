@@ -28,9 +28,9 @@ impl Shim {
     pub(super) fn report_progress(&mut self, progress: Progress) {
         let is_new = self.journal.progress.as_ref() != Some(&progress);
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };
-        if let Err(error) = write(&sandbox.home.join(PROGRESS), &progress) {
+        if let Err(error) = write(&sandbox.shim_dir.join(PROGRESS), &progress) {
             // An agent would prefer an older file to the report itself.
-            let _ = fs::remove_file(sandbox.home.join(PROGRESS));
+            let _ = fs::remove_file(sandbox.shim_dir.join(PROGRESS));
             log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
         }
         self.journal.progress = Some(progress.clone());

@@ -12,10 +12,10 @@ use crate::gang::LocalGang;
 use crate::launch::{Orders, Sandbox};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixListener;
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use yard_agent_base::cgroup::CgroupError;
 use yard_agent_base::lease_file::LeaseFile;
@@ -24,7 +24,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{
     DETAIL, EXEC_SOCKET, GANG, METRICS_SOCKET, RECORD, SOCKET, WORK_SOCKET,
 };
-use yard_agent_base::task_files::explain;
+use yard_agent_base::task_files::write_prepare_error;
 use yard_agent_base::wire::{self, Wire, short_path};
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
@@ -89,7 +89,7 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let mut history = History::default();
     let listener =
         listen(&home, directory, SOCKET).map_err(io_error("listen on the shim socket"))?;
-    let first_entry = orders.as_ref().map(|orders| Entry::Made {
+    let first_entry = orders.as_ref().map(|orders| Entry::Created {
         id: orders.id,
         job: orders.assignment.job,
         boot: orders.settings.boot,
@@ -154,7 +154,7 @@ fn assign(
     let assigned = entered.and_then(|()| create_assigned(orders, directory, home));
     // The failed step alone does not show the user which value was wrong.
     if let (Err(error), Some(logs)) = (&assigned, logs) {
-        explain(&logs, &error.to_string());
+        write_prepare_error(&logs, &error.to_string());
     }
     assigned
 }
@@ -171,9 +171,9 @@ fn create_assigned(
         let failed = |source| PrepareError::Scratch { path: path.clone(), source };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("job.sock");
         jobs = Some(listen(home, directory, name).map_err(failed)?);
-        sandbox.account.give(&path)?;
+        sandbox.account.chown(&path)?;
     }
-    let is_linked = orders.assignment.is_linked(orders.settings.gang_dir.is_some());
+    let is_linked = orders.assignment.needs_gang_link(orders.settings.gang_dir.is_some());
     let gang = is_linked.then(|| join_gang(orders, home, directory)).transpose()?;
     let failed = |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
     let exec_sessions = listen(home, directory, EXEC_SOCKET).map_err(failed)?;
@@ -181,7 +181,7 @@ fn create_assigned(
         let path = directory.join(name);
         let failed = |source| PrepareError::Scratch { path: path.clone(), source };
         let listener = listen(home, directory, name).map_err(failed)?;
-        sandbox.account.give(&path).map(|()| listener)
+        sandbox.account.chown(&path).map(|()| listener)
     };
     let metrics = listen_for_job(METRICS_SOCKET)?;
     let work = sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;

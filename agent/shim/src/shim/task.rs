@@ -7,12 +7,12 @@ use super::connections::ConnectionWatch;
 use super::mpi_watch::MpiWatch;
 use super::pipes::Pipes;
 use super::pmi::PmiRanks;
-use super::rank_ends::RankExitPipes;
+use super::rank_exit_pipes::RankExitPipes;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
-use crate::launch::{CheckpointRequest, Part, Process, Sandbox, TaskPlan};
+use crate::launch::{CheckpointRequest, NodeRole, Process, Sandbox, TaskPlan};
 use crate::limits::{SHIM_STARTS_AHEAD, SIBLING_GRACE_MS};
 use nix::libc;
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use yard_agent_base::cgroup::OutOfMemory;
+use yard_agent_base::cgroup::OomCounters;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::{explain, open_output};
+use yard_agent_base::task_files::{open_owned_stream, write_prepare_error};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
 use yard_common::ExitCause;
@@ -65,11 +65,11 @@ pub(super) struct Running {
     /// The first local rank that exited without `MPI_Finalize`.
     pub(super) unfinalized_rank: Option<u32>,
     /// The exit code pipes of ranks that a launcher starts.
-    pub(super) rank_ends: RankExitPipes,
+    pub(super) rank_exit_pipes: RankExitPipes,
     /// Checks that its ranks load the expected MPI library.
     pub(super) mpi_watch: MpiWatch,
     /// The cgroup's out-of-memory counters before the task started.
-    out_of_memory: OutOfMemory,
+    out_of_memory: OomCounters,
     /// The timed checkpoint requests that it has received.
     pub(super) timed_requests: TimedRequests,
     pub(super) checkpoint_signal: CheckpointSignal,
@@ -91,7 +91,7 @@ impl Running {
         position: u32,
         plan: TaskPlan,
         sandbox: &Sandbox,
-        out_of_memory: OutOfMemory,
+        out_of_memory: OomCounters,
     ) -> Running {
         sandbox.checkpoint().iter().for_each(CheckpointRequest::clear);
         Running {
@@ -111,7 +111,7 @@ impl Running {
             background: None,
             daemons: BTreeSet::new(),
             unfinalized_rank: None,
-            rank_ends: RankExitPipes::new(&plan, sandbox),
+            rank_exit_pipes: RankExitPipes::new(&plan, sandbox),
             mpi_watch: MpiWatch::new(&plan),
             plan,
         }
@@ -120,7 +120,7 @@ impl Running {
     /// Whether every main process has exited. Always false on a helper node, which is finished when
     /// its remote commands have exited; see `reap`.
     pub(super) fn is_over(&self) -> bool {
-        self.plan.part != Part::Helpers && self.mains.iter().all(|main| main.status.is_some())
+        self.plan.part != NodeRole::Helpers && self.mains.iter().all(|main| main.status.is_some())
     }
 
     /// The main processes that still run.
@@ -203,7 +203,7 @@ impl Shim {
             }
         };
         // No process of the job runs between two tasks, so the last counters are still current.
-        let oom_counts = self.out_of_memory.unwrap_or_else(|| sandbox.group.out_of_memory());
+        let oom_counts = self.out_of_memory.unwrap_or_else(|| sandbox.cgroup.out_of_memory());
         let mut running = Running::new(position, plan, sandbox, oom_counts);
         let pmi = self.rank_server.as_mut().and_then(RankServer::pmi);
         let (failed, rank) =
@@ -211,7 +211,7 @@ impl Shim {
         let rank = rank.flatten();
         if running.mains.is_empty() && failed.is_some_and(|error| error.step == StartStep::Deadline)
         {
-            self.journal.write(&Entry::Held(position))?;
+            self.journal.write(&Entry::StartCancelled(position))?;
             self.waits_for_lease = true;
             return Ok(true);
         }
@@ -294,7 +294,7 @@ impl Shim {
             && let Some(sandbox) = &self.sandbox
         {
             let first = running.plan.processes.first();
-            let open = |first: &Process| open_output(&first.streams[1], sandbox.owner()).ok();
+            let open = |first: &Process| open_owned_stream(&first.streams[1], sandbox.owner()).ok();
             let stderr = first.and_then(open);
             // A log that cannot be written is no reason to fail the task.
             let _ = stderr.map(|mut file| file.write_all(warning.as_bytes()));
@@ -303,20 +303,21 @@ impl Shim {
             let cause = ExitCause::PrepareFailed(error.step());
             return self.record_exit(running.position, cause, None, false);
         }
-        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.group.out_of_memory());
+        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
         let oom_counts = oom_counts.unwrap_or_default();
         self.out_of_memory = Some(oom_counts);
         let (mut status, mut rank) = running.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
         // any failure may be one, unless it follows a stop or the job expects that exit status.
-        let is_expected = self.sandbox.as_ref().is_some_and(|sandbox| sandbox.names(status));
+        let is_expected =
+            self.sandbox.as_ref().is_some_and(|sandbox| sandbox.expects_cause(status));
         let failed = !status.is_success() && !stopped && !is_expected;
         let killed = matches!(status, ExitCause::Signaled(9) | ExitCause::Exited(137));
         let oom_kind = oom_counts.since(running.out_of_memory).filter(|_| failed || killed);
         if let (Some(oom_kind), Some(sandbox)) = (oom_kind, &self.sandbox) {
-            status = sandbox.cause_of(oom_kind);
+            status = sandbox.oom_cause(oom_kind);
             // If the whole cgroup is killed together, the first rank to exit is arbitrary.
-            rank = rank.filter(|_| running.mains.len() == 1 || !sandbox.group.ends_together());
+            rank = rank.filter(|_| running.mains.len() == 1 || !sandbox.cgroup.has_oom_group());
         }
         match self.journal.history.killing {
             Some(KillReason::Deadline) if status == ExitCause::Signaled(9) => {
@@ -344,7 +345,7 @@ impl Shim {
             Some((ExitCause::Exited(_) | ExitCause::Signaled(libc::SIGABRT), _))
         );
         let sandbox = self.sandbox.as_ref().filter(|_| is_recent && failed)?;
-        let error = running.plan.stolen_port(sandbox)?;
+        let error = running.plan.port_conflict(sandbox)?;
         let (task, attempt) = sandbox.orders.chain.tasks().nth(running.position as usize)?;
         explain_prepare_error(sandbox, task, attempt, &error);
         Some(error)
@@ -358,7 +359,7 @@ impl Shim {
         stopped: bool,
     ) -> Result<(), ShimError> {
         self.journal.write(&Entry::Ended { position, status, stopped, rank })?;
-        let end = super::message::End { status, stopped, rank };
+        let end = super::message::TaskExit { status, stopped, rank };
         self.journal.events.ended(position, end);
         Ok(())
     }
@@ -369,7 +370,7 @@ impl Shim {
 fn repeat_remark(running: &Running, rank: Option<u32>, owner: (u32, u32)) {
     let processes = &running.plan.processes;
     let Some((first, remark)) =
-        processes.first().and_then(|process| Some((process, process.remark.as_ref()?)))
+        processes.first().and_then(|process| Some((process, process.stderr_preamble.as_ref()?)))
     else {
         return;
     };
@@ -377,7 +378,8 @@ fn repeat_remark(running: &Running, rank: Option<u32>, owner: (u32, u32)) {
     let stderr = &blamed.streams[1];
     let len = std::fs::metadata(stderr).map_or(0, |metadata| metadata.len());
     if blamed.local_rank != first.local_rank || len > remark.len() as u64 + LAST_LINES_BYTES {
-        let _ = open_output(stderr, owner).and_then(|mut file| file.write_all(remark.as_bytes()));
+        let _ =
+            open_owned_stream(stderr, owner).and_then(|mut file| file.write_all(remark.as_bytes()));
     }
 }
 
@@ -424,10 +426,10 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
     let (path, text) = match error.step {
         StartStep::Deadline => return,
         StartStep::Directory => {
-            let directory = sandbox.directory.to_string_lossy();
+            let directory = sandbox.workdir.to_string_lossy();
             let text = match error.errno {
                 libc::ENOENT | libc::ENOTDIR => {
-                    sandbox.lacks_directory(Path::new(&*directory)).to_string()
+                    sandbox.missing_workdir_error(Path::new(&*directory)).to_string()
                 }
                 _ => format!("cannot enter the working directory {directory}: {}", os_error()),
             };
@@ -439,18 +441,18 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
             (stderr.with_file_name("prepare.err"), text)
         }
         StartStep::Fork | StartStep::Setup | StartStep::Exec => {
-            let program = process.words.first().map(|word| word.to_string_lossy());
+            let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let words = start_words(error.errno).map_or_else(os_error, str::to_string);
-            let fix = sandbox.start_fix(process, error.errno);
+            let fix = sandbox.start_error_hint(process, error.errno);
             (stderr.clone(), format!("yard: {program} did not start: {words}{fix}"))
         }
     };
     // The cause is reported to the agent even if this write fails.
-    let _ = open_output(&path, sandbox.owner()).and_then(|mut file| writeln!(file, "{text}"));
+    let _ = open_owned_stream(&path, sandbox.owner()).and_then(|mut file| writeln!(file, "{text}"));
 }
 
-/// Starts a process whose stdout and stderr are pipes. It also inherits the descriptor `keeps`.
+/// Starts a process whose stdout and stderr are pipes. It also inherits the descriptor `extra_fd`.
 pub(super) fn start_piped(
     sandbox: &Sandbox,
     process: &Process,
@@ -459,7 +461,7 @@ pub(super) fn start_piped(
     pipes: &mut Pipes,
 ) -> Result<i32, StartError> {
     let null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
-    let remark = process.remark.as_deref().unwrap_or_default();
+    let remark = process.stderr_preamble.as_deref().unwrap_or_default();
     let mut open =
         |index: usize, preamble: &str| pipes.open(&process.streams[index], sandbox, preamble);
     let out = open(0, "").map_err(start_error(StartStep::Setup))?;
@@ -482,7 +484,7 @@ pub(super) fn start_with_log_files(
     strict_ms: u64,
 ) -> Result<i32, StartError> {
     let null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
-    let open = |index: usize| open_output(&process.streams[index], sandbox.owner());
+    let open = |index: usize| open_owned_stream(&process.streams[index], sandbox.owner());
     let out = open(0).map_err(start_error(StartStep::Setup))?;
     let err = open(1).map_err(start_error(StartStep::Setup))?;
     let input = process.input.as_ref().unwrap_or(&null);
@@ -495,34 +497,39 @@ pub(super) fn start_with_log_files(
 pub(super) fn start_with_stdio(
     sandbox: &Sandbox,
     process: &Process,
-    (stdio, keeps): ([BorrowedFd<'_>; 3], Option<BorrowedFd<'_>>),
+    (stdio, extra_fd): ([BorrowedFd<'_>; 3], Option<BorrowedFd<'_>>),
     session_kind: SessionKind,
     strict_ms: u64,
 ) -> Result<i32, StartError> {
-    let root =
-        sandbox.container.as_ref().filter(|_| !process.is_of_node).map(|container| &container.root);
+    let root = sandbox
+        .container
+        .as_ref()
+        .filter(|_| !process.runs_outside_image)
+        .map(|container| &container.root);
     let is_privileged = root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
     // The ranks' working directory may exist only in their image.
     let is_outside = sandbox.launch.image.is_some() && root.is_none();
-    let directory = if is_outside { c"/" } else { &sandbox.directory };
+    let directory = if is_outside { c"/" } else { &sandbox.workdir };
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
-    let mounts = root.map(|root| &root.mounts).or(sandbox.mounts.as_ref()).map(AsFd::as_fd);
+    let mount_namespace =
+        root.map(|root| &root.mount_namespace).or(sandbox.mounts.as_ref()).map(AsFd::as_fd);
     let image = sandbox.container.as_ref().filter(|_| process.reads_image);
-    let keeps = image.map(|container| container.root.directory.as_fd()).or(keeps);
+    let extra_fd = image.map(|container| container.root.directory.as_fd()).or(extra_fd);
     // Root's helpers start outside of the job's mounts: see `sys::JobMounts`.
-    let (mounts, keeps) = if process.is_privileged { (None, mounts) } else { (mounts, keeps) };
+    let (mount_namespace, extra_fd) =
+        if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
     sys::start(&Program {
         paths: &process.paths,
-        words: &process.words,
+        arguments: &process.argv,
         variables: &process.variables,
         directory: process.directory.as_deref().unwrap_or(directory),
         stdio,
-        keeps,
+        extra_fd,
         cpus: process.cpus.as_ref(),
         session_kind,
         cgroup: sandbox.entrance.as_ref(),
-        mounts,
-        users: root.and_then(|root| root.users.as_ref()).map(AsFd::as_fd),
+        mount_namespace,
+        user_namespace: root.and_then(|root| root.user_namespace.as_ref()).map(AsFd::as_fd),
         limits: &sandbox.limits,
         umask: sandbox.umask(),
         identity,
@@ -559,7 +566,7 @@ fn explain_prepare_error(
     attempt: AttemptNumber,
     error: &PrepareError,
 ) {
-    explain(&sandbox.log_directory(task, attempt), &error.to_string());
+    write_prepare_error(&sandbox.log_directory(task, attempt), &error.to_string());
 }
 
 /// Describes the step at which a process failed to start, for messages.

@@ -63,7 +63,7 @@ impl OrderRecorder {
     pub(super) fn flush(&mut self) {
         if !self.finished.is_empty() {
             // The order is optional: the logs are complete without it.
-            let _ = self.recorded.note(&self.directory, &self.finished);
+            let _ = self.recorded.append(&self.directory, &self.finished);
             self.finished.clear();
         }
     }

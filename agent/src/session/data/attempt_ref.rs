@@ -125,7 +125,7 @@ impl AttemptRef {
 
     /// Asks the driver for the state of the task.
     pub(super) async fn phase(&mut self) -> Result<AttemptPhase, DataError> {
-        let statuses = self.shared.driver.shares().await;
+        let statuses = self.shared.driver.statuses().await;
         let (_, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
         let Some(status) = statuses.into_iter().find(|status| status.id == self.id) else {
             let has_logs = self.logs().exists();

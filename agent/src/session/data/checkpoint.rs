@@ -40,18 +40,18 @@ async fn request_checkpoint(
 ) -> Result<u32, String> {
     let attempt_ref = AttemptRef::new(shared, Some(reference)).map_err(|error| error.message)?;
     let shim_dir = shared.paths.shim(attempt_ref.id);
-    let connected = blocking(move || match exec_client::ask(&shim_dir, &request, &[]) {
+    let connected = blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
         Ok(stream) => Ok(Some(stream)),
-        Err(ExecError::Nobody) => Ok(None),
+        Err(ExecError::NoShim) => Ok(None),
         Err(error) => Err(error.into()),
     });
     let Some(stream) = connected.await.map_err(|error| error.message)? else { return Ok(0) };
     let reply = async { ExecClient::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {
-        ExecReply::Asked(ranks) => Ok(ranks),
+        ExecReply::CheckpointRequested(ranks) => Ok(ranks),
         ExecReply::Refused(problem) => Err(problem),
-        ExecReply::Started | ExecReply::Ended(_) | ExecReply::Members(_) => {
-            Err(ExecError::Strange.to_string())
+        ExecReply::Started | ExecReply::Exited(_) | ExecReply::Members(_) => {
+            Err(ExecError::InvalidReply.to_string())
         }
     }
 }

@@ -64,7 +64,7 @@ pub(super) async fn answer(
         task: attempt_ref.task,
         attempt: attempt_ref.attempt,
         local_rank: request.local_rank,
-        words: start.words,
+        arguments: start.words,
         on_terminal: start.terminal.is_some(),
         term: Some(start.term).filter(|term| !term.is_empty()),
     };
@@ -78,7 +78,7 @@ pub(super) async fn answer(
         .map_err(|error| {
             DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
         })?;
-        let stream = exec_client::ask(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
+        let stream = exec_client::send_request(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
         Ok((files, stream))
     });
     let (files, stream) = opened.await?;
@@ -86,8 +86,8 @@ pub(super) async fn answer(
     match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
         ExecReply::Refused(problem) => return Err(DataError::not_found(problem).into()),
-        ExecReply::Ended(_) | ExecReply::Members(_) | ExecReply::Asked(_) => {
-            return Err(DataError::from(ExecError::Strange).into());
+        ExecReply::Exited(_) | ExecReply::Members(_) | ExecReply::CheckpointRequested(_) => {
+            return Err(DataError::from(ExecError::InvalidReply).into());
         }
     }
     let stdio = AsyncStdio::new(files).map_err(|error| DataError::io(error.to_string()))?;
@@ -123,7 +123,7 @@ async fn relay(
     };
     let ended = async {
         loop {
-            if let ExecReply::Ended(code) = shim.receive().await? {
+            if let ExecReply::Exited(code) = shim.receive().await? {
                 exited.cancel();
                 return Ok::<i32, ExecError>(code);
             }
@@ -265,9 +265,9 @@ fn close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
 impl AsyncStdio {
     fn new(files: StdioFds) -> io::Result<AsyncStdio> {
         Ok(AsyncStdio {
-            input: sys::watched(files.input)?,
-            output: sys::watched(files.output)?,
-            errors: files.errors.map(sys::watched).transpose()?,
+            input: sys::register_async(files.input)?,
+            output: sys::register_async(files.output)?,
+            errors: files.errors.map(sys::register_async).transpose()?,
             terminal: files.terminal.map(File::from),
         })
     }

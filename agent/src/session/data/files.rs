@@ -3,7 +3,7 @@
 use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::file_access::{BaseDir, FileRequest, Operation};
 use super::safe_open::{Creator, Root, path_of};
-use super::volume_visits::{run, visit};
+use super::temporary_mounts::{run, visit};
 use super::{DataError, Reply, ReplySender, ServeError, blocking};
 use crate::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
 use crate::session::Shared;

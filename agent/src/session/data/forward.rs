@@ -55,7 +55,8 @@ pub(super) async fn answer(
     let refused = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
     let timed_out = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
     let stream =
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(listening_ports::reached_at(address))).await;
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(listening_ports::connect_address(address)))
+            .await;
     let stream = stream.map_err(timed_out)?.map_err(refused)?;
     // Disable Nagle's algorithm, which would delay interactive traffic.
     let _ = stream.set_nodelay(true);
@@ -81,12 +82,13 @@ async fn wait_for_listener(
     loop {
         let shim_dir = shared.paths.shim(attempt_ref.id);
         let connected =
-            blocking(move || Ok(exec_client::ask(&shim_dir, &ExecRequest::Members, &[])?));
+            blocking(move || Ok(exec_client::send_request(&shim_dir, &ExecRequest::Members, &[])?));
         let mut shim = ExecClient::new(connected.await?).map_err(DataError::from)?;
         let ExecReply::Members(members) = shim.receive().await.map_err(DataError::from)? else {
-            return Err(DataError::from(ExecError::Strange).into());
+            return Err(DataError::from(ExecError::InvalidReply).into());
         };
-        let listening = blocking(move || Ok(listening_ports::of(&members))).await?;
+        let listening =
+            blocking(move || Ok(listening_ports::listening_addresses(&members))).await?;
         if let Some(address) = listening.iter().find(|address| address.port() == port) {
             return Ok(*address);
         }

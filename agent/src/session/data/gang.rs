@@ -26,8 +26,9 @@ pub(super) async fn answer(
     let not_running = || DataError::not_found("the gang is not running on this node");
     let group = u8::try_from(request.group).map_err(|_| not_running())?;
     let id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
-    let shim =
-        peers::carried(&shared.paths, id, request.node_rank).await.ok_or_else(not_running)?;
+    let shim = peers::connect_relayed_link(&shared.paths, id, request.node_rank)
+        .await
+        .ok_or_else(not_running)?;
     let (mut from, mut to) = shim.into_split();
     let send_reply = |data| replies.send(Reply::GangPiece(data));
     // An empty message confirms that the shim is connected.

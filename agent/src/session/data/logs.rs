@@ -153,7 +153,7 @@ impl LogFollower {
                 let written_wall_ms = written_wall_ms.unwrap_or(0);
                 Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
             }
-            Piece::Gap { upto, why } => {
+            Piece::Gap { upto, reason: why } => {
                 let len = upto.saturating_sub(offset);
                 let reason = why.to_string();
                 Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
@@ -380,7 +380,8 @@ mod tests {
     fn the_tail_starts_after_a_gap() {
         let text: String = (0..400_000).map(|number| format!("line {number}\n")).collect();
         let (_directory, logs) = logs(&[("0.out", &text)]);
-        yard_agent_base::logs::bound(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20).unwrap();
+        yard_agent_base::logs::enforce_limit(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20)
+            .unwrap();
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         let offset = tail_offset(&reader, 3).unwrap() as usize;
         assert_eq!(&text[offset..], "line 399997\nline 399998\nline 399999\n");
@@ -405,8 +406,8 @@ mod tests {
             "without timestamps nothing is skipped"
         );
         let mut times = Times::default();
-        times.note(&path, 4, modified_ms - 9_000).unwrap();
-        times.note(&path, 7, modified_ms).unwrap();
+        times.record(&path, 4, modified_ms - 9_000).unwrap();
+        times.record(&path, 7, modified_ms).unwrap();
         assert_eq!(start_offset(0, modified_ms - 5_000), 4);
         assert_eq!(start_offset(0, modified_ms + 1), 7);
     }

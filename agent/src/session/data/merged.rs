@@ -77,7 +77,7 @@ fn next_marked(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>,
     let mut second_oldest = None;
     for (index, source) in sources.iter().enumerate().filter(|(_, source)| source.reader.is_some())
     {
-        let Some(mark) = source.times.of(source.offset) else { continue };
+        let Some(mark) = source.times.mark_at(source.offset) else { continue };
         let candidate = Some((mark.wall_ms, index));
         if oldest.is_none() || candidate < oldest {
             second_oldest = oldest;
@@ -88,13 +88,13 @@ fn next_marked(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>,
     }
     let Some((wall_ms, index)) = oldest else { return Ok(None) };
     let source = &mut sources[index];
-    let mark_end = source.times.of(source.offset).map_or(source.offset, |mark| mark.upto);
+    let mark_end = source.times.mark_at(source.offset).map_or(source.offset, |mark| mark.upto);
     let upto = match second_oldest {
         _ if times => mark_end,
         // Equal timestamps are ordered by position in `sources`.
         Some((other_ms, other_index)) => {
             let until_ms = if index < other_index { other_ms } else { other_ms.saturating_sub(1) };
-            source.times.by(source.offset, until_ms).max(mark_end)
+            source.times.end_written_by(source.offset, until_ms).max(mark_end)
         }
         None => u64::MAX,
     };
@@ -153,7 +153,7 @@ mod tests {
                 let path = logs.path(Writer::Rank(0), kind);
                 std::fs::write(&path, text).unwrap();
                 let mut times = Times::default();
-                marks.iter().for_each(|(upto, ms)| times.note(&path, *upto, *ms).unwrap());
+                marks.iter().for_each(|(upto, ms)| times.record(&path, *upto, *ms).unwrap());
             }
             Streams { _root: root, logs }
         }

@@ -11,22 +11,22 @@ mod flow_control;
 mod forward;
 mod gang;
 mod images;
-mod kept_output;
 mod logs;
 mod merged;
 mod output_listing;
+mod retained_output;
 mod safe_open;
 mod samples;
 mod serve;
 mod setup;
 mod stream_limits;
+mod temporary_mounts;
 mod uncopied;
-mod volume_visits;
 
 pub(super) use attempt_ref::{needs_first_rank_file, save_first_rank};
 pub(crate) use file_access::main as file_access_main;
 pub(super) use output_listing::of_attempt as list_outputs;
-pub(crate) use volume_visits::Visits;
+pub(crate) use temporary_mounts::TemporaryMounts;
 
 use super::Shared;
 use crate::cluster::link;
@@ -83,9 +83,9 @@ impl DataError {
 impl From<ExecError> for DataError {
     fn from(error: ExecError) -> DataError {
         match &error {
-            ExecError::Nobody => DataError::not_found(error.to_string()),
+            ExecError::NoShim => DataError::not_found(error.to_string()),
             ExecError::Io(source) => DataError::io(format!("{error}: {source}")),
-            ExecError::Strange => DataError::io(error.to_string()),
+            ExecError::InvalidReply => DataError::io(error.to_string()),
         }
     }
 }
@@ -221,7 +221,7 @@ async fn serve(
     let client = if call.is_small && connections.reached_at(&address) == Some(member) {
         connections.persistent(member, &address)
     } else {
-        link::client_by(through.as_deref(), member, &address, &shared.cluster.tls)
+        link::client_for_member(through.as_deref(), member, &address, &shared.cluster.tls)
     };
     let mut client = client.map_err(|error| error.to_string())?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -315,8 +315,10 @@ async fn answer(
         Request::Samples(request) => samples::answer(shared, request, replies).await,
         Request::Checkpoint(request) => checkpoint::answer(shared, request, replies).await,
         Request::SetupLog(request) => setup::answer(shared, request, replies).await,
-        Request::RemoveOutput(request) => kept_output::remove_all(shared, request, replies).await,
-        Request::OutputSizes(request) => kept_output::sizes(shared, request, replies).await,
+        Request::RemoveOutput(request) => {
+            retained_output::remove_all(shared, request, replies).await
+        }
+        Request::OutputSizes(request) => retained_output::sizes(shared, request, replies).await,
         Request::Uncopied(request) => uncopied::answer(shared, request, replies).await,
         Request::Serve(request) => serve::answer(shared, request, replies).await,
         Request::Image(request) => images::answer(shared, request, replies).await,

@@ -20,7 +20,7 @@ pub(crate) fn of_attempt(
 ) -> OutputSizes {
     let retention = Retention::new(paths);
     // Check this first: if the job is not held, a record that is read afterwards is final.
-    let is_held = retention.holds(job);
+    let is_held = retention.has_assignment(job);
     let record = Record::read(&paths.attempt_logs(job, task, attempt));
     let mut sizes = rows(paths, job, (task, attempt), record.as_ref(), true);
     sizes.is_held = is_held;
@@ -32,7 +32,8 @@ pub(crate) fn of_attempt(
 /// empty or have a note.
 pub(crate) fn of_job(paths: &Paths, job: JobId) -> OutputSizes {
     let retention = Retention::new(paths);
-    let mut listing = OutputSizes { is_held: retention.holds(job), ..OutputSizes::default() };
+    let mut listing =
+        OutputSizes { is_held: retention.has_assignment(job), ..OutputSizes::default() };
     for (task, attempt) in retention.attempts_of(job) {
         let Some(record) = Record::read(&paths.attempt_logs(job, task, attempt)) else { continue };
         let attempt_rows = rows(paths, job, (task, attempt), Some(&record), false);

@@ -13,7 +13,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use yard_agent_base::tree;
-use yard_agent_sys::Disguise;
+use yard_agent_sys::FsIdentityGuard;
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 
 /// Who creates the entries of a directory.
@@ -97,7 +97,7 @@ impl Root {
         let path = relative(path)?;
         let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(self.resolve);
         let display_path = path.display();
-        let _disguise = self.owner.and_then(Disguise::of);
+        let _disguise = self.owner.and_then(FsIdentityGuard::switch_to);
         match openat2(&self.directory, &path, how) {
             Ok(fd) => Ok(File::from(fd)),
             Err(Errno::ENOENT | Errno::ENOTDIR) => {

@@ -41,7 +41,7 @@ pub(super) async fn answer(
                 .map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
             processes: usage_report.usage.processes,
-            silent_ms: usage_report.silent_ms,
+            silent_ms: usage_report.idle_ms,
             gpu_busy_percent: usage_report.gpu.and_then(|gpu| gpu.busy_percent),
             gpu_memory_bytes: usage_report.gpu.map(|gpu| gpu.used_bytes),
             gpus: usage_report.gpu.map_or(0, |gpu| gpu.count),

@@ -1,7 +1,7 @@
 //! Requests about the directories that this node exports as a file server.
 
 use super::{DataError, ReplySender, ServeError, blocking};
-use crate::file_server::{check, make_ready};
+use crate::file_server::{check, prepare_for_export};
 use crate::session::Shared;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ pub(super) async fn answer(
         // not be replaced by an empty directory.
         let is_served = shared.file_server.serves(&request.directory);
         let prepare = move || {
-            let action = if is_served { check } else { make_ready };
+            let action = if is_served { check } else { prepare_for_export };
             action(Path::new(&request.directory), &agent_dir).map_err(DataError::not_allowed)
         };
         blocking(prepare).await?;
     }
-    let served = shared.file_server.told.borrow().clone();
+    let served = shared.file_server.status_rx.borrow().clone();
     Ok(replies.send(Reply::Served(ServedList { served })).await?)
 }

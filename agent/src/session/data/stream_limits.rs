@@ -4,7 +4,7 @@
 //! and the last permits are reserved for users who have few.
 
 use crate::limits::{
-    DATA_CALLS_FEW, DATA_CALLS_KEPT, DATA_CALLS_MAX, DATA_CALLS_USER_MAX, DATA_REFUSALS_MAX,
+    DATA_CALLS_FEW, DATA_CALLS_MAX, DATA_CALLS_RESERVED, DATA_CALLS_USER_MAX, DATA_REFUSALS_MAX,
 };
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ impl Quota {
     pub(super) const REQUESTS: Quota = Quota {
         total: DATA_CALLS_MAX,
         per_user: DATA_CALLS_USER_MAX,
-        reserved: DATA_CALLS_KEPT,
+        reserved: DATA_CALLS_RESERVED,
         reserved_below: DATA_CALLS_FEW,
     };
     /// For `exec` and `forward`, which may last for days and must leave capacity for other
@@ -32,7 +32,7 @@ impl Quota {
     pub(super) const SESSIONS: Quota = Quota {
         total: DATA_CALLS_MAX / 2,
         per_user: DATA_CALLS_USER_MAX / 2,
-        reserved: DATA_CALLS_KEPT / 2,
+        reserved: DATA_CALLS_RESERVED / 2,
         reserved_below: DATA_CALLS_FEW / 2,
     };
     /// For requests over the limit, while their rejection is being sent. Further requests are

@@ -100,7 +100,7 @@ pub(crate) fn sample_delay(cluster: &Cluster) -> Duration {
 fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
     let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, spool, WatchFlags::MOVED_TO)?;
-    yard_agent_sys::watched(events)
+    yard_agent_sys::register_async(events)
 }
 
 /// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.

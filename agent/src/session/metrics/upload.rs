@@ -38,9 +38,10 @@ impl Uploader {
                 cluster.connections.to(&member.1)
             } else {
                 // The client returns to the cache only if the coordinator responds.
-                self.clients
-                    .remove(&member)
-                    .map_or_else(|| link::client_by(None, member.0, &member.1, &cluster.tls), Ok)
+                self.clients.remove(&member).map_or_else(
+                    || link::client_for_member(None, member.0, &member.1, &cluster.tls),
+                    Ok,
+                )
             };
             let Ok(mut client) = client else { continue };
             calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });

@@ -6,9 +6,9 @@
 
 use super::WorkResult;
 use super::export_worker::{ExportRound, ExportWorker, Item};
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use super::progress::Progress;
-use crate::limits::{LOG_EXPORT_ENDING_MAX, LOG_EXPORT_STILL_MS};
+use crate::limits::{LOG_EXPORT_FINISHED_MAX, LOG_EXPORT_STALL_MS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
@@ -75,7 +75,7 @@ impl LogExporter {
     }
 
     fn add_finished(&mut self, attempt: Attempt, export: LogExport) {
-        if self.finishing.len() < LOG_EXPORT_ENDING_MAX {
+        if self.finishing.len() < LOG_EXPORT_FINISHED_MAX {
             self.finishing.insert(attempt, export);
         } else {
             self.has_overflowed = true;
@@ -85,7 +85,8 @@ impl LogExporter {
     /// Whether to scan for the exports that were left out, now that there is capacity. Returns true
     /// once per overflow.
     pub(super) fn should_rescan(&mut self) -> bool {
-        let should_rescan = self.has_overflowed && self.finishing.len() < LOG_EXPORT_ENDING_MAX / 2;
+        let should_rescan =
+            self.has_overflowed && self.finishing.len() < LOG_EXPORT_FINISHED_MAX / 2;
         self.has_overflowed &= !should_rescan;
         should_rescan
     }
@@ -147,7 +148,7 @@ impl LogExporter {
     fn stalled_attempts(&self, items: &BTreeMap<Target, Vec<Item>>) -> Vec<(Attempt, String)> {
         let is_stalled = |state: &WorkerSlot| {
             state.worker.is_none()
-                && state.round_start.elapsed().as_millis() > LOG_EXPORT_STILL_MS.into()
+                && state.round_start.elapsed().as_millis() > LOG_EXPORT_STALL_MS.into()
         };
         let stalled = self.workers.iter().filter(|(_, state)| is_stalled(state));
         let waiting = stalled.flat_map(|(target, _)| {
@@ -185,7 +186,7 @@ impl LogExporter {
 
     /// Keeps the problems of attempts that have no warning yet, and marks those as warned.
     fn unwarned(&mut self, failed: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
-        if self.warned.len() > 2 * LOG_EXPORT_ENDING_MAX {
+        if self.warned.len() > 2 * LOG_EXPORT_FINISHED_MAX {
             self.warned.clear();
         }
         failed.into_iter().filter(|(attempt, _)| self.warned.insert(*attempt)).collect()
@@ -200,7 +201,7 @@ pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
         Some((attempt, attempt.export(paths)?))
     });
     // One extra entry signals the overflow.
-    noted.take(LOG_EXPORT_ENDING_MAX + 1).collect()
+    noted.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
 }
 
 /// Writes a warning about each failing export into the attempt's preparation log.

@@ -5,7 +5,7 @@
 //! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
 //! A round may hang as long as the directory does; no other task waits for it.
 
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use super::progress::{Progress, StreamId};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +17,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use yard_agent_base::logs::{AttemptLogs, BOUNDED, ExportOffset, Piece, Stream, bound_all};
+use yard_agent_base::logs::{
+    AttemptLogs, ExportOffset, Piece, SIZE_LIMIT_REASON, Stream, enforce_limits,
+};
 use yard_agent_base::paths::Paths;
-use yard_agent_shim::log_export::{Answer, LogExport, Target, ToWriter, read_frame, write_frame};
+use yard_agent_shim::log_export::{
+    FromWriter, LogExport, Target, ToWriter, read_frame, write_frame,
+};
 use yard_common::limits::{
     LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_EXPORT_PIECE_BYTES_MAX, LOG_READ_BYTES_MAX,
 };
@@ -203,13 +207,13 @@ impl ExportWorker {
         let (sent, data) = match read {
             Piece::Bytes(data) if data.is_empty() => return Ok(false),
             Piece::Bytes(data) => (None, data),
-            Piece::Gap { upto, why } => {
-                let marker = marker(upto - from, why);
+            Piece::Gap { upto, reason } => {
+                let marker = marker(upto - from, reason);
                 let target_at = offset + marker.len() as u64;
                 let sent = ExportOffset { stream_at: upto, target_at, marker: marker.clone() };
                 // Record the offset first, so that a restarted agent can account for the marker.
                 let noted = sent.clone();
-                blocking(move || noted.note(&local_path)).await?;
+                blocking(move || noted.save(&local_path)).await?;
                 (Some(sent), marker.into_bytes())
             }
         };
@@ -241,7 +245,7 @@ impl ExportWorker {
         local_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
         let open = ToWriter::Open { path: path.clone(), len_max };
-        let Answer::Size(len) = self.request(&open).await? else {
+        let FromWriter::Size(len) = self.request(&open).await? else {
             return Err(ExportError::Refused(Errno::EPROTO, path));
         };
         let needs_reopen = false;
@@ -264,7 +268,7 @@ impl ExportWorker {
         // Append, to preserve existing content of the file.
         let sent = ExportOffset { stream_at: 0, target_at: len, marker: String::new() };
         let noted = sent.clone();
-        blocking(move || noted.note(&local_path)).await?;
+        blocking(move || noted.save(&local_path)).await?;
         Ok(StreamPosition { path, sent, len, needs_reopen })
     }
 
@@ -288,13 +292,13 @@ impl ExportWorker {
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let work = move || {
             // The size limit spared unexported data until now.
-            bound_all(&logs, bytes_max);
-            LogExport::over(&directory)
+            enforce_limits(&logs, bytes_max);
+            LogExport::mark_finished(&directory)
         };
         Ok(blocking(work).await?)
     }
 
-    async fn request(&mut self, message: &ToWriter) -> Result<Answer, ExportError> {
+    async fn request(&mut self, message: &ToWriter) -> Result<FromWriter, ExportError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => {
@@ -305,10 +309,10 @@ impl ExportWorker {
         let answer = writer.request(message).await?;
         self.writer = Some(writer);
         match answer {
-            Answer::Failed(errno) => {
+            FromWriter::Failed(errno) => {
                 Err(ExportError::Refused(Errno::from_raw(errno), message.path().to_string()))
             }
-            answer @ (Answer::Size(_) | Answer::Done) => Ok(answer),
+            answer @ (FromWriter::Size(_) | FromWriter::Done) => Ok(answer),
         }
     }
 
@@ -352,7 +356,7 @@ impl WriterProcess {
         Ok(process)
     }
 
-    async fn request(&mut self, message: &ToWriter) -> io::Result<Answer> {
+    async fn request(&mut self, message: &ToWriter) -> io::Result<FromWriter> {
         let mut frame = Vec::new();
         write_frame(&mut frame, message)?;
         self.input.write_all(&frame).await?;
@@ -377,7 +381,9 @@ fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece
         let offset = from.saturating_add(data.len() as u64);
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             Piece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
-            Piece::Gap { upto, why } if data.is_empty() => return Ok(Piece::Gap { upto, why }),
+            Piece::Gap { upto, reason } if data.is_empty() => {
+                return Ok(Piece::Gap { upto, reason });
+            }
             Piece::Bytes(_) | Piece::Gap { .. } => break,
         }
     }
@@ -387,7 +393,7 @@ fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece
 /// The line that replaces missing bytes.
 fn marker(bytes: u64, why: &str) -> String {
     let why = match why {
-        BOUNDED => "the job wrote them faster than this directory accepted them",
+        SIZE_LIMIT_REASON => "the job wrote them faster than this directory accepted them",
         other => other,
     };
     match bytes {

@@ -1,6 +1,6 @@
 //! The queue of finished attempts whose log replicas the coordinators have lost.
 
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use crate::limits::{LOST_LOGS_MAX, LOST_LOGS_ROUND_MAX};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};

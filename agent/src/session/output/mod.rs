@@ -8,8 +8,8 @@
 mod evacuate;
 mod export;
 mod export_worker;
-mod limits;
 mod lost_logs;
+mod monitor;
 mod progress;
 mod replicate;
 
@@ -18,10 +18,10 @@ pub(crate) use lost_logs::LostLogs;
 
 use super::Shared;
 use crate::fatal::Fatal;
-use crate::limits::{LATE_TOLD_MAX, LOG_REPLICA_ENDING_MAX};
+use crate::limits::{LATE_TOLD_MAX, LOG_REPLICA_FINISHED_MAX};
 use export::LogExporter;
 use export_worker::ExportRound;
-use limits::{Attempt, LogScan, OutputMonitor};
+use monitor::{Attempt, LogScan, OutputMonitor};
 use progress::Progress;
 use replicate::LogReplicator;
 use std::collections::BTreeSet;
@@ -96,7 +96,7 @@ async fn maintain_logs(
                 let log_scan;
                 (monitor, log_scan) = scan(shared, monitor).await?;
                 running = log_scan.running;
-                let capacity = LOG_REPLICA_ENDING_MAX.saturating_sub(ended.len());
+                let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(ended.len());
                 ended.extend(log_scan.ended.into_iter().take(capacity));
                 let problems = exporter.start_rounds(log_scan.exported, work);
                 warn_users(shared, problems, work);
@@ -155,7 +155,7 @@ async fn scan(
     shared: &Shared,
     mut monitor: OutputMonitor,
 ) -> Result<(OutputMonitor, LogScan), Fatal> {
-    let (_, statuses) = shared.driver.shares().await.map_err(|_| Fatal::Driver)?;
+    let (_, statuses) = shared.driver.statuses().await.map_err(|_| Fatal::Driver)?;
     let released = shared.driver.released().await.map_err(|_| Fatal::Driver)?;
     let scan = move || {
         let scan = monitor.scan(&statuses, released, wall_ms());
@@ -212,7 +212,7 @@ fn publish_late_exports(shared: &Shared, exporter: &LogExporter) {
         node: shared.name.clone(),
     };
     let late: Vec<_> = exporter.late().iter().map(to_proto).take(LATE_TOLD_MAX).collect();
-    shared.late_output.send_if_modified(|old| {
+    shared.late_exports.send_if_modified(|old| {
         let has_changed = *old != late;
         *old = late;
         has_changed
@@ -220,7 +220,7 @@ fn publish_late_exports(shared: &Shared, exporter: &LogExporter) {
 }
 
 fn remove(retention: &Retention) {
-    for freed in [retention.by_age(SystemTime::now()), retention.by_share()] {
+    for freed in [retention.remove_expired(SystemTime::now()), retention.remove_for_space()] {
         match freed {
             Ok(freed) if freed.attempts > 0 => {
                 let attempts = freed.attempts;

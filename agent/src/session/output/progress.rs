@@ -1,7 +1,7 @@
 //! How far each stream has been exported. The exporter writes this, and the size limit reads it
 //! before it punches holes.
 
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_agent_base::logs::{Kind, Writer};

@@ -5,10 +5,10 @@
 //! only after the coordinator has accepted the data, and resent data is identical. A stream that
 //! grows faster than it is replicated loses its middle, never its end.
 
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use crate::cluster::link;
 use crate::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_ENDING_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_FINISHED_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES, LOG_REPLICA_TAIL_BYTES, LOG_REPLICAS,
 };
 use crate::session::Shared;
@@ -88,7 +88,7 @@ impl LogReplicator {
         ended: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
-        let capacity = LOG_REPLICA_ENDING_MAX.saturating_sub(self.finishing.len());
+        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.finishing.len());
         self.finishing.extend(
             ended.into_iter().take(capacity).map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );

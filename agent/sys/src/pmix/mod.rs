@@ -4,10 +4,10 @@
 //! user, and in the job's cgroup (`yard_agent_shim::pmix`). It invokes callbacks on its own thread.
 
 mod library;
-mod space;
+mod namespace;
 
 pub use library::{PmixError, is_known_pmix};
-pub use space::Space;
+pub use namespace::Namespace;
 
 use library::{
     Attributes, DONE, ERROR, EVERY_RANK, FLAG, Library, MAP, Module, NOT_SUPPORTED, NUMBER,
@@ -23,31 +23,31 @@ use std::sync::OnceLock;
 /// A notification or request from the ranks.
 pub enum Event {
     /// This rank has initialized MPI. A rank may do so repeatedly, in consecutive programs.
-    Came(u32),
+    Connected(u32),
     /// This rank has finalized MPI.
-    Left(u32),
+    Finalized(u32),
     /// This rank has aborted the job with this code.
     Aborted(u32, i32),
     /// All ranks of this node have entered a fence, with this data for the other nodes.
-    Fence(Vec<u8>, Answer),
+    Fence(Vec<u8>, Reply),
     /// A local rank requests the data that this rank of another node has published.
-    Asked(u32, Answer),
-    /// The result of [`Server::find`], with the request's id.
-    Found(u64, Option<Vec<u8>>),
+    DataRequested(u32, Reply),
+    /// The result of [`Server::request_data`], with the request's id.
+    DataReady(u64, Option<Vec<u8>>),
 }
 
 /// A handle for replying to a request that waits for data.
-pub struct Answer {
+pub struct Reply {
     callback: OnBytes,
     context: *mut c_void,
 }
 
 // SAFETY: the pointer is opaque to this code, and the library accepts replies from any thread.
-unsafe impl Send for Answer {}
+unsafe impl Send for Reply {}
 
-impl Answer {
+impl Reply {
     /// Sends the reply. `None` means that the data is permanently unavailable.
-    pub fn give(self, bytes: Option<Vec<u8>>) {
+    pub fn send(self, bytes: Option<Vec<u8>>) {
         extern "C" fn drop_bytes(bytes: *mut c_void) {
             // SAFETY: the pointer comes from `Box::into_raw` below, and is passed back only once.
             drop(unsafe { Box::from_raw(bytes.cast::<Vec<u8>>()) });
@@ -101,14 +101,14 @@ impl Server {
     /// process exits.
     pub fn start(
         path: &Path,
-        space: &Space,
+        space: &Namespace,
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Server, PmixError> {
         let library = library::load(path)?;
         let world_size = space.nodes.iter().map(|(_, ranks)| *ranks as usize).sum();
         HOST.get_or_init(|| Host { world_size, on_event: Box::new(on_event) });
         let directory = text(&space.server_directory());
-        let (host, _) = &space.nodes[space.here as usize];
+        let (host, _) = &space.nodes[space.node_index as usize];
         let settings = library.attributes(&[
             (c"pmix.srvr.tmpdir", Value::Text(&directory)),
             (c"pmix.sys.tmpdir", Value::Text(&directory)),
@@ -126,7 +126,7 @@ impl Server {
     }
 
     /// Registers the job's nodes and this node's ranks with the library.
-    fn register(&self, space: &Space) -> Result<(), PmixError> {
+    fn register(&self, space: &Namespace) -> Result<(), PmixError> {
         let Library { map_nodes, map_ranks, register, register_rank, .. } = self.library;
         let names: Vec<&str> = space.nodes.iter().map(|(name, _)| name.as_str()).collect();
         let names = text(&names.join(","));
@@ -204,9 +204,9 @@ impl Server {
         Ok(variables)
     }
 
-    /// Requests the data that a local rank has published. The result arrives as [`Event::Found`]
-    /// with `request_id`, once the rank has published it.
-    pub fn find(&self, rank: u32, request_id: u64) {
+    /// Requests the data that a local rank has published. The result arrives as
+    /// [`Event::DataReady`] with `request_id`, once the rank has published it.
+    pub fn request_data(&self, rank: u32, request_id: u64) {
         extern "C" fn on_found(
             status: Status,
             data: *const c_char,
@@ -215,18 +215,18 @@ impl Server {
         ) {
             // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
             let bytes = (status == SUCCESS).then(|| unsafe { bytes(data, len) });
-            emit(Event::Found(context as u64, bytes));
+            emit(Event::DataReady(context as u64, bytes));
         }
         let context = request_id as *mut c_void;
         // SAFETY: the context is an integer, and is never dereferenced.
         let status = unsafe { (self.library.find)(&self.rank(rank), on_found, context) };
         if status != SUCCESS {
-            emit(Event::Found(request_id, None));
+            emit(Event::DataReady(request_id, None));
         }
     }
 
     /// Deregisters the namespace, which removes shared memory that the ranks failed to clean up.
-    pub fn clean(&self) {
+    pub fn deregister(&self) {
         // SAFETY: without a callback, the library reads the name before the call returns.
         unsafe { (self.library.deregister)(self.space.as_ptr(), None, ptr::null_mut()) }
     }
@@ -267,7 +267,7 @@ impl Library {
 }
 
 /// Ranks of each node, as `0,1;2,3`.
-fn ranks_of_nodes(space: &Space) -> String {
+fn ranks_of_nodes(space: &Namespace) -> String {
     let mut first = 0;
     let format_ranks = |(_, ranks): &(String, u32)| {
         let ranks = (first..first + ranks).map(|rank| rank.to_string()).collect::<Vec<_>>();
@@ -336,7 +336,7 @@ extern "C" fn connected(
     _: OnDone,
     _: *mut c_void,
 ) -> Status {
-    emit(Event::Came(rank(process)));
+    emit(Event::Connected(rank(process)));
     DONE
 }
 
@@ -348,7 +348,7 @@ extern "C" fn finalized(
 ) -> Status {
     // A call without a callback means that the rank disconnected without finalizing.
     if done.is_some() {
-        emit(Event::Left(rank(process)));
+        emit(Event::Finalized(rank(process)));
     }
     finish(done, context)
 }
@@ -385,7 +385,7 @@ extern "C" fn fence(
     }
     // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
     let bytes = unsafe { bytes(data, len) };
-    emit(Event::Fence(bytes, Answer { callback, context }));
+    emit(Event::Fence(bytes, Reply { callback, context }));
     SUCCESS
 }
 
@@ -396,7 +396,7 @@ extern "C" fn modex(
     callback: OnBytes,
     context: *mut c_void,
 ) -> Status {
-    emit(Event::Asked(rank(process), Answer { callback, context }));
+    emit(Event::DataRequested(rank(process), Reply { callback, context }));
     SUCCESS
 }
 
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn ranks_are_listed_by_node() {
         let nodes = vec![("a".into(), 2), ("b".into(), 1), ("c".into(), 3)];
-        let space = Space { name: "x".into(), nodes, here: 1, directory: "/tmp".into() };
+        let space = Namespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
         assert_eq!(ranks_of_nodes(&space), "0,1;2;3,4,5");
         assert_eq!(space.ranks(), 2..3);
     }

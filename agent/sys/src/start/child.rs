@@ -4,7 +4,7 @@
 //! its suspended parent. The child changes only its own state and the `failure` field that the
 //! parent reads.
 
-use super::{KEPT_FD, Layout, ProcessLimit, SessionKind, StartStep};
+use super::{EXTRA_FD, Layout, ProcessLimit, SessionKind, StartStep};
 use crate::boot_ms;
 use crate::cpu_share::choose;
 use nix::libc;
@@ -276,7 +276,7 @@ unsafe fn reset_signals(ignored: &[libc::c_int]) {
     }
 }
 
-/// Makes a descriptor available to the program as `KEPT_FD`. Returns whether that succeeded.
+/// Makes a descriptor available to the program as `EXTRA_FD`. Returns whether that succeeded.
 ///
 /// # Safety
 /// Must be called only in the child.
@@ -286,8 +286,8 @@ unsafe fn inherit_descriptor(file: Option<RawFd>) -> bool {
     unsafe {
         match file {
             // `dup2` onto the same number would not clear close-on-exec.
-            Some(KEPT_FD) => libc::fcntl(KEPT_FD, libc::F_SETFD, 0) == 0,
-            Some(file) => libc::dup2(file, KEPT_FD) == KEPT_FD,
+            Some(EXTRA_FD) => libc::fcntl(EXTRA_FD, libc::F_SETFD, 0) == 0,
+            Some(file) => libc::dup2(file, EXTRA_FD) == EXTRA_FD,
             None => true,
         }
     }

@@ -52,7 +52,7 @@ pub enum SessionKind {
 /// The descriptor number at which a program inherits one extra file. It avoids the usual ones:
 /// scripts use up to 9, shells count up from 10 and down from 63, and `flock` examples use 99 and
 /// 200.
-pub const KEPT_FD: RawFd = 43;
+pub const EXTRA_FD: RawFd = 43;
 
 /// A process to start.
 #[derive(Debug)]
@@ -60,26 +60,26 @@ pub struct Program<'a> {
     /// Paths to try, in order.
     pub paths: &'a [CString],
     /// The arguments, starting with the program's name.
-    pub words: &'a [CString],
+    pub arguments: &'a [CString],
     /// The environment, as `NAME=value` entries.
     pub variables: &'a [CString],
     /// Working directory.
     pub directory: &'a CStr,
     /// Standard input, output and error.
     pub stdio: [BorrowedFd<'a>; 3],
-    /// An extra descriptor that the program inherits as [`KEPT_FD`].
-    pub keeps: Option<BorrowedFd<'a>>,
+    /// An extra descriptor that the program inherits as [`EXTRA_FD`].
+    pub extra_fd: Option<BorrowedFd<'a>>,
     /// The share of CPUs to bind to; `None` means all allowed CPUs.
     pub cpus: Option<&'a CpuShare>,
     /// The process group, session and terminal.
     pub session_kind: SessionKind,
     /// The cgroup to start in.
-    pub cgroup: Option<&'a Entrance>,
+    pub cgroup: Option<&'a CgroupHandle>,
     /// The mount namespace to enter, before switching users; `None` keeps the parent's.
-    pub mounts: Option<BorrowedFd<'a>>,
+    pub mount_namespace: Option<BorrowedFd<'a>>,
     /// The user namespace to enter, in which only the job's user is mapped; `None` keeps the
     /// parent's.
-    pub users: Option<BorrowedFd<'a>>,
+    pub user_namespace: Option<BorrowedFd<'a>>,
     /// Resource limits.
     pub limits: &'a [ProcessLimit],
     /// Mode bits that new files do not get.
@@ -164,11 +164,11 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     };
     let mut layout = Layout {
         paths: c_array(program.paths),
-        words: c_array(program.words),
+        words: c_array(program.arguments),
         variables: c_array(program.variables),
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
-        keeps: program.keeps.map(|fd| fd.as_raw_fd()),
+        keeps: program.extra_fd.map(|fd| fd.as_raw_fd()),
         cpus: program.cpus.map(|share| (share.part, share.parts)),
         cpu_groups: program
             .cpus
@@ -178,8 +178,8 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
             .collect(),
         session_kind: program.session_kind,
         procs: None,
-        mounts: program.mounts.map(|fd| fd.as_raw_fd()),
-        users: program.users.map(|fd| fd.as_raw_fd()),
+        mounts: program.mount_namespace.map(|fd| fd.as_raw_fd()),
+        users: program.user_namespace.map(|fd| fd.as_raw_fd()),
         limits: program.limits.to_vec(),
         umask: program.umask as libc::mode_t,
         identity: program
@@ -243,7 +243,7 @@ fn ignored() -> &'static [libc::c_int] {
 
 /// The descriptors through which a new process enters a v2 cgroup.
 #[derive(Debug)]
-pub struct Entrance {
+pub struct CgroupHandle {
     /// The cgroup's directory, for `CLONE_INTO_CGROUP`; `None` disables that method.
     pub directory: Option<OwnedFd>,
     /// The `cgroup.procs` file, to which the process writes `0` as the fallback.

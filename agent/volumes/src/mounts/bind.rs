@@ -18,7 +18,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
-use yard_agent_sys::{Disguise, JobMounts};
+use yard_agent_sys::{FsIdentityGuard, JobMounts};
 
 /// The flags that open a directory, and never follow a symlink.
 pub(super) const DIRECTORY: OFlag =
@@ -38,7 +38,7 @@ pub struct Binds {
     pub scratch: String,
     /// The mounts, each parent before those nested in it.
     #[n(3)]
-    pub all: Vec<Bind>,
+    pub mounts: Vec<Bind>,
 }
 
 /// One directory that is mounted into a job's namespace.
@@ -83,12 +83,12 @@ pub struct Failure {
     pub why: String,
     /// Whether the job or its volume is to blame, rather than the node or a server. If so, no other
     /// node would succeed.
-    pub is_of_job: bool,
+    pub is_job_fault: bool,
 }
 
 impl From<String> for Failure {
     fn from(why: String) -> Failure {
-        Failure { why, is_of_job: false }
+        Failure { why, is_job_fault: false }
     }
 }
 
@@ -98,7 +98,7 @@ impl Failure {
         let job_errors = [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
         Failure {
             why: format!("{description}: {}", errno.desc()),
-            is_of_job: job_errors.contains(&errno),
+            is_job_fault: job_errors.contains(&errno),
         }
     }
 }
@@ -110,9 +110,9 @@ pub fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(0o022));
     match read_binds().map_err(Failure::from).and_then(|binds| binds.mount_in_job_namespace()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { why, is_of_job }) => {
+        Err(Failure { why, is_job_fault }) => {
             eprintln!("{why}");
-            if is_of_job { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
+            if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }
@@ -134,9 +134,9 @@ impl Binds {
     fn mount_all(&self) -> Result<(), Failure> {
         // Open this before any mount: one that the user controls may later cover its path.
         let scratch = open_trusted_dir(&self.scratch)?;
-        self.all.iter().enumerate().try_for_each(|(index, bind)| {
+        self.mounts.iter().enumerate().try_for_each(|(index, bind)| {
             let covers = |earlier: &Bind| Path::new(&bind.target).starts_with(&earlier.target);
-            let is_nested = self.all[..index].iter().any(covers);
+            let is_nested = self.mounts[..index].iter().any(covers);
             let with_target = |failure: Failure| {
                 let why = format!("mounts: {}: {}", bind.target, failure.why);
                 Failure { why, ..failure }
@@ -183,7 +183,7 @@ impl Binds {
                 }
             }
             Source::Local(path) => {
-                let _disguise = Disguise::of(self.owner);
+                let _disguise = FsIdentityGuard::switch_to(self.owner);
                 let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
                 open(&**path, flags, Mode::empty())
                     .map_err(|errno| Failure::open(&format!("{path} on this node"), errno))?
@@ -220,7 +220,7 @@ impl Binds {
     /// Fails if the user cannot enter a volume that the job asks for. A directory that can be
     /// entered but not listed is usable, as is common for the parent of home directories.
     fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), Failure> {
-        let _disguise = Disguise::of(self.owner);
+        let _disguise = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {
             let opened = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
             matches!(opened, Err(Errno::EACCES))
@@ -233,7 +233,7 @@ impl Binds {
                  give that account access to the directory"
             );
             if bind.is_required {
-                return Err(Failure { why, is_of_job: true });
+                return Err(Failure { why, is_job_fault: true });
             }
             eprintln!("mounts: {target}: note: {why}");
         } else if is_denied(OFlag::O_RDONLY) {
@@ -244,7 +244,7 @@ impl Binds {
 
     /// Opens a subdirectory of a volume as the job's user, without leaving the volume.
     fn open_subdirectory(&self, source: &OwnedFd, sub: &str) -> Result<OwnedFd, Failure> {
-        let _disguise = Disguise::of(self.owner);
+        let _disguise = FsIdentityGuard::switch_to(self.owner);
         let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         openat2(source, sub, OpenHow::new().flags(flags).resolve(resolve))
@@ -302,9 +302,10 @@ mod tests {
         };
         let all = mounts.iter().map(bind).collect();
         let scratch = "/mnt".into();
-        let result = Binds { owner: (USER, USER), groups: Vec::new(), scratch, all }.mount_all();
+        let result =
+            Binds { owner: (USER, USER), groups: Vec::new(), scratch, mounts: all }.mount_all();
         result.map_err(|failure| {
-            assert!(failure.is_of_job, "{}", failure.why);
+            assert!(failure.is_job_fault, "{}", failure.why);
             failure.why
         })
     }

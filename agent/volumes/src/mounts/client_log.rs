@@ -66,7 +66,7 @@ pub fn client_errors(directory: &str, user: &str) -> Vec<ClientError> {
 
 /// rclone's messages about files that the server keeps refusing, the latest last.
 #[must_use]
-pub fn refusals(directory: &str) -> Vec<String> {
+pub fn failed_uploads(directory: &str) -> Vec<String> {
     let text = read_from(Path::new(directory), 0);
     text.lines().filter(|line| line.contains(UPLOAD_FAILED)).map(quote).collect()
 }

@@ -32,13 +32,13 @@ mod uploads;
 mod volume;
 
 pub use bind::{Bind, Binds, Failure, Source, main as bind_main};
-pub use client_log::{ClientError, client_errors, refusals};
+pub use client_log::{ClientError, client_errors, failed_uploads};
 pub use kind::{KINDS, kind_of};
 pub use rotation::{Rotation, rotate};
 pub use running::limitation;
 pub use uploads::{Uploads, pending_files};
 pub use volume::{
-    Capacity, MountRequest, Order, SPEC_FILE, Task, UNRESPONSIVE, main as volume_main,
+    Capacity, HelperRequest, MountRequest, Operation, SPEC_FILE, UNRESPONSIVE, main as volume_main,
 };
 
 use std::path::Path;
@@ -84,7 +84,7 @@ const SELF_KILL_MARGIN: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The mount client's error, and how to fix it.
-pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>> {
+pub async fn mount(program: &Path, order: &HelperRequest) -> Option<Result<(), Failure>> {
     run_helper(program, order, MOUNT_TIMEOUT).await.map(|outcome| outcome.map(drop))
 }
 
@@ -93,10 +93,10 @@ pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>>
 /// # Errors
 /// Why some writes may be missing on the server.
 pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
-    let order = |task| Order { directory: directory.into(), user: String::new(), task };
+    let order = |task| HelperRequest { directory: directory.into(), user: String::new(), task };
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let why = match run_helper(program, &order(Task::Probe), PROBE_TIMEOUT).await {
+        let why = match run_helper(program, &order(Operation::Probe), PROBE_TIMEOUT).await {
             Some(Ok(_)) => break,
             Some(Err(failure)) => format!("the volume {}", failure.why),
             None => "the volume's server does not respond".to_string(),
@@ -106,7 +106,7 @@ pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
         }
         sleep(RECOVERY_POLL_INTERVAL).await;
     }
-    let flushed = run_helper(program, &order(Task::Flush), FLUSH_TIMEOUT).await;
+    let flushed = run_helper(program, &order(Operation::Flush), FLUSH_TIMEOUT).await;
     let flushed = flushed.unwrap_or_else(|| {
         Err("timed out flushing writes to the volume's server".to_string().into())
     });
@@ -115,11 +115,11 @@ pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
 
 /// Releases a volume, and unmounts it if it has no other user. If `is_unresponsive`, the unmount is
 /// forced immediately.
-pub async fn let_go(program: &Path, directory: &str, user: &str, is_unresponsive: bool) {
-    let order = |is_forced| Order {
+pub async fn release(program: &Path, directory: &str, user: &str, is_unresponsive: bool) {
+    let order = |is_forced| HelperRequest {
         directory: directory.into(),
         user: user.into(),
-        task: Task::LetGo { is_forced },
+        task: Operation::Release { is_forced },
     };
     let graceful = if is_unresponsive {
         None
@@ -161,7 +161,7 @@ fn uses(paths: &Paths) -> Vec<(String, String)> {
 pub async fn sweep(paths: &Paths, program: &Path) {
     for (volume, user) in uses(paths) {
         if from_tag(&user).is_none_or(|id| !paths.shim(id).exists()) {
-            let_go(program, &volume, &user, false).await;
+            release(program, &volume, &user, false).await;
         }
     }
     let paths = paths.clone();
@@ -170,9 +170,9 @@ pub async fn sweep(paths: &Paths, program: &Path) {
 }
 
 /// Force-unmounts all volumes of an agent whose processes have all exited.
-pub fn end_all(paths: &Paths) {
+pub fn unmount_all(paths: &Paths) {
     for (directory, user) in uses(paths) {
-        let order = Order { directory, user, task: Task::LetGo { is_forced: true } };
+        let order = HelperRequest { directory, user, task: Operation::Release { is_forced: true } };
         if let Err(Failure { why, .. }) = order.execute() {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -188,7 +188,7 @@ pub fn end_all(paths: &Paths) {
 pub type TaskOutcome = Option<Result<Option<Capacity>, Failure>>;
 
 /// Executes an order in a helper process, which is killed after `time_limit`.
-async fn run_helper(program: &Path, order: &Order, time_limit: Duration) -> TaskOutcome {
+async fn run_helper(program: &Path, order: &HelperRequest, time_limit: Duration) -> TaskOutcome {
     run_helper_with(program, order, time_limit, false).await
 }
 
@@ -196,7 +196,7 @@ async fn run_helper(program: &Path, order: &Order, time_limit: Duration) -> Task
 /// also waits for the killed helper to exit: it may ignore the signal while its server hangs.
 pub async fn run_helper_with(
     program: &Path,
-    order: &Order,
+    order: &HelperRequest,
     time_limit: Duration,
     awaits_exit: bool,
 ) -> TaskOutcome {
@@ -227,7 +227,7 @@ pub async fn run_helper_with(
             let why = String::from_utf8_lossy(&output.stderr).trim().to_string();
             Some(Err(Failure {
                 why,
-                is_of_job: output.status.code() == Some(EXIT_JOB_ERROR.into()),
+                is_job_fault: output.status.code() == Some(EXIT_JOB_ERROR.into()),
             }))
         }
         Ok(Err(error)) => Some(Err(error.to_string().into())),
@@ -246,11 +246,11 @@ pub async fn run_helper_with(
 mod tests;
 
 /// The cgroup of mount clients, which outlive the agent's systemd unit.
-pub const GROUP: &str = "volumes";
+pub const CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
 /// mount. `exclusive_to` holds the account and the assignment, if the mount is limited to one.
-pub fn key(
+pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,
     exclusive_to: (Option<(u32, u32)>, Option<String>),

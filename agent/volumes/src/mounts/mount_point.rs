@@ -10,7 +10,7 @@ use nix::fcntl::openat;
 use nix::sys::stat::{Mode, fstat, mkdirat};
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path};
-use yard_agent_sys::Disguise;
+use yard_agent_sys::FsIdentityGuard;
 
 /// The directories in which missing mount points are created.
 const MOUNT_ROOTS: [&str; 2] = ["/mnt", "/data"];
@@ -38,7 +38,7 @@ impl MountPoint {
         let name = parts.pop().ok_or_else(|| invalid("the mount path must name a directory"))?;
         let enter = |parent: &OwnedFd, part: &str, depth: usize| {
             let open = || {
-                let _disguise = Disguise::of(owner);
+                let _disguise = FsIdentityGuard::switch_to(owner);
                 openat(parent, part, DIRECTORY, Mode::empty())
             };
             if may_create && matches!(open(), Err(Errno::ENOENT)) {
@@ -86,7 +86,7 @@ fn only_root_writes(directory: &OwnedFd) -> bool {
 
 /// Creates a directory as `owner`, or as root.
 fn create(parent: &OwnedFd, name: &str, owner: Option<(u32, u32)>) -> Result<(), Failure> {
-    let _disguise = owner.and_then(Disguise::of);
+    let _disguise = owner.and_then(FsIdentityGuard::switch_to);
     match mkdirat(parent, name, Mode::from_bits_truncate(0o755)) {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),
         Err(errno @ (Errno::EACCES | Errno::EPERM | Errno::EROFS)) if owner.is_some() => {
@@ -118,5 +118,5 @@ fn explain(part: &str, errno: Errno) -> Failure {
 }
 
 fn invalid(why: &str) -> Failure {
-    Failure { why: why.into(), is_of_job: true }
+    Failure { why: why.into(), is_job_fault: true }
 }

@@ -2,7 +2,7 @@
 
 use super::kind::reload_of;
 use super::running::Running;
-use super::{Order, Task, run_helper};
+use super::{HelperRequest, Operation, run_helper};
 use std::path::Path;
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ pub async fn rotate(program: &Path, directory: &str, secret: Option<&[u8]>) -> R
     let Some(reload) = reload_of(&running, secret) else {
         return Rotation::Kept(format!("{} cannot reload it", running.client));
     };
-    let task = Task::Reload(secret.into());
-    let order = Order { directory: directory.into(), user: String::new(), task };
+    let task = Operation::Reload(secret.into());
+    let order = HelperRequest { directory: directory.into(), user: String::new(), task };
     match run_helper(program, &order, RELOAD_TIMEOUT).await {
         Some(Ok(_)) => Rotation::Switched(reload.effect),
         Some(Err(failure)) => Rotation::Kept(format!("cannot use the new value: {}", failure.why)),

@@ -1,6 +1,6 @@
 //! Mounts volumes from servers that the tests start. These tests need root.
 
-use super::{MountRequest, Order, Task, force, table};
+use super::{HelperRequest, MountRequest, Operation, force, table};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -84,9 +84,9 @@ impl Node {
         self.directory.path().join("volumes")
     }
 
-    fn execute(&self, volume: &str, user: &str, task: Task) -> Result<(), String> {
+    fn execute(&self, volume: &str, user: &str, task: Operation) -> Result<(), String> {
         let directory = self.base().join(volume).to_string_lossy().into_owned();
-        let result = Order { directory, user: user.into(), task }.execute();
+        let result = HelperRequest { directory, user: user.into(), task }.execute();
         result.map(drop).map_err(|failure| failure.why)
     }
 
@@ -95,7 +95,7 @@ impl Node {
     }
 }
 
-fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
+fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
     let options = [("host_key", host_key), ("port", &sshd.port.to_string())]
         .map(|(name, value)| (name.into(), value.into()))
         .into();
@@ -115,15 +115,15 @@ fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
         spec,
         owner: (65_534, 65_534),
         credentials,
-        groups: Vec::new(),
+        cgroups: Vec::new(),
         cache: String::new(),
         program: None,
         proxy: None,
     };
-    Task::Mount(Box::new(request))
+    Operation::Mount(Box::new(request))
 }
 
-const RELEASE: Task = Task::LetGo { is_forced: false };
+const RELEASE: Operation = Operation::Release { is_forced: false };
 
 #[test]
 fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
@@ -139,8 +139,8 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
         mount("a", user, share.path(), &key).unwrap();
     }
     fs::write(node.mount_point("a").join("made"), "x").unwrap();
-    node.execute("a", "", Task::Probe).unwrap();
-    node.execute("a", "", Task::Flush).unwrap();
+    node.execute("a", "", Operation::Probe).unwrap();
+    node.execute("a", "", Operation::Flush).unwrap();
     assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), 65_534);
     let entry = table::find(&node.mount_point("a")).unwrap().unwrap();
@@ -215,7 +215,7 @@ fn a_hung_share_can_be_force_unmounted_as_root() {
     // List a file, not the directory: the empty mount point briefly exists after the unmount.
     let file = node.mount_point("a").join("file");
     let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
-    node.execute("a", "57-0", Task::LetGo { is_forced: true }).unwrap();
+    node.execute("a", "57-0", Operation::Release { is_forced: true }).unwrap();
     assert!(!blocked_reader.wait().unwrap().success());
     assert!(!node.base().exists());
 }

@@ -31,7 +31,7 @@ impl Uploads {
         let bytes = fs::read(shim_dir.join(BINDS)).unwrap_or_default();
         let Ok(binds) = minicbor::decode::<Binds>(&bytes) else { return Uploads::default() };
         let mut dirty = Vec::new();
-        for bind in binds.all.iter().filter(|bind| !bind.read_only) {
+        for bind in binds.mounts.iter().filter(|bind| !bind.read_only) {
             let Source::Volume(directory) = &bind.source else { continue };
             let target = Path::new(&binds.scratch).join(&bind.target);
             let states = kind::upload_states(Path::new(directory));

@@ -40,7 +40,7 @@ const FORCED_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the helper.
 #[derive(Clone, Encode, Decode)]
-pub struct Order {
+pub struct HelperRequest {
     /// The directory of the volume.
     #[n(0)]
     pub directory: String,
@@ -49,18 +49,18 @@ pub struct Order {
     pub user: String,
     /// What to do with the volume.
     #[n(2)]
-    pub task: Task,
+    pub task: Operation,
 }
 
 /// An operation on a volume.
 #[derive(Clone, Encode, Decode)]
-pub enum Task {
+pub enum Operation {
     /// Records a use, and mounts the volume if it is not mounted yet.
     #[n(0)]
     Mount(#[n(0)] Box<MountRequest>),
     /// Removes a use, and unmounts the volume if that was the last.
     #[n(1)]
-    LetGo {
+    Release {
         /// Unmounts without contacting the server, which does not respond.
         #[n(0)]
         is_forced: bool,
@@ -108,7 +108,7 @@ pub struct MountRequest {
     /// The cgroups for the client. They are outside the agent's systemd unit, which clients
     /// outlive.
     #[n(3)]
-    pub groups: Vec<String>,
+    pub cgroups: Vec<String>,
     /// The path prefix of the client's write-back cache, on the agent's disk.
     #[n(4)]
     #[cbor(default)]
@@ -131,15 +131,15 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let mut bytes = Vec::new();
     let read = io::stdin().read_to_end(&mut bytes).map_err(|error| error.to_string());
     let order = read.and_then(|_| minicbor::decode(&bytes).map_err(|error| error.to_string()));
-    match order.map_err(Failure::from).and_then(|order: Order| order.execute()) {
+    match order.map_err(Failure::from).and_then(|order: HelperRequest| order.execute()) {
         Ok(Some(Capacity { bytes, free })) => {
             println!("{bytes} {free}");
             ExitCode::SUCCESS
         }
         Ok(None) => ExitCode::SUCCESS,
-        Err(Failure { why, is_of_job }) => {
+        Err(Failure { why, is_job_fault }) => {
             eprintln!("{why}");
-            if is_of_job { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
+            if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }
@@ -155,11 +155,11 @@ fn kill_self_after(delay: Duration) {
     let _ = std::thread::Builder::new().name("yard-end".into()).spawn(kill_group);
 }
 
-impl Order {
+impl HelperRequest {
     pub(super) fn execute(&self) -> Result<Option<Capacity>, Failure> {
         let volume = Volume { directory: Path::new(&self.directory) };
         match &self.task {
-            Task::Mount(request) => {
+            Operation::Mount(request) => {
                 let mounted = volume.mount(&self.user, request);
                 if mounted.is_err() {
                     // Clean up the partial mount, unless the volume has other users.
@@ -167,16 +167,16 @@ impl Order {
                 }
                 mounted.map(|()| None)
             }
-            Task::LetGo { is_forced } => {
+            Operation::Release { is_forced } => {
                 volume.release(&self.user, *is_forced)?;
                 Ok(None)
             }
-            Task::Probe => Ok(volume.probe()?),
-            Task::Flush => {
+            Operation::Probe => Ok(volume.probe()?),
+            Operation::Flush => {
                 volume.flush()?;
                 Ok(None)
             }
-            Task::Reload(secret) => volume.reload(secret).map(|()| None),
+            Operation::Reload(secret) => volume.reload(secret).map(|()| None),
         }
     }
 }
@@ -225,7 +225,7 @@ impl<'a> Volume<'a> {
     }
 
     fn mount(self, user: &str, request: &MountRequest) -> Result<(), Failure> {
-        request.groups.iter().for_each(|group| drop(cgroup::enter(Path::new(group))));
+        request.cgroups.iter().for_each(|group| drop(cgroup::enter(Path::new(group))));
         let is_new_user = !self.file(&format!("uses/{user}")).exists();
         {
             let _base_lock = self.lock_base()?;

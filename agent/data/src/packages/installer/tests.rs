@@ -4,17 +4,17 @@ use yard_common::spec::python::PythonOptions;
 /// Owns the values that an [`Installer`] borrows.
 struct Setup {
     tool: Tool,
-    wanted: Wanted,
-    order: Order,
+    wanted: PackageRequest,
+    order: EnvironmentRequest,
 }
 
 impl Setup {
     fn new(is_uv: bool, form: Form) -> Setup {
         let python = Python { path: "/usr/bin/python3".into(), version: "3.12".into() };
-        let order = Order {
+        let order = EnvironmentRequest {
             cache: "/cache".into(),
             code: "/code".into(),
-            tree: [0; 32],
+            code_hash: [0; 32],
             file: "r.txt".into(),
             settings: Default::default(),
             node: "n1".into(),
@@ -22,11 +22,11 @@ impl Setup {
         };
         Setup {
             tool: if is_uv { Tool::Uv("uv".into(), python) } else { Tool::Pip(python) },
-            wanted: Wanted {
+            wanted: PackageRequest {
                 form,
                 code: "/code".into(),
                 file: "r.txt".into(),
-                ..Wanted::default()
+                ..PackageRequest::default()
             },
             order,
         }

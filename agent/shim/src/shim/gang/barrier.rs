@@ -70,20 +70,20 @@ impl Shim {
             // A stopped assignment no longer waits at the barrier.
             self.barrier = None;
         }
-        for event in self.gang.iter_mut().flat_map(Gang::take).collect::<Vec<_>>() {
+        for event in self.gang.iter_mut().flat_map(Gang::take_events).collect::<Vec<_>>() {
             match event {
                 GangEvent::Shared { round: 0, parts } => self.leave_barrier(&parts)?,
                 GangEvent::Shared { parts, .. } => self.on_exchange_complete(&parts),
-                GangEvent::Asked { node, number, body } if number >= PMIX_REQUEST_BIT => {
+                GangEvent::Request { node, number, body } if number >= PMIX_REQUEST_BIT => {
                     self.on_pmix_request(node, number, &body);
                 }
-                GangEvent::Answered { number, body } if number >= PMIX_REQUEST_BIT => {
+                GangEvent::Reply { number, body } if number >= PMIX_REQUEST_BIT => {
                     self.on_pmix_reply(number, body.ok());
                 }
-                GangEvent::Asked { node, number, body } => {
+                GangEvent::Request { node, number, body } => {
                     self.on_remote_exec_request(node, number, &body);
                 }
-                GangEvent::Answered { number, body } => self.on_remote_exec_reply(number, body),
+                GangEvent::Reply { number, body } => self.on_remote_exec_reply(number, body),
                 GangEvent::TooLong(bytes) => self.on_exchange_too_large(bytes),
             }
         }

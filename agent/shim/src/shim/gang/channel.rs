@@ -23,7 +23,7 @@ pub enum Message {
     /// The only message, from this node's agent: why the parent's agent is unreachable. `None` if
     /// it is reachable, but its shim has not started yet.
     #[n(1)]
-    Unreached(#[n(0)] Option<String>),
+    ParentUnreachable(#[n(0)] Option<String>),
     /// A shim's first message: the number of bytes that it has received on the channel so far.
     #[n(2)]
     Resume(#[n(0)] u64),
@@ -146,7 +146,9 @@ impl Channel {
                     self.input.extend_from_slice(new);
                 }
             }
-            Message::Neighbour(_) | Message::Unreached(_) => return Err(ChannelError::Misplaced),
+            Message::Neighbour(_) | Message::ParentUnreachable(_) => {
+                return Err(ChannelError::Misplaced);
+            }
         }
         self.take_frames(frame_bytes_max)
     }

@@ -50,7 +50,7 @@ pub enum GangEvent {
         parts: Vec<Vec<u8>>,
     },
     /// A request from a node, which waits for [`Gang::answer`] with the same number.
-    Asked {
+    Request {
         /// The node that asks.
         node: u32,
         /// Identifies the request.
@@ -59,7 +59,7 @@ pub enum GangEvent {
         body: Vec<u8>,
     },
     /// The reply to the [`Gang::ask`] with this number.
-    Answered {
+    Reply {
         /// Identifies the request.
         number: u64,
         /// The reply, or why there is none.
@@ -128,7 +128,7 @@ impl Gang {
     }
 
     /// Takes the events since the last call.
-    pub fn take(&mut self) -> Vec<GangEvent> {
+    pub fn take_events(&mut self) -> Vec<GangEvent> {
         self.protocol.take()
     }
 
@@ -149,7 +149,8 @@ impl Gang {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
         for wire in self.wires.values().chain(&self.unidentified) {
-            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            let writable =
+                if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
@@ -195,7 +196,7 @@ impl Gang {
         let due = self.parent_to_dial().filter(|_| now_ms >= self.dial_at_ms);
         let Some((local, parent)) = due else { return };
         let dialled = local.dial(parent).and_then(|stream| {
-            let mut wire = Wire::bounded(stream, MESSAGE_BYTES_MAX)?;
+            let mut wire = Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
             wire.send(&Message::Neighbour(self.own_rank)).map_err(std::io::Error::other)?;
             Ok(wire)
         });
@@ -218,7 +219,7 @@ impl Gang {
             if self.unidentified.len() >= UNIDENTIFIED_MAX {
                 self.unidentified.remove(0);
             }
-            self.unidentified.extend(Wire::bounded(stream, MESSAGE_BYTES_MAX));
+            self.unidentified.extend(Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX));
         }
     }
 
@@ -233,7 +234,7 @@ impl Gang {
                     self.connect(node, wire);
                     self.handle_neighbour_messages(node, messages.collect());
                 }
-                Some(Message::Unreached(reason)) => {
+                Some(Message::ParentUnreachable(reason)) => {
                     let since_ms =
                         self.unreachable.take().map_or(sys::boot_ms(), |previous| previous.0);
                     self.unreachable = reason.map(|reason| (since_ms, reason));
@@ -277,7 +278,7 @@ impl Gang {
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
         self.wires.retain(|node, wire| {
-            while !wire.is_waiting() {
+            while !wire.has_pending_output() {
                 let Some(message) = protocol.outgoing(*node) else { break };
                 if wire.send(&message).is_err() {
                     return false;
@@ -313,7 +314,7 @@ mod tests {
             assert!(Instant::now() < deadline, "only {events:?}");
             for (shim, event) in gang.iter_mut().zip(&mut events) {
                 shim.poll_peers();
-                *event = event.take().or_else(|| shim.take().pop());
+                *event = event.take().or_else(|| shim.take_events().pop());
             }
         }
         events.into_iter().flatten().collect()
@@ -340,7 +341,7 @@ mod tests {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut gang = Gang::new((1, 2), None, None);
         let mut agent = Wire::new(theirs).unwrap();
-        agent.send(&Message::Unreached(Some("connection refused".into()))).unwrap();
+        agent.send(&Message::ParentUnreachable(Some("connection refused".into()))).unwrap();
         gang.unidentified.push(Wire::new(ours).unwrap());
         gang.poll_peers();
         assert_eq!(gang.unreachable_for(0), Some("connection refused"));

@@ -143,11 +143,11 @@ mod tests {
                             node.with_tree(|tree| tree.share(round + 1, part));
                         }
                     }
-                    GangEvent::Asked { node: asker, number, body } => {
+                    GangEvent::Request { node: asker, number, body } => {
                         let body = [body, index.to_string().into_bytes()].concat();
                         node.with_tree(|tree| tree.answer(asker, number, body));
                     }
-                    GangEvent::Answered { .. } => self.answers[index].push(event),
+                    GangEvent::Reply { .. } => self.answers[index].push(event),
                     GangEvent::TooLong(bytes) => panic!("{bytes} bytes"),
                 }
                 events.extend(node.take());
@@ -215,7 +215,7 @@ mod tests {
                     assert!(parts.iter().cloned().eq((0..len).map(|node| part(node, round))));
                 }
                 let body = Ok(format!("who: {}", target_of(index)).into_bytes());
-                assert_eq!(gang.answers[index], [GangEvent::Answered { number: 9, body }]);
+                assert_eq!(gang.answers[index], [GangEvent::Reply { number: 9, body }]);
             }
         }
     }

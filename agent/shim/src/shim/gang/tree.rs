@@ -123,7 +123,7 @@ impl Tree {
     pub(super) fn ask(&mut self, to: u32, number: u64, body: Vec<u8>) {
         if to >= self.len {
             let body = Err(format!("there is no node {to} in a gang of {}", self.len));
-            self.events.push(GangEvent::Answered { number, body });
+            self.events.push(GangEvent::Reply { number, body });
             return;
         }
         self.route(Frame::Ask(Envelope { from: self.own_rank, to, number, body }));
@@ -204,10 +204,10 @@ impl Tree {
         }
         self.events.push(match frame {
             Frame::Ask(Envelope { from, number, body, .. }) => {
-                GangEvent::Asked { node: from, number, body }
+                GangEvent::Request { node: from, number, body }
             }
             Frame::Answer(Envelope { number, body, .. }) => {
-                GangEvent::Answered { number, body: Ok(body) }
+                GangEvent::Reply { number, body: Ok(body) }
             }
             Frame::Up(..) | Frame::Down(..) => return,
         });
@@ -261,6 +261,6 @@ mod tests {
         let mut tree = Tree::new(0, 2);
         tree.ask(2, 7, Vec::new());
         let body = Err("there is no node 2 in a gang of 2".to_string());
-        assert_eq!(tree.take_events(), [GangEvent::Answered { number: 7, body }]);
+        assert_eq!(tree.take_events(), [GangEvent::Reply { number: 7, body }]);
     }
 }

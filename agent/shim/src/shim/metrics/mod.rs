@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_output;
+use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys::{self as sys, WaitStatus};
 use yard_metrics::limits::SERIES_POINTS_MAX;
 use yard_metrics::recording::{Recorder, Recording};
@@ -121,12 +121,12 @@ impl TaskMetrics {
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
         // A segmented log allows only one writer, and a log with secrets must be masked.
-        let may_write = !sandbox.orders.settings.lacks_holes && sandbox.masker.is_none();
+        let may_write = !sandbox.orders.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.warn(text) && may_write {
             let SpoolFile { task, attempt, rank, .. } = self.name;
             let path = sandbox.log_directory(task, attempt).join(format!("{rank}.err"));
             let line = format!("yard: metrics: {text}\n");
-            let _ = open_output(&path, sandbox.owner())
+            let _ = open_owned_stream(&path, sandbox.owner())
                 .and_then(|mut file| file.write_all(line.as_bytes()));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::targets::{self, Launcher, StopPlan, Target};
 use super::tree;
-use crate::launch::{Part, Sandbox};
+use crate::launch::{NodeRole, Sandbox};
 use nix::libc;
 use yard_agent_base::process;
 use yard_agent_sys as sys;
@@ -77,13 +77,13 @@ impl LauncherTimer {
 
 impl Target {
     fn is_running(&self) -> bool {
-        process::is_still(self.pid, self.started)
+        process::is_running(self.pid, self.started)
     }
 }
 
 impl GracefulStop {
     /// Sends the stop signal to the task with these main processes.
-    pub(in crate::shim) fn begin(&mut self, sandbox: &Sandbox, part: Part, mains: &[i32]) {
+    pub(in crate::shim) fn begin(&mut self, sandbox: &Sandbox, part: NodeRole, mains: &[i32]) {
         let shim_pid = std::process::id() as i32;
         let stop = sandbox.launch.stop;
         let read = |roots: &[i32]| tree::read(roots, stop.signal, &sandbox.launch.program);
@@ -96,7 +96,7 @@ impl GracefulStop {
                 });
                 (plan, pids)
             }
-            Part::Ranks => {
+            NodeRole::Ranks => {
                 let trees = read(mains);
                 let plan = targets::stop_ranks(&trees);
                 let unread = mains.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
@@ -107,8 +107,8 @@ impl GracefulStop {
                 (plan, pids)
             }
             // `mpirun` and its daemons forward the signal.
-            Part::Launcher => (StopPlan::default(), mains.to_vec()),
-            Part::Helpers => (StopPlan::default(), process::children(shim_pid)),
+            NodeRole::Launcher => (StopPlan::default(), mains.to_vec()),
+            NodeRole::Helpers => (StopPlan::default(), process::children(shim_pid)),
         };
         pids.into_iter().for_each(|pid| process::send(pid, stop.signal));
         if plan.launchers.is_empty()

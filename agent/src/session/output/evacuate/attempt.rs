@@ -85,7 +85,7 @@ pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
 /// the attempt may still be running.
 pub(super) fn has_large_output(paths: &Paths, key: Attempt) -> Option<bool> {
     let Some(record) = Record::read(&key.directory(paths)) else {
-        let is_held = yard_agent_base::logs::Retention::new(paths).holds(key.job);
+        let is_held = yard_agent_base::logs::Retention::new(paths).has_assignment(key.job);
         return (!is_held).then_some(false);
     };
     let root = paths.outputs(key.job, key.task, key.attempt);
@@ -209,10 +209,10 @@ fn owner_of(path: &Path) -> io::Result<String> {
 fn fingerprint(path: &Path) -> io::Result<Hash> {
     let root = Root::of(path)?.entry().enter()?;
     let mut hash = Sha256::default();
-    let _ = walk(root, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
+    let _ = walk(root, FILES_DEPTH_MAX, &mut |Entry { parent, name }, event| {
         hash.update(name.to_bytes_with_nul());
         if event == WalkEvent::Other
-            && let Ok(stat) = stat_at(above, name, StatxFlags::SIZE | StatxFlags::CTIME)
+            && let Ok(stat) = stat_at(parent, name, StatxFlags::SIZE | StatxFlags::CTIME)
         {
             hash.update(&stat.stx_size.to_le_bytes());
             hash.update(&stat.stx_ctime.tv_sec.to_le_bytes());

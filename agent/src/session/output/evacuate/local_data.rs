@@ -17,7 +17,7 @@ const LOCAL_FILE_SYSTEMS: [&str; 9] =
 
 /// The reasons to keep the machine for such data.
 pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) -> Vec<Problem> {
-    let served = shared.file_server.wanted.borrow().as_ref().map(|wanted| wanted.exports.len());
+    let served = shared.file_server.desired.borrow().as_ref().map(|wanted| wanted.exports.len());
     let served = served.filter(|count| *count > 0).map(|_| {
         let why = "the node serves a volume to other nodes; see yard fileserver ls";
         Problem::lasting(None, 0, why.into())

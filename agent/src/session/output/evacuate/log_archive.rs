@@ -61,7 +61,7 @@ fn copy(reader: &Reader, to: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
                 to.write_all(&bytes)?;
                 offset += bytes.len() as u64;
             }
-            Piece::Gap { upto, why } if upto > offset => {
+            Piece::Gap { upto, reason: why } if upto > offset => {
                 let len = upto - offset;
                 let reason = why.into();
                 gaps.push(LogGap { offset, len, reason, ..LogGap::default() });
@@ -74,8 +74,8 @@ fn copy(reader: &Reader, to: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
 
 fn marks(reader: &Reader) -> Vec<LogMark> {
     let times = reader.times();
-    let marks = std::iter::successors(times.of(0), |last| {
-        times.of(last.upto).filter(|next| next.upto > last.upto)
+    let marks = std::iter::successors(times.mark_at(0), |last| {
+        times.mark_at(last.upto).filter(|next| next.upto > last.upto)
     });
     marks.map(|mark| LogMark { size_bytes: mark.upto, wall_ms: mark.wall_ms }).collect()
 }
@@ -126,8 +126,8 @@ mod tests {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let text: Vec<u8> = (0..500_000u32).flat_map(u32::to_le_bytes).collect();
         fs::write(&path, &text).unwrap();
-        Times::default().note(&path, 10, 1_000).unwrap();
-        assert!(logs::bound(&path, 1 << 20).unwrap());
+        Times::default().record(&path, 10, 1_000).unwrap();
+        assert!(logs::enforce_limit(&path, 1 << 20).unwrap());
         for name in ["1.out", "prepare.err"] {
             fs::write(path.with_file_name(name), "the same\n").unwrap();
         }

@@ -23,7 +23,7 @@ mod upload;
 
 pub(crate) use only_copies::only_copy;
 
-use super::limits::Attempt;
+use super::monitor::Attempt;
 use crate::session::Shared;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -252,7 +252,7 @@ async fn wait_for_export(
 ) -> Result<(), String> {
     while attempt.export(&shared.paths).is_some() {
         let late =
-            shared.late_output.borrow().iter().find(|late| late.job_id == attempt.job.0).cloned();
+            shared.late_exports.borrow().iter().find(|late| late.job_id == attempt.job.0).cloned();
         if let Some(late) = late {
             return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, late.text));
         }

@@ -55,7 +55,7 @@ pub(super) async fn copy_while_idle(
     requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
-        held_now(&shared.held.borrow()).is_some()
+        held_now(&shared.lease.borrow()).is_some()
             && requests.has_changed().is_ok_and(|has_changed| !has_changed)
             && has_assignments(&shared.paths).is_ok_and(|is_busy| !is_busy)
     };

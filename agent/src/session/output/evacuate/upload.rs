@@ -191,7 +191,7 @@ impl<'a> Uploader<'a> {
         let cluster = &self.shared.cluster;
         let connect = || {
             let relay = cluster.relay_for(address);
-            let client = link::client_by(relay.as_deref(), id, address, &cluster.tls);
+            let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
             client.map_err(|error| Status::unavailable(error.to_string()))
         };
         self.clients().entry(id).or_insert_with(connect).clone()
@@ -293,7 +293,7 @@ async fn archive(shared: &Shared, item: &Item, out: mpsc::Sender<Bytes>) -> io::
     match &item.source {
         Source::Directory { login, path } => {
             let limit = Duration::from_secs(300 + item.size_bytes / HASH_BYTES_PER_SECOND);
-            let account = helper_argument(login, &shared.visits.policy.dropped_groups);
+            let account = helper_argument(login, &shared.temporary_mounts.policy.dropped_groups);
             pack(&shared.program, &account, path, limit, out).await
         }
         Source::Logs(logs) => {

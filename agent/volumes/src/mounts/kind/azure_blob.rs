@@ -12,7 +12,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "azure-blob",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[
         Client {
             program: BLOBFUSE,

@@ -9,7 +9,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "azure-files",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[Client {
         program: "mount.cifs",
         package: "cifs-utils",

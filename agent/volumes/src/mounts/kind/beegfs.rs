@@ -8,7 +8,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "beegfs",
-    is_of_user: false,
+    is_per_user: false,
     clients: &[Client {
         program: "mount",
         package: "beegfs-client",

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 pub(super) static KIND: Kind = Kind {
     name: "gcs",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[
         Client {
             program: "gcsfuse",

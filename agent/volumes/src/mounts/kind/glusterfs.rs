@@ -8,7 +8,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "glusterfs",
-    is_of_user: false,
+    is_per_user: false,
     clients: &[Client {
         program: "mount.glusterfs",
         package: "glusterfs-client",

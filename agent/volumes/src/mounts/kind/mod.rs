@@ -54,7 +54,7 @@ pub struct Kind {
     /// The name of the kind in job files.
     pub name: &'static str,
     /// Whether the mount presents all files as owned by one user. If so, each account gets its own.
-    pub is_of_user: bool,
+    pub is_per_user: bool,
     /// The clients, in order of preference. Empty for kinds that are mounted separately for each
     /// job.
     clients: &'static [Client],
@@ -120,18 +120,18 @@ pub static KINDS: &[&Kind] = &[
     &custom::KIND,
     &gcs::KIND,
     &glusterfs::KIND,
-    &Kind { name: "local", is_of_user: false, clients: &[] },
+    &Kind { name: "local", is_per_user: false, clients: &[] },
     &lustre::KIND,
     &nfs::KIND,
     &s3::KIND,
     &smb::KIND,
     &ssh::KIND,
-    &Kind { name: "tmpfs", is_of_user: false, clients: &[] },
+    &Kind { name: "tmpfs", is_per_user: false, clients: &[] },
 ];
 
 impl Kind {
     /// Whether the volume is mounted on the node and shared by its users, rather than per job.
-    pub fn is_of_node(&self) -> bool {
+    pub fn is_node_wide(&self) -> bool {
         !self.clients.is_empty()
     }
 
@@ -153,7 +153,7 @@ impl Kind {
 
     /// Whether files are uploaded some time after they are closed. If so, each writing job gets its
     /// own mount, since its files could not be distinguished from those that other jobs have open.
-    pub fn uploads_late(&self, spec: &MountSpec) -> bool {
+    pub fn is_write_back(&self, spec: &MountSpec) -> bool {
         !spec.read_only && self.client(spec).is_some_and(|client| client.program == rclone::PROGRAM)
     }
 
@@ -292,7 +292,7 @@ fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure 
     match matches.next() {
         Some((line, (_, blame, advice))) => {
             let why = format!("{advice} ({})", with_program(&quote(line)));
-            Failure { why, is_of_job: *blame == Blame::Volume }
+            Failure { why, is_job_fault: *blame == Blame::Volume }
         }
         None => with_program(&quote(output)).into(),
     }
@@ -300,7 +300,7 @@ fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure 
 
 /// A failure caused by the volume's definition or secret.
 fn config_error(why: impl Into<String>) -> Failure {
-    Failure { why: why.into(), is_of_job: true }
+    Failure { why: why.into(), is_job_fault: true }
 }
 
 /// Checks that credentials are a single line. Further lines could inject settings into a client's

@@ -17,7 +17,7 @@ use yard_common::spec::volume::bucket;
 
 pub(super) static KIND: Kind = Kind {
     name: "s3",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[
         Client {
             program: MOUNTPOINT,

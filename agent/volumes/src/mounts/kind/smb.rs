@@ -11,7 +11,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "smb",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[Client {
         program: "mount.cifs",
         package: "cifs-utils",

@@ -8,7 +8,7 @@ use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "ssh",
-    is_of_user: true,
+    is_per_user: true,
     clients: &[Client {
         program: "sshfs",
         package: "sshfs",

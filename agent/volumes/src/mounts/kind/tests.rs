@@ -63,7 +63,7 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
             "gcs" => format!("{{\"type\": \"service_account\", \"private_key\": \"{CANARY}\"}}"),
             _ => CANARY.into(),
         }),
-        groups: Vec::new(),
+        cgroups: Vec::new(),
         cache: String::new(),
         program: Some("/usr/local/bin/mount-juicefs".into()),
         proxy: None,
@@ -125,7 +125,7 @@ fn owned(options: &[(&str, &str)]) -> Vec<(String, String)> {
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
     let mounted: Vec<&str> =
-        KINDS.iter().filter(|kind| kind.is_of_node()).map(|kind| kind.name).collect();
+        KINDS.iter().filter(|kind| kind.is_node_wide()).map(|kind| kind.name).collect();
     assert_eq!(mounted, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
     for (kind, source, options) in VALID_VOLUMES {
         let text = describe(kind, source, &owned(options));
@@ -197,7 +197,7 @@ fn a_gcs_secret_cannot_redirect_the_client() {
                 MountRequest { cache: cache.clone(), credentials: Some(secret.into()), ..request };
             (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
         };
-        assert!(invocation(external_account).unwrap_err().is_of_job);
+        assert!(invocation(external_account).unwrap_err().is_job_fault);
         invocation(service_account).unwrap();
     }
     for name in ["credentials", "account"] {
@@ -210,10 +210,10 @@ fn a_gcs_secret_cannot_redirect_the_client() {
 fn client_errors_are_quoted_without_tokens() {
     let output = "2026/12/24 16:01:46 ERROR : : Get \"https://a/b?sv=1&sig=AAAA\": i/o timeout";
     let failure = explain("rclone", rclone::KNOWN_ERRORS, output);
-    assert!(!failure.is_of_job && !failure.why.contains("AAAA"), "{}", failure.why);
+    assert!(!failure.is_job_fault && !failure.why.contains("AAAA"), "{}", failure.why);
     assert!(failure.why.starts_with("the server is unreachable from this node (rclone: ERROR"));
     let transient = explain("rclone", rclone::KNOWN_ERRORS, "http://a:4030/ 503 id 24037f");
-    assert!(!transient.is_of_job, "{}", transient.why);
+    assert!(!transient.is_job_fault, "{}", transient.why);
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn errors_of_a_starting_nfs_server_do_not_blame_the_volume() {
         "access denied by server while mounting nas:/sets",
     ] {
         let failure = explain("mount.nfs", known_errors, &format!("mount.nfs: {output}"));
-        assert!(!failure.is_of_job && failure.why.contains(" (mount.nfs: "), "{}", failure.why);
+        assert!(!failure.is_job_fault && failure.why.contains(" (mount.nfs: "), "{}", failure.why);
     }
 }
 
@@ -241,7 +241,7 @@ fn credentials_cannot_inject_settings() {
         for client in kind_of(kind).unwrap().clients {
             let failure =
                 (client.invocation)(&request, Volume::at_directory(volume_dir.path())).unwrap_err();
-            assert!(failure.is_of_job && failure.why.contains("one line"), "{}", failure.why);
+            assert!(failure.is_job_fault && failure.why.contains("one line"), "{}", failure.why);
         }
     }
     let credentials = Some("ann,ip=10.0.0.9:secret".into());
@@ -250,7 +250,7 @@ fn credentials_cannot_inject_settings() {
     assert!(
         (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
             .unwrap_err()
-            .is_of_job
+            .is_job_fault
     );
 }
 
@@ -259,7 +259,7 @@ fn s3fs_errors_from_a_proxy_name_the_proxy() {
     let known_errors = kind_of("s3").unwrap().clients[1].known_errors;
     for cause in ["HTTP response code 407, returning EIO.", "### CURLE_RECV_ERROR"] {
         let failure = explain("s3fs", known_errors, &format!("{cause}\nunable to connect(host=h)"));
-        assert!(!failure.is_of_job && failure.why.contains("proxy"), "{}", failure.why);
+        assert!(!failure.is_job_fault && failure.why.contains("proxy"), "{}", failure.why);
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use tempfile::TempDir;
 use yard_agent::driver::{Driver, Handle, Options};
-use yard_agent_base::cgroup::{GpuNodes, GrantedGpu, Support};
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
 use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Writer};
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::launch::{Assignment, GangNode, TaskParams};
@@ -77,7 +77,7 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
         code_dir: None,
         submit_dir: None,
         last_cause: None,
-        shown: Vec::new(),
+        display_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
         level: yard_core::command::FEATURE_LEVEL_MAX,
@@ -148,7 +148,7 @@ pub(crate) fn lease(ahead_ms: u64) -> Lease {
 }
 
 /// Options of a driver in a directory.
-pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
+pub(crate) fn options(root: &Path, node: &str, cgroups: CgroupSupport) -> Options {
     Options {
         root: root.into(),
         node: node.into(),
@@ -163,8 +163,8 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuNodes::default(),
-        begin: (Fence::NONE, Sequence(0)),
+        gpu_nodes: GpuDeviceFiles::default(),
+        initial_state: (Fence::NONE, Sequence(0)),
         checks: None,
         stages: None,
         packages: Default::default(),
@@ -173,15 +173,15 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
 }
 
 /// This machine's cgroup support, under a cgroup name that is unique to the test.
-pub(crate) fn cgroups(root: &Path) -> Support {
-    Support::detect(&group_name(root))
+pub(crate) fn cgroups(root: &Path) -> CgroupSupport {
+    CgroupSupport::detect(&group_name(root))
 }
 
 /// Like [`cgroups`], but fails unless these controllers are available in either version.
-pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> Support {
+pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> CgroupSupport {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let support = cgroups(root);
-    assert_ne!(support, Support::none(), "this test needs a writable /sys/fs/cgroup");
+    assert_ne!(support, CgroupSupport::none(), "this test needs a writable /sys/fs/cgroup");
     for controller in controllers {
         let mut available = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
         let is_enabled = available.any(|name| name == controller);
@@ -251,7 +251,7 @@ impl Drop for Root {
             let _ = std::fs::remove_dir(group);
         }
         // A job's directory tree may be too deep for `TempDir` to remove.
-        let _ = yard_agent_base::tree::remove_whole(self.path());
+        let _ = yard_agent_base::tree::remove_data_directory(self.path());
     }
 }
 

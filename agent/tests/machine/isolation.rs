@@ -1,6 +1,6 @@
 //! Ranks inherit nothing from the agent's process, and are isolated from other attempts.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, HOST, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set,
     eventually, group_name, id, output, single_task,
 };

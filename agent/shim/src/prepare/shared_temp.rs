@@ -39,7 +39,7 @@ impl Step for Shared {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(directory) = directory(sandbox) else { return Ok(()) };
         let (uid, gid) = sandbox.owner();
-        let path = sandbox.home.join(NOTE);
+        let path = sandbox.shim_dir.join(NOTE);
         let noted = fs::write(&path, format!("{uid} {gid} {directory}"));
         noted.map_err(|source| PrepareError::Scratch { path, source })
     }
@@ -51,9 +51,12 @@ impl Step for Shared {
             process: sandbox.tool(&["/bin/sh", "-c", MAKE, "sh", directory, &node_rank])?,
             name: "the creation of YARD_SHARED_TEMP",
             timeout_ms: LOG_EXPORT_DIR_MS,
-            late: format!("shared_dir did not respond within {} s", LOG_EXPORT_DIR_MS / 1_000),
+            timeout_message: format!(
+                "shared_dir did not respond within {} s",
+                LOG_EXPORT_DIR_MS / 1_000
+            ),
             step: PrepareStep::Mount,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 

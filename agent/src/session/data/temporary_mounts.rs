@@ -21,9 +21,9 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, account_of};
-use yard_agent_base::cgroup::Support;
-use yard_agent_volumes::mounts::{flush, kind_of, let_go, refusals};
-use yard_agent_volumes::visits::{VolumeSource, volume_for};
+use yard_agent_base::cgroup::CgroupSupport;
+use yard_agent_volumes::mounts::{failed_uploads, flush, kind_of, release};
+use yard_agent_volumes::temporary_mounts::{VolumeSource, volume_for};
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
 use yard_proto::internal::member_data::What as Request;
@@ -43,9 +43,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The temporary volume mounts of this node, and the settings for creating them.
 #[derive(Debug)]
-pub(crate) struct Visits {
+pub(crate) struct TemporaryMounts {
     pub(crate) policy: AccountPolicy,
-    pub(crate) cgroups: Support,
+    pub(crate) cgroups: CgroupSupport,
     /// The mount programs for custom volumes, by name.
     pub(crate) programs: Vec<(String, String)>,
     open: Mutex<BTreeMap<String, Visit>>,
@@ -67,13 +67,13 @@ struct MountGuard {
     directory: String,
 }
 
-impl Visits {
+impl TemporaryMounts {
     pub(crate) fn new(
         policy: AccountPolicy,
-        cgroups: Support,
+        cgroups: CgroupSupport,
         programs: Vec<(String, String)>,
-    ) -> Visits {
-        Visits { policy, cgroups, programs, open: Mutex::default() }
+    ) -> TemporaryMounts {
+        TemporaryMounts { policy, cgroups, programs, open: Mutex::default() }
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Visit>> {
@@ -102,7 +102,7 @@ impl Visits {
 
 impl Drop for MountGuard {
     fn drop(&mut self) {
-        if let Some(visit) = self.shared.visits.open().get_mut(&self.directory) {
+        if let Some(visit) = self.shared.temporary_mounts.open().get_mut(&self.directory) {
             visit.requests -= 1;
             visit.last_used = Instant::now();
         }
@@ -112,9 +112,9 @@ impl Drop for MountGuard {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(LINGER).await;
-            if let Some(name) = shared.visits.expire(&directory) {
-                let is_silent = shared.volumes.is_silent(&directory);
-                let_go(&shared.program, &directory, &name, is_silent).await;
+            if let Some(name) = shared.temporary_mounts.expire(&directory) {
+                let is_silent = shared.volumes.is_unresponsive(&directory);
+                release(&shared.program, &directory, &name, is_silent).await;
             }
         });
     }
@@ -134,7 +134,7 @@ pub(super) async fn visit(
     if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
-    let policy = shared.visits.policy.clone();
+    let policy = shared.temporary_mounts.policy.clone();
     let login = Some(visit.unix_login).filter(|login| !login.is_empty());
     if let (Some(accounts), Some(login)) = (&shared.accounts, &login) {
         accounts.ensure(login).await.map_err(DataError::not_allowed)?;
@@ -150,9 +150,9 @@ pub(super) async fn visit(
     let credentials = credentials
         .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
     let owner = (account.uid, account.gid);
-    let Visits { cgroups, programs, .. } = &shared.visits;
+    let TemporaryMounts { cgroups, programs, .. } = &shared.temporary_mounts;
     let source = volume_for(&shared.paths, cgroups, programs, &spec, owner, credentials);
-    let uploads_late = kind_of(&spec.kind).is_ok_and(|kind| kind.uploads_late(&spec));
+    let uploads_late = kind_of(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
     let (base, guard) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {
             let checked = shared.file_server.check(&path, shared.paths.root()).await;
@@ -161,11 +161,11 @@ pub(super) async fn visit(
         }
         VolumeSource::Mounted(mut order) => {
             let directory = order.directory.clone();
-            order.user = shared.visits.enter(&directory);
+            order.user = shared.temporary_mounts.enter(&directory);
             let guard = MountGuard { shared: Arc::clone(shared), directory };
             let mounted = shared.volumes.mount(&shared.program, &order).await;
             mounted.map_err(|failure| {
-                if failure.is_of_job {
+                if failure.is_job_fault {
                     DataError::not_allowed(failure.why)
                 } else {
                     DataError::io(failure.why)
@@ -183,11 +183,11 @@ pub(super) async fn visit(
 
 /// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
 async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataError> {
-    let known_refusals = refusals(directory).len();
+    let known_refusals = failed_uploads(directory).len();
     let refused = async {
         loop {
             sleep(POLL_INTERVAL).await;
-            if let Some(why) = refusals(directory).into_iter().nth(known_refusals) {
+            if let Some(why) = failed_uploads(directory).into_iter().nth(known_refusals) {
                 break why;
             }
         }

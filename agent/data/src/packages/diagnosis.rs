@@ -3,7 +3,7 @@
 
 use super::Failure;
 use super::pyproject::normalized;
-use super::wanted::Wanted;
+use super::request::PackageRequest;
 
 /// The length limit of a message that quotes an installer, in characters.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -55,7 +55,7 @@ const FROM_GIT: [(&str, &str); 6] = [
 ];
 
 /// Diagnoses a failure from the tail of an installer's output.
-pub(super) fn diagnose(wanted: &Wanted, output: &str) -> Failure {
+pub(super) fn diagnose(wanted: &PackageRequest, output: &str) -> Failure {
     let lines = unwrap_lines(output);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let is_full =
@@ -106,7 +106,7 @@ pub(super) fn lacks_extra(output: &str, extra: &str) -> bool {
 }
 
 /// Suggests a fix for a failure with the cause `why`.
-fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
+fn fix(wanted: &PackageRequest, why: &str, lines: &[&str]) -> Option<String> {
     if let Some(build) = build_output(lines) {
         let build = build.join("\n").to_lowercase();
         let needs_git = ["git", "version control", "scm"].iter().any(|word| build.contains(word));
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     fn diagnose(file: &str, output: &str) -> Failure {
-        super::diagnose(&Wanted { file: file.into(), ..Wanted::default() }, output)
+        super::diagnose(&PackageRequest { file: file.into(), ..PackageRequest::default() }, output)
     }
 
     /// Pairs of installer output and the expected message.

@@ -1,7 +1,7 @@
 //! Temporary mounts for users who run no job on this node. They share the mounts of jobs.
 
-use crate::mounts::{GROUP, MountRequest, Order, Task, key, kind_of};
-use yard_agent_base::cgroup::{GroupLimits, Support};
+use crate::mounts::{CLIENT_CGROUP, HelperRequest, MountRequest, Operation, kind_of, mount_key};
+use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
@@ -10,7 +10,7 @@ pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
     /// A volume that this order mounts. The caller fills in the order's user.
-    Mounted(Order),
+    Mounted(HelperRequest),
 }
 
 /// Resolves a volume for the user and group ids `owner`.
@@ -19,14 +19,14 @@ pub enum VolumeSource {
 /// Why this node cannot provide the volume.
 pub fn volume_for(
     paths: &Paths,
-    cgroups: &Support,
+    cgroups: &CgroupSupport,
     programs: &[(String, String)],
     spec: &MountSpec,
     owner: (u32, u32),
     credentials: Option<String>,
 ) -> Result<VolumeSource, String> {
     let kind = kind_of(&spec.kind)?;
-    match (kind.is_of_node(), kind.name) {
+    match (kind.is_node_wide(), kind.name) {
         (true, _) => {}
         (false, "local") => return Ok(VolumeSource::Local(spec.source.to_string())),
         (false, _) => {
@@ -36,20 +36,21 @@ pub fn volume_for(
             );
         }
     }
-    let exclusive_owner = kind.is_of_user.then_some(owner);
-    let exclusive_user = kind.uploads_late(spec).then(|| "visits".into());
-    let key = key(spec, credentials.as_deref(), (exclusive_owner, exclusive_user));
+    let exclusive_owner = kind.is_per_user.then_some(owner);
+    let exclusive_user = kind.is_write_back(spec).then(|| "visits".into());
+    let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_user));
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = programs.iter();
     let program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let program = program.map(|(_, path)| path.clone());
-    let groups = cgroups.group(GROUP, &GroupLimits::default());
+    let groups = cgroups.group(CLIENT_CGROUP, &GroupLimits::default());
     let groups = groups.map_err(|error| error.to_string())?;
     let groups = groups.v2().into_iter().chain(groups.v1());
     let groups = groups.map(|group| group.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let request = MountRequest { spec, owner, credentials, groups, cache, program, proxy: None };
-    let task = Task::Mount(Box::new(request));
-    Ok(VolumeSource::Mounted(Order { directory, user: String::new(), task }))
+    let request =
+        MountRequest { spec, owner, credentials, cgroups: groups, cache, program, proxy: None };
+    let task = Operation::Mount(Box::new(request));
+    Ok(VolumeSource::Mounted(HelperRequest { directory, user: String::new(), task }))
 }

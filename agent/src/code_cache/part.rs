@@ -1,13 +1,13 @@
 //! A code bundle that is being downloaded. Other nodes can already read the bytes received so far.
 
-use super::Trees;
+use super::CodeCache;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
-use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::download::{Progress, SharedDownload};
 use yard_common::limits::CODE_LIST_BYTES_MAX;
 use yard_proto::internal::TreePiece;
 use yard_runtime::archive::StreamChecker;
@@ -17,7 +17,7 @@ use yard_runtime::files::PRIVATE;
 /// A partial download. Dropping it before it is finished removes its file.
 #[derive(Debug)]
 pub(crate) struct Part<'a> {
-    trees: &'a Trees,
+    trees: &'a CodeCache,
     tree: Hash,
     /// The name under which other nodes read it. Unlike the hash, it is secret.
     name: Hash,
@@ -41,7 +41,7 @@ fn create(path: &PathBuf) -> io::Result<Arc<File>> {
 
 impl<'a> Part<'a> {
     /// Starts a download, and shares it with other nodes.
-    pub(crate) fn begin(trees: &'a Trees, tree: Hash) -> io::Result<Part<'a>> {
+    pub(crate) fn begin(trees: &'a CodeCache, tree: Hash) -> io::Result<Part<'a>> {
         let path = trees.partial_path(tree);
         let name = rand::random();
         let file = create(&path)?;
@@ -55,7 +55,7 @@ impl<'a> Part<'a> {
     fn share(&self) {
         let file = Arc::clone(&self.file);
         let progress = self.progress.subscribe();
-        self.trees.show(self.name, Readable { file, progress });
+        self.trees.share_partial(self.name, SharedDownload { file, progress });
     }
 
     /// The secret name under which other nodes read this download.
@@ -65,7 +65,7 @@ impl<'a> Part<'a> {
 
     /// The number of bytes received.
     pub(crate) fn held(&self) -> u64 {
-        self.progress.borrow().held
+        self.progress.borrow().downloaded
     }
 
     /// Whether the download is complete.
@@ -78,7 +78,8 @@ impl<'a> Part<'a> {
     pub(crate) async fn append(&mut self, piece: TreePiece) -> Result<(), String> {
         let file = Arc::clone(&self.file);
         let offset = self.held();
-        let progress = Progress { held: offset + piece.data.len() as u64, size: piece.size_bytes };
+        let progress =
+            Progress { downloaded: offset + piece.data.len() as u64, size: piece.size_bytes };
         let mut checker = std::mem::replace(&mut self.checker, checker(self.tree));
         let work = move || {
             let written = file.write_all_at(&piece.data, offset);
@@ -137,7 +138,7 @@ mod tests {
     #[tokio::test]
     async fn a_corrupt_download_restarts_and_is_shared_only_by_its_secret_name() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let trees = Trees::new(&Paths::new(temp_dir.path()));
+        let trees = CodeCache::new(&Paths::new(temp_dir.path()));
         trees.create_directory().unwrap();
         let content = Content { sha256: Manifest::hash_of(b"data"), len: 4 };
         let kind = Kind::File { content, executable: false };
@@ -149,7 +150,7 @@ mod tests {
         let name = part.name();
         part.append(piece(&head)).await.unwrap();
         let mut reader = trees.open(name).unwrap();
-        assert_eq!(reader.progress.borrow_and_update().held, head.len() as u64);
+        assert_eq!(reader.progress.borrow_and_update().downloaded, head.len() as u64);
         part.append(piece(b"date")).await.unwrap_err();
         assert!(reader.progress.changed().await.is_err(), "the reader is notified");
         assert_eq!((part.held(), part.is_whole()), (0, false));
@@ -159,7 +160,7 @@ mod tests {
         assert!(part.is_whole() && trees.open(name).is_some());
         part.finish().unwrap();
         assert_eq!(std::fs::read(trees.path(tree)).unwrap(), stream);
-        assert_eq!(trees.open(name).unwrap().progress.borrow().held, stream.len() as u64);
+        assert_eq!(trees.open(name).unwrap().progress.borrow().downloaded, stream.len() as u64);
         assert!(trees.open(tree).is_none(), "the hash is not secret");
 
         let abandoned = Part::begin(&trees, tree).unwrap();

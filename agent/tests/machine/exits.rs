@@ -1,6 +1,6 @@
 //! Every way in which ranks exit is reported exactly.
 
-use crate::machine::world::{Node, assignment, desired_entry, id, need_cgroups, single_task};
+use crate::machine::harness::{Node, assignment, desired_entry, id, need_cgroups, single_task};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -105,7 +105,7 @@ async fn orphans_are_killed_when_their_rank_exits() {
     let yaml = "command: (setsid sleep 1000 & echo $!; setsid sh -c 'sleep 1000 & sleep 1000' &)";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
     let pid = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    assert!(!crate::machine::world::is_alive(pid), "process {pid} was left behind");
+    assert!(!crate::machine::harness::is_alive(pid), "process {pid} was left behind");
 }
 
 /// A script that pipes its output through a child exits while that child still holds the last

@@ -15,14 +15,17 @@ impl Step for OutputDirectory {
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some(process) = sandbox.directory_maker()? else { return Ok(None) };
+        let Some(process) = sandbox.log_directory_creator()? else { return Ok(None) };
         Ok(Some(StepProgram {
             process,
             name: "the creation of logs.dir",
             timeout_ms: LOG_EXPORT_DIR_MS,
-            late: format!("logs.dir did not respond within {} s", LOG_EXPORT_DIR_MS / 1_000),
+            timeout_message: format!(
+                "logs.dir did not respond within {} s",
+                LOG_EXPORT_DIR_MS / 1_000
+            ),
             step: PrepareStep::LogDir,
-            explains: true,
+            prints_own_error: true,
         }))
     }
 }

@@ -31,7 +31,7 @@ pub(super) async fn remove_all(
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let trash_path = loop {
         let retention = Retention::new(&shared.paths);
-        match blocking(move || Ok(retention.set_aside(job))).await? {
+        match blocking(move || Ok(retention.move_to_trash(job))).await? {
             Ok(trash_path) => break trash_path,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > deadline {

@@ -1,11 +1,11 @@
 //! A rank's execution context: its variables, user, limits and files.
 
-use crate::machine::world::{Node, assignment, desired_entry, id, single_task, variables};
+use crate::machine::harness::{Node, assignment, desired_entry, id, single_task, variables};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::logs::{Kind, Writer};
-use yard_agent_shim::launch::ShownTasks;
+use yard_agent_shim::launch::TaskIndexRun;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -94,8 +94,8 @@ async fn a_task_of_an_array_with_gaps_finds_its_index() {
     let mut node = Node::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
     let mut detail = assignment(&format!("array: 5,10\ncommand: {command}"));
-    let shown = |position, first| ShownTasks { tasks: TaskRange::one(position), first };
-    detail.shown = vec![shown(0, 5), shown(1, 10)];
+    let shown = |position, first| TaskIndexRun { tasks: TaskRange::one(position), first };
+    detail.display_indexes = vec![shown(0, 5), shown(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired(vec![desired_entry(1, chain, DesiredPhase::Run)], vec![(id(1), detail)])

@@ -1,7 +1,7 @@
 //! Enforces the size limits of logs while no agent is connected to do so.
 
 use super::run::Shim;
-use yard_agent_base::logs::{AttemptLogs, bound_all};
+use yard_agent_base::logs::{AttemptLogs, enforce_limits};
 use yard_agent_base::paths::Paths;
 use yard_agent_sys as sys;
 use yard_common::limits::LOG_EXPORT_LAG_BYTES_MAX;
@@ -31,7 +31,7 @@ impl Shim {
             // Logs that are not exported yet wait for the next agent, up to a limit.
             let export_lag_bytes =
                 if sandbox.launch.output.dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
-            bound_all(&logs, sandbox.launch.output.bytes_max.saturating_add(export_lag_bytes));
+            enforce_limits(&logs, sandbox.launch.output.bytes_max.saturating_add(export_lag_bytes));
         }
     }
 }

@@ -5,7 +5,8 @@ use crate::driver::{AssignmentStatus, Released};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_agent_base::logs::{
-    AttemptLogs, Kind, Retention, Stream, Times, Writer, bound, bound_behind, share_of,
+    AttemptLogs, Kind, Retention, Stream, Times, Writer, enforce_limit, enforce_limit_after_export,
+    stream_limit,
 };
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::DETAIL;
@@ -16,6 +17,9 @@ use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_common::spec::storage::Logs;
 use yard_core::agent::{AssignmentId, Chain};
 use yard_runtime::files;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::session::output::limits";
 
 /// One attempt of a task that has logs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +37,7 @@ impl Attempt {
 
     /// The attempt's pending log export; `None` if it has no export, or that is complete.
     pub(super) fn export(self, paths: &Paths) -> Option<LogExport> {
-        LogExport::noted(&self.directory(paths))
+        LogExport::load(&self.directory(paths))
     }
 }
 
@@ -161,10 +165,11 @@ impl OutputMonitor {
                 Orders::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()?;
             let job = orders.assignment.job;
             let chain = orders.chain;
-            let output = orders.assignment.launch().ok()?.output;
+            let output = orders.assignment.launch_spec().ok()?.output;
             // If this fails, the default retention applies.
-            if let Err(error) = self.retention.note(job, output.keep_ms) {
+            if let Err(error) = self.retention.record_keep_time(job, output.keep_ms) {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     %job,
                     %error,
                     "cannot record a job's log retention period; using the default"
@@ -196,7 +201,7 @@ impl OutputMonitor {
             } else {
                 self.record_size(&logs, attempt, *stream, wall_ms)
             };
-            let stream_max = share_of(&streams, index, bytes_max);
+            let stream_max = stream_limit(&streams, index, bytes_max);
             let bounded = noted.and_then(|()| {
                 if stream.size > stream_max && !self.cannot_punch_holes {
                     self.enforce_limit(&logs, attempt, stream, stream_max, is_exported)
@@ -209,6 +214,7 @@ impl OutputMonitor {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.cannot_punch_holes = true;
                     tracing::warn!(
+                        target: LOG_TARGET,
                         "cannot enforce logs.max_per_rank: the file system of the agent's \
                          directory does not support hole punching"
                     );
@@ -216,6 +222,7 @@ impl OutputMonitor {
                 Err(error) => {
                     let Attempt { job, task, .. } = attempt;
                     tracing::debug!(
+                        target: LOG_TARGET,
                         %job,
                         task,
                         ?stream,
@@ -238,9 +245,9 @@ impl OutputMonitor {
         let path = logs.path(stream.writer, stream.kind);
         if is_exported {
             let exported = self.progress.of((attempt, stream.writer, stream.kind));
-            bound_behind(&path, bytes_max, exported).map(drop)
+            enforce_limit_after_export(&path, bytes_max, exported).map(drop)
         } else {
-            bound(&path, bytes_max).map(drop)
+            enforce_limit(&path, bytes_max).map(drop)
         }
     }
 
@@ -267,7 +274,7 @@ impl OutputMonitor {
             return Ok(());
         }
         state.size = stream.size;
-        state.times.note(&path, stream.size, wall_ms)
+        state.times.record(&path, stream.size, wall_ms)
     }
 }
 
@@ -327,8 +334,8 @@ mod tests {
                 started,
                 ended,
                 connected: true,
-                stops: false,
-                silent: false,
+                is_stopping: false,
+                is_stalled: false,
                 stuck: None,
                 preparing: None,
             };
@@ -372,8 +379,8 @@ mod tests {
         node.scan(1, 0, 3_000);
         let reader = node.logs(0).open(Writer::Rank(0), Kind::Out).unwrap();
         let times = reader.times();
-        assert_eq!(times.of(2).map(|mark| mark.wall_ms), Some(1_000));
-        assert_eq!(times.of(3).map(|mark| mark.wall_ms), Some(3_000));
+        assert_eq!(times.mark_at(2).map(|mark| mark.wall_ms), Some(1_000));
+        assert_eq!(times.mark_at(3).map(|mark| mark.wall_ms), Some(3_000));
     }
 
     #[test]
@@ -401,13 +408,13 @@ mod tests {
         let mut node = node();
         let export = LogExport {
             target: yard_agent_shim::log_export::Target::new("/share".into(), None, 0),
-            folder: "8/attempt-1".into(),
+            subdirectory: "8/attempt-1".into(),
             node: "n1".into(),
             bytes_max: MAX,
         };
         node.write(0, "0.out", &vec![b'x'; 4 * MAX as usize]);
         let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
-        export.note(&log_dir).unwrap();
+        export.save(&log_dir).unwrap();
         let scan = node.scan(1, 0, 1_000);
         assert_eq!(scan.exported, [(attempt(0), export.clone(), false)]);
         let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;

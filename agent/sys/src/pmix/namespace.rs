@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 /// A PMIx namespace: the nodes and ranks of one gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Space {
+pub struct Namespace {
     /// The namespace's name, which is the same on all nodes and unique to the gang.
     #[n(0)]
     pub name: String,
@@ -13,19 +13,19 @@ pub struct Space {
     pub nodes: Vec<(String, u32)>,
     /// The index of this node in `nodes`.
     #[n(2)]
-    pub here: u32,
+    pub node_index: u32,
     /// The directory for temporary files of the ranks and the server. It is created for them, and
     /// removed after they exit.
     #[n(3)]
     pub directory: String,
 }
 
-impl Space {
+impl Namespace {
     /// The ranks of this node.
     pub fn ranks(&self) -> std::ops::Range<u32> {
         let count = |(_, ranks): &(String, u32)| *ranks;
-        let before = self.nodes.iter().take(self.here as usize).map(count).sum();
-        before..before + self.nodes.get(self.here as usize).map_or(0, count)
+        let before = self.nodes.iter().take(self.node_index as usize).map(count).sum();
+        before..before + self.nodes.get(self.node_index as usize).map_or(0, count)
     }
 
     /// Where the server keeps its files.

@@ -1,8 +1,8 @@
 //! Cache eviction by the agent. The least recently used entries are removed when the cache exceeds
 //! its budget, or when the disk is low on space for jobs.
 
-use super::entry::WHOLE;
-use super::order::in_use;
+use super::entry::COMPLETE_MARKER;
+use super::request::in_use;
 use super::{is_key, locality};
 use crate::disk;
 use crate::limits::{
@@ -34,7 +34,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Tracks the node's cache, reports its contents, and evicts entries.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct CacheManager {
     paths: Paths,
     /// The budget in bytes; `None` means `CACHE_DISK_PERCENT` of the disk.
     bytes_max: Option<u64>,
@@ -64,7 +64,7 @@ struct ScannedEntry {
 
 /// Evicts entries until it is stopped. `spared` lists the entries that must stay, and may block.
 pub async fn enforce_budget(
-    keeper: Arc<Keeper>,
+    keeper: Arc<CacheManager>,
     spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
 ) {
@@ -85,16 +85,16 @@ pub async fn enforce_budget(
     }
 }
 
-impl Keeper {
+impl CacheManager {
     /// Creates the keeper. Without `bytes_max`, the budget is a percentage of the disk.
-    pub fn new(paths: &Paths, bytes_max: Option<u64>) -> Keeper {
+    pub fn new(paths: &Paths, bytes_max: Option<u64>) -> CacheManager {
         let state = Mutex::default();
         let kept = watch::Sender::default();
-        Keeper { paths: paths.clone(), bytes_max, state, kept }
+        CacheManager { paths: paths.clone(), bytes_max, state, kept }
     }
 
     /// Subscribes to the cache contents that are reported to the leader.
-    pub fn kept(&self) -> watch::Receiver<Vec<Kept>> {
+    pub fn subscribe_contents(&self) -> watch::Receiver<Vec<Kept>> {
         self.kept.subscribe()
     }
 
@@ -132,7 +132,7 @@ impl Keeper {
         if entries.is_empty() {
             return;
         }
-        let default_budget = || disk::share(&cache, CACHE_DISK_PERCENT);
+        let default_budget = || disk::percent_of_capacity(&cache, CACHE_DISK_PERCENT);
         let bytes_max = self.bytes_max.unwrap_or_else(default_budget);
         let spared = spared();
         let (spared_entries, entries): (Vec<_>, _) =
@@ -149,7 +149,7 @@ impl Keeper {
         let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
         let mut kept = locality::largest_entries(&self.paths, recorded_keys, &bytes, limits);
         // Code bundles are stored in one directory per boot.
-        let trees = list(&self.paths.trees()).into_iter().flat_map(|boot| list(&boot));
+        let trees = list(&self.paths.code_bundles()).into_iter().flat_map(|boot| list(&boot));
         let trees = trees.filter_map(|path| {
             let name = path.file_name()?.to_str()?;
             // A bundle with any other name is incomplete.
@@ -245,7 +245,8 @@ impl State {
 
     fn scan_entry(&mut self, path: PathBuf) -> Option<ScannedEntry> {
         let entry = enter(&path).ok()?;
-        let marker = statx(&entry, WHOLE, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
+        let marker =
+            statx(&entry, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
         let last_used_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
         let inode = fstat(&entry).ok()?.st_ino;
         // A complete entry that is named by a key is immutable. Others may grow with each use.
@@ -282,7 +283,7 @@ fn size(entry: OwnedFd) -> u64 {
     let fields = StatxFlags::BLOCKS | StatxFlags::NLINK;
     let _ = walk(entry, DISK_DEPTH_MAX, &mut |entry, event| {
         if matches!(event, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(stat) = stat_at(entry.above, entry.name, fields)
+            && let Ok(stat) = stat_at(entry.parent, entry.name, fields)
         {
             let link_count = if event == WalkEvent::Other { stat.stx_nlink.max(1) } else { 1 };
             let file_bytes = stat.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES);
@@ -296,7 +297,7 @@ fn size(entry: OwnedFd) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::super::entry::Entry;
-    use super::super::{Kind, ask, key};
+    use super::super::{Kind, key, write_request};
     use super::*;
     use std::io::{Seek, Write};
     use std::time::SystemTime;
@@ -311,20 +312,21 @@ mod tests {
         }
         let keys = ["a", "b", "c", "d"].map(|name| key([name.as_bytes()]));
         for (age, key) in keys.iter().enumerate() {
-            let entry = Entry::take(&account, key, || {}).unwrap();
+            let entry = Entry::lock(&account, key, || {}).unwrap();
             fs::write(entry.path().join("file"), vec![1; 100_000]).unwrap();
             entry.finish().unwrap();
             let last_used = SystemTime::now() - Duration::from_secs(100 - age as u64);
-            let marker = fs::File::options().write(true).open(entry.path().join(WHOLE)).unwrap();
+            let marker =
+                fs::File::options().write(true).open(entry.path().join(COMPLETE_MARKER)).unwrap();
             marker.set_modified(last_used).unwrap();
         }
         // An assignment uses the first entry, and another process has locked the second.
-        let mut response_file = ask(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
+        let mut response_file = write_request(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
         response_file.rewind().unwrap();
         response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
-        let second = Entry::take(&account, &keys[1], || {}).unwrap();
+        let second = Entry::lock(&account, &keys[1], || {}).unwrap();
         let existing = || keys.each_ref().map(|key| account.join(key).exists());
-        let keeper = Keeper::new(&paths, None);
+        let keeper = CacheManager::new(&paths, None);
         let shrink = |bytes_max| {
             let entries = keeper.state.lock().unwrap().list(&paths.cache());
             assert!(
@@ -351,9 +353,9 @@ mod tests {
         for directory in [&account, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
-        let entry = Entry::take(&account, &key([&b"a"[..]]), || {}).unwrap();
+        let entry = Entry::lock(&account, &key([&b"a"[..]]), || {}).unwrap();
         let path = entry.path().to_path_buf();
-        let keeper = Keeper::new(&paths, Some(0));
+        let keeper = CacheManager::new(&paths, Some(0));
         assert!(keeper.bytes_of(&path) < 100_000);
         fs::write(path.join("file"), vec![1; 100_000]).unwrap();
         entry.finish().unwrap();
@@ -361,7 +363,7 @@ mod tests {
         assert!(keeper.bytes_of(&path) >= 100_000);
         keeper.enforce_budget(&|| vec![path.clone()], &|| true);
         assert!(path.exists());
-        Keeper::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
+        CacheManager::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
         assert!(!path.exists());
     }
 
@@ -369,15 +371,18 @@ mod tests {
     fn a_large_code_bundle_is_reported_even_if_the_cache_is_empty() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let boot = paths.trees().join("boot");
+        let boot = paths.code_bundles().join("boot");
         fs::create_dir_all(&boot).unwrap();
         for (name, bytes) in [("ab".repeat(32), LOCALITY_BYTES_MIN), ("cd".repeat(32), 7)] {
             fs::File::create(boot.join(name)).unwrap().set_len(bytes).unwrap();
         }
-        let keeper = Keeper::new(&paths, None);
+        let keeper = CacheManager::new(&paths, None);
         keeper.enforce_budget(&Vec::new, &|| true);
         let key = LocalityKey(0xabab_abab_abab_abab);
-        assert_eq!(*keeper.kept().borrow(), [Kept { key, bytes: LOCALITY_BYTES_MIN }]);
+        assert_eq!(
+            *keeper.subscribe_contents().borrow(),
+            [Kept { key, bytes: LOCALITY_BYTES_MIN }]
+        );
     }
 
     #[test]
@@ -389,9 +394,9 @@ mod tests {
             fs::create_dir_all(directory).unwrap();
         }
         let key = key([&b"a"[..]]);
-        drop(Entry::take(&account, &key, || {}).unwrap());
+        drop(Entry::lock(&account, &key, || {}).unwrap());
         let path = account.join(&key);
-        let keeper = Keeper::new(&paths, None);
+        let keeper = CacheManager::new(&paths, None);
         // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim(id(57)).join(Kind::Packages.name())).unwrap();
         assert!(keeper.evict(&path, &|| true).is_err() && path.exists());
@@ -411,9 +416,9 @@ mod tests {
             fs::create_dir_all(directory).unwrap();
         }
         let key = key([&b"a"[..]]);
-        drop(Entry::take(&account, &key, || {}).unwrap());
+        drop(Entry::lock(&account, &key, || {}).unwrap());
         let path = account.join(&key);
-        assert!(Keeper::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
+        assert!(CacheManager::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
         assert_eq!(fs::read_dir(disk.path().join("trash/0")).unwrap().count(), 0);
     }
 

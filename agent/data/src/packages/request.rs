@@ -18,7 +18,7 @@ const PREINSTALL: &str = "python.preinstall";
 
 /// The packages that one run of an installer installs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct PackageRequest {
     pub(super) form: Form,
     /// The job's code directory.
     pub(super) code: PathBuf,
@@ -47,7 +47,7 @@ pub(super) struct Wanted {
     pub(super) requires_python: Option<String>,
     pub(super) conda: Option<CondaFile>,
     /// The packages to install first.
-    pub(super) preinstall: Option<Box<Wanted>>,
+    pub(super) preinstall: Option<Box<PackageRequest>>,
 }
 
 /// The form in which the packages are specified, which determines the install command.
@@ -68,24 +68,24 @@ pub(super) enum Form {
     Lock,
 }
 
-impl Wanted {
+impl PackageRequest {
     pub(super) fn read(
         code: &Path,
         file: &str,
         options: &PythonOptions,
         variables: &Variables,
-    ) -> Result<Wanted, Failure> {
+    ) -> Result<PackageRequest, Failure> {
         let format = PackageFile::of(file);
         // Users run pip in the root of their code, and the other tools next to the file.
         let working_dir = Path::new(file).parent().filter(|_| format != PackageFile::Requirements);
         let working_dir = working_dir.unwrap_or(Path::new(""));
         let directory = code.join(working_dir);
         let reader = Reader { code, working_dir, variables };
-        let new_wanted = || Wanted {
+        let new_wanted = || PackageRequest {
             code: code.into(),
             file: file.into(),
             directory: directory.clone(),
-            ..Wanted::default()
+            ..PackageRequest::default()
         };
         let mut wanted = new_wanted();
         match format {
@@ -104,7 +104,7 @@ impl Wanted {
         wanted.add_external_inputs();
         if !options.preinstall.is_empty() {
             let mut preinstall =
-                Wanted { form: Form::Preinstall, file: PREINSTALL.into(), ..new_wanted() };
+                PackageRequest { form: Form::Preinstall, file: PREINSTALL.into(), ..new_wanted() };
             preinstall.add(reader.list(PREINSTALL, &options.preinstall)?);
             preinstall.precede(&wanted, &options.preinstall)?;
             wanted.preinstall = Some(preinstall.into());
@@ -177,7 +177,7 @@ impl Wanted {
 
     /// Makes this the preinstall step of `second`. It inherits the indexes and pins of that step;
     /// otherwise packages would be built against a version that is replaced afterwards.
-    fn precede(&mut self, second: &Wanted, lines: &[String]) -> Result<(), Failure> {
+    fn precede(&mut self, second: &PackageRequest, lines: &[String]) -> Result<(), Failure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
             let line = project.requirement(&self.code);
             let why = format!("{PREINSTALL} cannot contain the editable install {line}");

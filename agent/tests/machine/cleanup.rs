@@ -1,6 +1,6 @@
 //! Files that jobs leave on a node's disk cannot crash or block its agent.
 
-use crate::machine::world::{Agent, Node, Root, eventually, id};
+use crate::machine::harness::{Agent, Node, Root, eventually, id};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use yard_common::ExitCause;
@@ -31,7 +31,7 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
     let trash = node.root.path().join("trash");
     eventually("nothing is left of the job", || is_empty(&jobs) && is_empty(&trash));
     assert_eq!(node.run_to_exit(2, "command: 'true'").await, ExitCause::Exited(0));
-    assert!(node.handle.litter().borrow().is_none());
+    assert!(node.handle.cleanup_failure().borrow().is_none());
     node.handle.shutdown().await.unwrap();
 }
 
@@ -71,7 +71,7 @@ async fn other_jobs_run_while_many_files_are_removed() {
         longest = longest.max(begin.elapsed());
     }
     println!("{count} files: {:?}, {others} jobs, the longest {longest:?}", begin.elapsed());
-    assert!(node.handle.litter().borrow().is_none());
+    assert!(node.handle.cleanup_failure().borrow().is_none());
     node.handle.shutdown().await.unwrap();
 }
 
@@ -94,18 +94,18 @@ async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
         nix::mount::mount(Some(other.path()), &target, none, bind, none).unwrap();
         std::fs::write(&gate, "").unwrap();
         node.wait_until(|received| received.is_reaped(id(1))).await;
-        let mut cleanup_failure = node.handle.litter();
+        let mut cleanup_failure = node.handle.cleanup_failure();
         let failure = cleanup_failure.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-        assert!(failure.why.ends_with(": it contains a mount point"), "{failure:?}");
+        assert!(failure.reason.ends_with(": it contains a mount point"), "{failure:?}");
         assert!(other.path().join("kept").exists());
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
         let root = node.root.path().display().to_string();
         let mut mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         let mounted = mount_points.find(|path| path.starts_with(&root)).unwrap();
         let job_directory = mounted.strip_suffix("/m").unwrap_or(mounted);
-        assert!(failure.why.contains(job_directory), "{failure:?}, {mounted}");
+        assert!(failure.reason.contains(job_directory), "{failure:?}, {mounted}");
         nix::mount::umount(mounted).unwrap();
-        node.handle.clean_all().await.unwrap();
+        node.handle.retry_cleanup().await.unwrap();
         cleanup_failure.wait_for(Option::is_none).await.unwrap();
         assert!(is_empty(&node.root.path().join("trash")));
         assert!(!target.exists());

@@ -8,23 +8,23 @@ use std::path::Path;
 
 /// A guard that makes this thread access files as another user until it is dropped. An agent that
 /// runs as root then cannot open files that the job's user could not.
-pub struct Disguise {
+pub struct FsIdentityGuard {
     uid: Uid,
     gid: Gid,
 }
 
-impl Disguise {
+impl FsIdentityGuard {
     /// Switches to this UID and GID. Returns `None`, and does nothing, if the process is not root.
-    pub fn of((uid, gid): (u32, u32)) -> Option<Disguise> {
+    pub fn switch_to((uid, gid): (u32, u32)) -> Option<FsIdentityGuard> {
         geteuid().is_root().then(|| {
             // Change the group first, since the new user may not be allowed to.
             let gid = setfsgid(Gid::from_raw(gid));
-            Disguise { uid: setfsuid(Uid::from_raw(uid)), gid }
+            FsIdentityGuard { uid: setfsuid(Uid::from_raw(uid)), gid }
         })
     }
 }
 
-impl Drop for Disguise {
+impl Drop for FsIdentityGuard {
     fn drop(&mut self) {
         setfsuid(self.uid);
         setfsgid(self.gid);
@@ -34,11 +34,11 @@ impl Drop for Disguise {
 /// Opens a file in a directory that jobs cannot change. If root is denied access, retries as the
 /// file's owner. That happens for a job's file if root lacks `CAP_DAC_OVERRIDE`, or on a share with
 /// `root_squash`.
-pub fn open_given(path: &Path, options: &OpenOptions) -> io::Result<File> {
+pub fn open_as_root_or_owner(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && geteuid().is_root() => {
             let metadata = std::fs::symlink_metadata(path).map_err(|_| error)?;
-            let _disguise = Disguise::of((metadata.uid(), metadata.gid()));
+            let _disguise = FsIdentityGuard::switch_to((metadata.uid(), metadata.gid()));
             options.open(path)
         }
         opened => opened,

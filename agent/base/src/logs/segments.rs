@@ -6,7 +6,7 @@
 
 use super::Piece;
 use crate::limits::{LOG_LIMIT_BYTES_MIN, LOG_READ_BYTES_MAX};
-use crate::task_files::open_output;
+use crate::task_files::open_owned_stream;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -39,7 +39,7 @@ impl SegmentWriter {
     /// Starts an empty stream.
     pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
-        let open = Some((open_output(stream, owner)?, segment_bytes_max));
+        let open = Some((open_owned_stream(stream, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
             stream: stream.into(),
             owner,
@@ -91,7 +91,7 @@ impl SegmentWriter {
             // If this fails, the segment is removed later with the attempt's logs.
             let _ = fs::remove_file(directory.join(name(oldest)));
         }
-        let file = open_output(&directory.join(name(self.len)), self.owner)?;
+        let file = open_owned_stream(&directory.join(name(self.len)), self.owner)?;
         self.segments.push(self.len);
         Ok((file, self.len + self.segment_bytes_max))
     }
@@ -103,7 +103,7 @@ pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<
         let segments = list(stream)?;
         let next_index = segments.partition_point(|(start, _)| *start <= offset);
         let next = segments.get(next_index).map(|(start, _)| *start);
-        let gap = next.map(|upto| Piece::Gap { upto, why: super::BOUNDED });
+        let gap = next.map(|upto| Piece::Gap { upto, reason: super::SIZE_LIMIT_REASON });
         let Some((start, path)) = next_index.checked_sub(1).and_then(|index| segments.get(index))
         else {
             return Ok(gap);

@@ -1,7 +1,7 @@
 //! Kills agents and shims between any two system calls of a start and an exit. A tracer kills them
 //! right before the call, so that every step is separated from the previous one.
 
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, ReportLog, Root, assignment, desired_entry, desired_set, eventually, id,
     is_alive, need_cgroups, single_task,
 };

@@ -13,7 +13,7 @@ impl Assignment {
     ///
     /// # Errors
     /// If this version cannot parse or compile the job file.
-    pub fn launch(&self) -> Result<LaunchSpec, PrepareError> {
+    pub fn launch_spec(&self) -> Result<LaunchSpec, PrepareError> {
         if let Some(launch) = &self.launch {
             return Ok(launch.clone());
         }

@@ -17,7 +17,11 @@ use std::path::Path;
 const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes a request into a shim's directory. Returns the file for the program's standard input.
-pub fn ask(shim_dir: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {
+pub fn write_request(
+    shim_dir: &Path,
+    kind: Kind,
+    order: &impl Encode<()>,
+) -> Result<File, PrepareError> {
     let path = shim_dir.join(kind.name());
     let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
     let mut options = OpenOptions::new();
@@ -27,23 +31,23 @@ pub fn ask(shim_dir: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File,
 }
 
 /// Reads this program's request from standard input. Also returns the writer for the response.
-pub fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)> {
+pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWriter)> {
     let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
     let order = minicbor::decode(&bytes).map_err(io::Error::other)?;
-    Ok((order, Answer { file, is_empty: true }))
+    Ok((order, ResponseWriter { file, is_empty: true }))
 }
 
 /// Writes a program's response, line by line. The first line overwrites the request.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ResponseWriter {
     file: File,
     is_empty: bool,
 }
 
-impl Answer {
+impl ResponseWriter {
     /// Appends a line. If the line is an entry's key, the agent no longer evicts that entry. The
     /// caller must hold the entry's lock during this call.
     pub fn add(&mut self, line: &str) -> io::Result<()> {
@@ -56,7 +60,7 @@ impl Answer {
 }
 
 /// The lines of a program's response. They are untrusted, since the program ran as the job's user.
-pub fn answers(shim_dir: &Path, kind: Kind) -> Vec<String> {
+pub fn read_response(shim_dir: &Path, kind: Kind) -> Vec<String> {
     read(shim_dir, kind).unwrap_or_default()
 }
 
@@ -101,14 +105,14 @@ mod tests {
     fn a_request_is_not_mistaken_for_a_response() {
         let shim_dir = tempfile::tempdir().unwrap();
         let order = ("/cache/packages/1000", vec![200u8; 32]);
-        let file = ask(shim_dir.path(), Kind::Packages, &order).unwrap();
-        assert!(!answers(shim_dir.path(), Kind::Packages).iter().any(|line| is_key(line)));
-        let mut answer = Answer { file, is_empty: true };
+        let file = write_request(shim_dir.path(), Kind::Packages, &order).unwrap();
+        assert!(!read_response(shim_dir.path(), Kind::Packages).iter().any(|line| is_key(line)));
+        let mut answer = ResponseWriter { file, is_empty: true };
         let key = super::super::key([&b"a"[..]]);
         answer.add(&key).unwrap();
         answer.add("../../../etc").unwrap();
-        assert_eq!(answers(shim_dir.path(), Kind::Packages), [&*key, "../../../etc"]);
+        assert_eq!(read_response(shim_dir.path(), Kind::Packages), [&*key, "../../../etc"]);
         assert!(is_key(&key) && !is_key("../../../etc"));
-        assert_eq!(answers(shim_dir.path(), Kind::Inputs), [""; 0]);
+        assert_eq!(read_response(shim_dir.path(), Kind::Inputs), [""; 0]);
     }
 }

@@ -6,20 +6,20 @@ const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"tor
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
 
-fn read_with(files: &[(&str, &str)], options: &PythonOptions) -> Result<Wanted, Failure> {
+fn read_with(files: &[(&str, &str)], options: &PythonOptions) -> Result<PackageRequest, Failure> {
     let code = tempfile::tempdir().unwrap();
     for (name, text) in files {
         fs::write(code.path().join(name), text).unwrap();
     }
-    Wanted::read(code.path(), files[0].0, options, &Variables::new())
+    PackageRequest::read(code.path(), files[0].0, options, &Variables::new())
 }
 
 /// Reads the first of these files.
-fn read(files: &[(&str, &str)]) -> Result<Wanted, Failure> {
+fn read(files: &[(&str, &str)]) -> Result<PackageRequest, Failure> {
     read_with(files, &PythonOptions::default())
 }
 
-fn project(text: &str) -> Wanted {
+fn project(text: &str) -> PackageRequest {
     read(&[("pyproject.toml", text)]).unwrap()
 }
 

@@ -2,7 +2,7 @@
 
 use super::{GRACE, Handle, ServiceError};
 use crate::cloud;
-use crate::cluster::maintenance::{self, Ask};
+use crate::cluster::maintenance::{MaintenanceAction, request_maintenance};
 use crate::fatal::Fatal;
 use crate::session::Shared;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use yard_core::agent::Lease;
 use yard_core::lease::times::maintenance_until_ms;
 use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::CancellationToken;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::service::leaving";
 
 /// How long the coordinators may take to grant a maintenance window.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,17 +49,19 @@ impl Handle {
     ///
     /// # Errors
     /// If storage fails.
-    pub async fn go_down(mut self, manager: &Manager) -> Result<(), ServiceError> {
+    pub async fn stop_for_shutdown(mut self, manager: &Manager) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
         self.shared.node_files.save_away()?;
         if let Some(settings) = &self.shared.cloud {
             cloud::report_shutdown_notice(&self.shared.cluster, settings).await;
         }
-        let go_down = Ask::GoDown { for_ms: self.maintenance_ms };
-        let drained = match maintenance::ask(&self.shared.cluster, go_down, LEAVE_TIMEOUT).await {
+        let go_down = MaintenanceAction::GoDown { for_ms: self.maintenance_ms };
+        let drained = match request_maintenance(&self.shared.cluster, go_down, LEAVE_TIMEOUT).await
+        {
             Ok(()) => self.wait_until_idle(manager).await,
             Err(error) => {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     %error,
                     "cannot notify the coordinator that the node is shutting down"
                 );
@@ -71,13 +76,17 @@ impl Handle {
     async fn wait_until_idle(&self, manager: &Manager) -> Result<(), ServiceError> {
         let started_at = Instant::now();
         loop {
-            let (_, statuses) = self.driver.shares().await?;
+            let (_, statuses) = self.driver.statuses().await?;
             // Coordinators of the previous version send no stop orders.
-            let is_stopping = statuses.iter().any(|status| status.stops)
+            let is_stopping = statuses.iter().any(|status| status.is_stopping)
                 || started_at.elapsed() < STOP_ORDER_TIMEOUT;
             let has_time = started_at.elapsed() < Duration::from_millis(self.maintenance_ms);
             if statuses.is_empty() || !is_stopping || !has_time {
-                tracing::info!(left = statuses.len(), "the node is shutting down");
+                tracing::info!(
+                    target: LOG_TARGET,
+                    left = statuses.len(),
+                    "the node is shutting down"
+                );
                 return Ok(());
             }
             manager.needs(GRACE + POLL_INTERVAL * 10);
@@ -86,7 +95,7 @@ impl Handle {
     }
 
     async fn announce_leave(&self) -> Result<(), ServiceError> {
-        let (_, statuses) = self.driver.shares().await?;
+        let (_, statuses) = self.driver.statuses().await?;
         let is_active = |state| match state {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
@@ -95,14 +104,18 @@ impl Handle {
         let requested_ms = boot_ms();
         // Record this first: the window may be granted even if the response is lost.
         self.shared.node_files.save_away()?;
-        let leave = Ask::Leave { for_ms: self.maintenance_ms };
-        if let Err(error) = maintenance::ask(&self.shared.cluster, leave, LEAVE_TIMEOUT).await {
-            tracing::warn!(%error, "cannot notify the coordinator that the agent is stopping");
+        let leave = MaintenanceAction::Leave { for_ms: self.maintenance_ms };
+        if let Err(error) = request_maintenance(&self.shared.cluster, leave, LEAVE_TIMEOUT).await {
+            tracing::warn!(
+                target: LOG_TARGET,
+                %error,
+                "cannot notify the coordinator that the agent is stopping"
+            );
             return Ok(());
         }
         if has_ranks {
             let maintenance_ms = maintenance_until_ms(requested_ms, self.maintenance_ms);
-            let held = *self.shared.held.borrow();
+            let held = *self.shared.lease.borrow();
             self.driver.lease(Lease { maintenance_ms, ..held }).await?;
         }
         Ok(())
@@ -123,9 +136,9 @@ pub(super) async fn manage_maintenance(
             cluster: &shared.cluster,
             driver: &shared.driver,
             file_server: &shared.file_server,
-            held: &shared.held,
+            lease: &shared.lease,
         };
-        cloud::follow(node, settings, stop).await;
+        cloud::watch_notices(node, settings, stop).await;
     }
     Ok(())
 }
@@ -134,7 +147,7 @@ pub(super) async fn manage_maintenance(
 /// for a lease first, because the coordinators may meanwhile have promised not to renew it: the
 /// node gets work immediately, and would be marked `Lost` without a lease.
 async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), Fatal> {
-    let mut held = shared.held.clone();
+    let mut held = shared.lease.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
         // An error means that the agent is stopping.
@@ -144,14 +157,21 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
             }
         }
     }
-    let request =
-        if shared.driver.found_maintenance_ms() > boot_ms() { Ask::Back } else { Ask::End };
+    let request = if shared.driver.recovered_maintenance_ms() > boot_ms() {
+        MaintenanceAction::Back
+    } else {
+        MaintenanceAction::End
+    };
     let response = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        response = maintenance::ask(&shared.cluster, request, RETURN_TIMEOUT) => response,
+        response = request_maintenance(&shared.cluster, request, RETURN_TIMEOUT) => response,
     };
     if let Err(error) = response {
-        tracing::warn!(%error, "cannot end maintenance; it continues until it expires");
+        tracing::warn!(
+            target: LOG_TARGET,
+            %error,
+            "cannot end maintenance; it continues until it expires"
+        );
     }
     Ok(shared.node_files.remove_away()?)
 }

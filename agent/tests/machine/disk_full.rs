@@ -2,7 +2,7 @@
 //! jobs fail with the disk as their cause.
 
 use crate::machine::disk::Disk;
-use crate::machine::world::{
+use crate::machine::harness::{
     Agent, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set, id, single_task,
 };
 use std::fs::File;

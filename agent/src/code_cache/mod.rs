@@ -17,7 +17,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
-use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::download::{Progress, SharedDownload};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::{disk, process};
 use yard_runtime::digest::{Hash, hex};
@@ -32,7 +32,7 @@ const AVOID_PEERS_FOR: Duration = Duration::from_secs(600);
 
 /// The cache of code bundles.
 #[derive(Debug)]
-pub(crate) struct Trees {
+pub(crate) struct CodeCache {
     /// The cache directory of this boot; its parent holds those of all boots.
     directory: PathBuf,
     download_locks: std::sync::Mutex<BTreeMap<Hash, Arc<Mutex<()>>>>,
@@ -49,7 +49,7 @@ pub(crate) struct Trees {
 #[derive(Debug)]
 enum SharedBundle {
     /// The download is in progress.
-    Partial(Readable),
+    Partial(SharedDownload),
     /// The download of the bundle with this hash completed at this time.
     Complete(Hash, Instant),
 }
@@ -58,12 +58,12 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Trees {
-    pub(crate) fn new(paths: &Paths) -> Trees {
+impl CodeCache {
+    pub(crate) fn new(paths: &Paths) -> CodeCache {
         // The fallback is never used: an agent that cannot read the boot id does not start.
         let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
-        let directory = paths.trees().join(boot);
-        Trees {
+        let directory = paths.code_bundles().join(boot);
+        CodeCache {
             directory,
             download_locks: Default::default(),
             partial_extension: format!("{:016x}.part", rand::random::<u64>()),
@@ -111,7 +111,7 @@ impl Trees {
     }
 
     /// Shares a download in progress with the nodes that know its secret name.
-    pub(crate) fn show(&self, name: Hash, partial: Readable) {
+    pub(crate) fn share_partial(&self, name: Hash, partial: SharedDownload) {
         let mut shared = lock(&self.shared_bundles);
         shared.retain(|_, entry| match entry {
             SharedBundle::Partial(_) => true,
@@ -132,7 +132,7 @@ impl Trees {
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
-    pub(crate) fn open(&self, name: Hash) -> Option<Readable> {
+    pub(crate) fn open(&self, name: Hash) -> Option<SharedDownload> {
         let tree = match lock(&self.shared_bundles).get(&name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
             SharedBundle::Complete(_, since) if since.elapsed() > SHARE_AFTER_COMPLETE => {
@@ -142,8 +142,8 @@ impl Trees {
         };
         let file = File::open(self.path(tree)).ok()?;
         let size = file.metadata().ok()?.len();
-        let (_, progress) = watch::channel(Progress { held: size, size });
-        Some(Readable { file: Arc::new(file), progress })
+        let (_, progress) = watch::channel(Progress { downloaded: size, size });
+        Some(SharedDownload { file: Arc::new(file), progress })
     }
 
     /// Whether other nodes may be used as sources.
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn eviction_is_least_recently_used_and_spares_linked_copies() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let trees = Trees::new(&Paths::new(temp_dir.path()));
+        let trees = CodeCache::new(&Paths::new(temp_dir.path()));
         let earlier_boot = temp_dir.path().join("trees/0123");
         std::fs::create_dir_all(&earlier_boot).unwrap();
         trees.create_directory().unwrap();

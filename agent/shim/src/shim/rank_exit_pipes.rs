@@ -21,7 +21,7 @@ pub(super) struct RankExitPipes(Vec<(u32, File)>);
 impl RankExitPipes {
     /// Creates the pipes that the task's plan names.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankExitPipes {
-        let pipes = plan.end_pipes.iter().filter_map(|(rank, name)| {
+        let pipes = plan.exit_pipes.iter().filter_map(|(rank, name)| {
             let pipe = make_pipe(name, sandbox);
             // Without the pipe, only the launcher's exit code is known.
             let log_error = |error| {
@@ -51,7 +51,8 @@ impl RankExitPipes {
 impl Shim {
     /// Fails the task if a rank has written a failure to its pipe.
     pub(super) fn check_rank_exits(&mut self) {
-        let failed = self.running.as_mut().and_then(|running| running.rank_ends.take_failure());
+        let failed =
+            self.running.as_mut().and_then(|running| running.rank_exit_pipes.take_failure());
         if let Some((rank, code)) = failed {
             self.rank_failed(ExitCause::Exited(code), Some(rank));
         }
