@@ -20,7 +20,7 @@
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
 //! - `peers` connects the shims of a gang across nodes (docs/adr/0035), and passes code and image
-//!   layers from node to node (docs/adr/0042). `trees` caches the code of jobs.
+//!   layers from node to node (docs/adr/0042). `code_cache` caches the code of jobs.
 //! - [`cloud`] follows the maintenance notices of the cloud provider (docs/adr/0049).
 //! - [`setup`] runs the pool's setup before the node takes work (docs/adr/0020).
 //! - [`health`] checks the machine and its GPUs; `volume_health` checks the servers of volumes.

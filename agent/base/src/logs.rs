@@ -4,7 +4,7 @@
 //!
 //! A file's size is limited by punching a hole in its middle (`size_limit`), and a sidecar file
 //! records the missing range (`stream_layout`). On file systems without holes, a stream is split
-//! into segments (`parts`). Offsets always refer to the stream, not to the file.
+//! into segments (`segments`). Offsets always refer to the stream, not to the file.
 //!
 //! **Invariant:** a file is opened only by a valid stream name, in a directory that jobs cannot
 //! write, and without following symlinks.

@@ -10,7 +10,7 @@
 //!   tracks which digest each reference resolved to, and for which login.
 //! - `reader` is an unprivileged process that accesses a registry, or reads a user's file.
 //! - `root` is the process that builds an attempt's mount namespace from the layers.
-//! - `operator` lists, pulls and removes images for `yard image`; `wanted` is the pool's preload
+//! - `operator` lists, pulls and removes images for `yard image`; `preload` is the pool's preload
 //!   list.
 //! - `helpers` runs the credential helpers of the node's operator, and `devices` finds the
 //!   additional devices that containers get.

@@ -47,9 +47,9 @@ pub async fn pull_for_all(
     login: Option<Login>,
     report: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
-    let asker = Requester::of_node(login, Policy::Always);
+    let requester = Requester::of_node(login, Policy::Always);
     let reference = Reference::Registry(remote);
-    let mut pull = Pull::new(images, reference.clone(), asker).of_node();
+    let mut pull = Pull::new(images, reference.clone(), requester).of_node();
     let progress = Arc::clone(&pull.progress);
     let mut ticks = interval(REPORT_INTERVAL);
     let mut pulled = std::pin::pin!(async {
@@ -80,8 +80,8 @@ pub async fn check_remote(
     login: Option<Login>,
 ) -> Result<(), Failure> {
     let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-    let asker = Requester::of_node(login, Policy::Always);
-    let source = Source::new(images, Reference::Registry(remote.clone()), asker);
+    let requester = Requester::of_node(login, Policy::Always);
+    let source = Source::new(images, Reference::Registry(remote.clone()), requester);
     let answer = source.ask(&Request::Digest(remote.repository.clone(), name)).await?;
     answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }

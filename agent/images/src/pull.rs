@@ -70,8 +70,12 @@ impl<'a> Pull<'a> {
     pub const SHARED_LOGIN_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
-    pub fn new(images: &'a Arc<Images>, reference: Reference, asker: Requester<'a>) -> Pull<'a> {
-        let source = Source::new(images, reference, asker);
+    pub fn new(
+        images: &'a Arc<Images>,
+        reference: Reference,
+        requester: Requester<'a>,
+    ) -> Pull<'a> {
+        let source = Source::new(images, reference, requester);
         let progress = Arc::default();
         Pull {
             source,
@@ -127,10 +131,10 @@ impl<'a> Pull<'a> {
     /// The name under which the grant is recorded. A digest from another node proves nothing about
     /// this node's login, which may be anonymous and so stand for all jobs.
     fn grantee(&self, before: Option<&Record>) -> String {
-        let asker = &self.source.requester;
+        let requester = &self.source.requester;
         let has_access =
-            self.is_resolved || before.is_some_and(|record| record.allowed == asker.name);
-        asker.workspace.as_ref().filter(|_| !has_access).unwrap_or(&asker.name).clone()
+            self.is_resolved || before.is_some_and(|record| record.allowed == requester.name);
+        requester.workspace.as_ref().filter(|_| !has_access).unwrap_or(&requester.name).clone()
     }
 
     async fn request_text(&self, request: &Request) -> Result<String, Failure> {
@@ -591,9 +595,9 @@ mod tests {
 
     /// A pull for a job without credentials.
     fn pull<'a>(images: &'a Arc<Images>, workspace: &str, policy: Policy) -> Pull<'a> {
-        let asker =
+        let requester =
             Requester { workspace: Some(workspace.into()), ..Requester::of_node(None, policy) };
-        Pull::new(images, "registry.example/app:1".parse().unwrap(), asker)
+        Pull::new(images, "registry.example/app:1".parse().unwrap(), requester)
     }
 
     /// Stores all parts of the image, as if another node of the gang had sent them.

@@ -1,6 +1,6 @@
-//! The node's cache of code bundles, called trees in the code. Each is downloaded once, however
-//! many assignments wait for it, and kept for later jobs within a size limit. Other nodes can
-//! download from this cache.
+//! The node's cache of code bundles (`tree` in names). Each is downloaded once, however many
+//! assignments wait for it, and kept for later jobs within a size limit. Other nodes can download
+//! from this cache.
 //!
 //! Bundles are not flushed, so that no job waits for the disk. After a reboot they may therefore be
 //! damaged, and are removed.
@@ -209,32 +209,32 @@ mod tests {
     #[test]
     fn eviction_is_least_recently_used_and_spares_linked_copies() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let trees = CodeCache::new(&Paths::new(temp_dir.path()));
+        let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
         let earlier_boot = temp_dir.path().join("trees/0123");
         std::fs::create_dir_all(&earlier_boot).unwrap();
-        trees.create_directory().unwrap();
-        trees.remove_earlier_boots();
+        code_cache.create_directory().unwrap();
+        code_cache.remove_earlier_boots();
         assert!(!earlier_boot.exists(), "the cache of an earlier boot is removed");
-        let stale = trees.path([4; 32]).with_extension("1.part");
-        let partial = trees.partial_path([5; 32]);
+        let stale = code_cache.path([4; 32]).with_extension("1.part");
+        let partial = code_cache.partial_path([5; 32]);
         std::fs::write(&stale, [0; 100]).unwrap();
         std::fs::write(&partial, [0; 100]).unwrap();
         for tree in [1, 2, 3] {
-            let path = trees.path([tree; 32]);
+            let path = code_cache.path([tree; 32]);
             std::fs::write(&path, [0; 100]).unwrap();
             let age = Duration::from_secs(100 - u64::from(tree));
             let file = File::open(&path).unwrap();
             file.set_modified(SystemTime::now() - age).unwrap();
         }
         let link = temp_dir.path().join("code");
-        trees.link_to([1; 32], &link).unwrap();
-        trees.evict(200);
-        let is_cached = |tree| trees.path([tree; 32]).exists();
+        code_cache.link_to([1; 32], &link).unwrap();
+        code_cache.evict(200);
+        let is_cached = |tree| code_cache.path([tree; 32]).exists();
         assert!(is_cached(1) && !is_cached(2) && is_cached(3));
         assert!(!stale.exists() && partial.exists(), "only the stale partial download is removed");
-        trees.evict(0);
+        code_cache.evict(0);
         assert!(is_cached(1) && !is_cached(3), "the most recently used bundle stays");
-        std::fs::remove_file(trees.path([1; 32])).unwrap();
+        std::fs::remove_file(code_cache.path([1; 32])).unwrap();
         assert_eq!(link.metadata().unwrap().len(), 100);
     }
 }

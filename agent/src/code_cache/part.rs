@@ -17,7 +17,7 @@ use yard_runtime::files::PRIVATE;
 /// A partial download. Dropping it before it is finished removes its file.
 #[derive(Debug)]
 pub(crate) struct Part<'a> {
-    trees: &'a CodeCache,
+    code_cache: &'a CodeCache,
     tree: Hash,
     /// The name under which other nodes read it. Unlike the hash, it is secret.
     name: Hash,
@@ -41,12 +41,12 @@ fn create(path: &PathBuf) -> io::Result<Arc<File>> {
 
 impl<'a> Part<'a> {
     /// Starts a download, and shares it with other nodes.
-    pub(crate) fn begin(trees: &'a CodeCache, tree: Hash) -> io::Result<Part<'a>> {
-        let path = trees.partial_path(tree);
+    pub(crate) fn begin(code_cache: &'a CodeCache, tree: Hash) -> io::Result<Part<'a>> {
+        let path = code_cache.partial_path(tree);
         let name = rand::random();
         let file = create(&path)?;
         let progress = watch::Sender::default();
-        let part = Part { trees, tree, name, path, file, progress, checker: checker(tree) };
+        let part = Part { code_cache, tree, name, path, file, progress, checker: checker(tree) };
         part.share();
         Ok(part)
     }
@@ -55,7 +55,7 @@ impl<'a> Part<'a> {
     fn share(&self) {
         let file = Arc::clone(&self.file);
         let progress = self.progress.subscribe();
-        self.trees.share_partial(self.name, SharedDownload { file, progress });
+        self.code_cache.share_partial(self.name, SharedDownload { file, progress });
     }
 
     /// The secret name under which other nodes read this download.
@@ -111,15 +111,15 @@ impl<'a> Part<'a> {
 
     /// Moves the completed download to its final path.
     pub(crate) fn finish(self) -> io::Result<()> {
-        std::fs::rename(&self.path, self.trees.path(self.tree))?;
-        self.trees.share_complete(self.name, self.tree);
+        std::fs::rename(&self.path, self.code_cache.path(self.tree))?;
+        self.code_cache.share_complete(self.name, self.tree);
         Ok(())
     }
 }
 
 impl Drop for Part<'_> {
     fn drop(&mut self) {
-        self.trees.unshare_partial(self.name);
+        self.code_cache.unshare_partial(self.name);
         // A finished download has been renamed, and is not affected.
         let _ = std::fs::remove_file(&self.path);
     }
@@ -138,18 +138,18 @@ mod tests {
     #[tokio::test]
     async fn a_corrupt_download_restarts_and_is_shared_only_by_its_secret_name() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let trees = CodeCache::new(&Paths::new(temp_dir.path()));
-        trees.create_directory().unwrap();
+        let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
+        code_cache.create_directory().unwrap();
         let content = Content { sha256: Manifest::hash_of(b"data"), len: 4 };
         let kind = Kind::File { content, executable: false };
         let list = Manifest::new(vec![Entry { path: b"a".to_vec(), kind }]).unwrap().to_bytes();
         let tree = Manifest::hash_of(&list);
         let head = Manifest::head_of(&list);
 
-        let mut part = Part::begin(&trees, tree).unwrap();
+        let mut part = Part::begin(&code_cache, tree).unwrap();
         let name = part.name();
         part.append(piece(&head)).await.unwrap();
-        let mut reader = trees.open(name).unwrap();
+        let mut reader = code_cache.open(name).unwrap();
         assert_eq!(reader.progress.borrow_and_update().downloaded, head.len() as u64);
         part.append(piece(b"date")).await.unwrap_err();
         assert!(reader.progress.changed().await.is_err(), "the reader is notified");
@@ -157,15 +157,18 @@ mod tests {
 
         let stream = [&head[..], b"data"].concat();
         part.append(piece(&stream)).await.unwrap();
-        assert!(part.is_whole() && trees.open(name).is_some());
+        assert!(part.is_whole() && code_cache.open(name).is_some());
         part.finish().unwrap();
-        assert_eq!(std::fs::read(trees.path(tree)).unwrap(), stream);
-        assert_eq!(trees.open(name).unwrap().progress.borrow().downloaded, stream.len() as u64);
-        assert!(trees.open(tree).is_none(), "the hash is not secret");
+        assert_eq!(std::fs::read(code_cache.path(tree)).unwrap(), stream);
+        assert_eq!(
+            code_cache.open(name).unwrap().progress.borrow().downloaded,
+            stream.len() as u64
+        );
+        assert!(code_cache.open(tree).is_none(), "the hash is not secret");
 
-        let abandoned = Part::begin(&trees, tree).unwrap();
+        let abandoned = Part::begin(&code_cache, tree).unwrap();
         let name = abandoned.name();
         drop(abandoned);
-        assert!(trees.open(name).is_none() && !trees.partial_path(tree).exists());
+        assert!(code_cache.open(name).is_none() && !code_cache.partial_path(tree).exists());
     }
 }

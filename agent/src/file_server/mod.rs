@@ -2,8 +2,8 @@
 //! `node` (docs/adr/0043).
 //!
 //! ```text
-//!   control stream --desired exports--> Keeper --config, SIGHUP--> ganesha.nfsd
-//!   health, data   <--export status----        --probes---------> (outlives the agent)
+//!   control stream --desired exports--> Supervisor --config, SIGHUP--> ganesha.nfsd
+//!   health, data   <--export status----            --probes---------> (outlives the agent)
 //! ```
 //!
 //! - `server` manages the process, `config` generates its configuration, and `client` probes it.

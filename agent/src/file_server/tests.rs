@@ -47,10 +47,10 @@ impl TestNode {
         let (wanted, wanted_rx) = watch::channel(None);
         let (status_tx, status_rx) = watch::channel(Vec::new());
         let peer_port = Ok(self.port - 1);
-        let keeper =
+        let supervisor =
             Supervisor::new(&self.paths(), CgroupSupport::none(), &peer_port, wanted_rx, status_tx);
         let stop = CancellationToken::new();
-        let task = tokio::spawn(keeper.run(stop.clone()));
+        let task = tokio::spawn(supervisor.run(stop.clone()));
         self.agent = Some(Agent { wanted, status_rx, stop, task });
     }
 

@@ -84,7 +84,7 @@ impl Listener {
     pub(crate) async fn run(
         self,
         paths: Paths,
-        trees: Arc<CodeCache>,
+        code_cache: Arc<CodeCache>,
         images: Arc<Images>,
         arbiter: Arbiter,
         (identity_dir, certificate_changes): (PathBuf, watch::Receiver<u64>),
@@ -93,8 +93,15 @@ impl Listener {
         let Listener { incoming, tls } = self;
         let readers = Arc::new(Semaphore::new(PEER_READERS_MAX));
         let blob_readers = Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
-        let service =
-            PeerServer { paths, trees, images, arbiter, readers, blob_readers, stop: stop.clone() };
+        let service = PeerServer {
+            paths,
+            code_cache,
+            images,
+            arbiter,
+            readers,
+            blob_readers,
+            stop: stop.clone(),
+        };
         let server = Server::builder()
             .http2_keepalive_interval(Some(HTTP2_KEEPALIVE))
             .http2_keepalive_timeout(Some(HTTP2_KEEPALIVE))
@@ -132,7 +139,7 @@ async fn reload_certificates(
 /// The gRPC service: connects links to shims, serves content, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
-    trees: Arc<CodeCache>,
+    code_cache: Arc<CodeCache>,
     images: Arc<Images>,
     arbiter: Arbiter,
     /// Limits the concurrent readers of content.
@@ -195,7 +202,7 @@ impl PeerService for PeerServer {
         let name =
             name.map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
-            .trees
+            .code_cache
             .open(name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sender = ContentSender { content, offset, _permit: acquire_permit(&self.readers)? };

@@ -196,10 +196,10 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         let (assigned, assigned_rx) = mpsc::channel(1);
         let replaced = watch::Sender::new(0);
         let certificate = (directory.path().to_path_buf(), replaced.subscribe());
-        let trees = Arc::new(CodeCache::new(&paths));
+        let code_cache = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
-            trees,
+            code_cache,
             images(&paths),
             arbiter(&paths),
             certificate,
@@ -258,17 +258,17 @@ async fn start_content_server(
     let port = listener.port().into();
     let paths = Paths::new(Path::new("/nowhere"));
     let file = tempfile::tempfile().unwrap();
-    let trees = Arc::new(CodeCache::new(&paths));
+    let code_cache = Arc::new(CodeCache::new(&paths));
     let progress = watch::Sender::default();
     let readable = SharedDownload {
         file: Arc::new(file.try_clone().unwrap()),
         progress: progress.subscribe(),
     };
-    trees.share_partial([7; 32], readable);
+    code_cache.share_partial([7; 32], readable);
     let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
-        trees,
+        code_cache,
         images(&paths),
         arbiter(&paths),
         certificate,

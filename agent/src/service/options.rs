@@ -339,7 +339,11 @@ impl Options {
     }
 
     /// Temporary mounts for users' access to volumes, under the same accounts as their jobs.
-    pub(super) fn visits(&self, node: &NodeFile, cgroups: &CgroupSupport) -> TemporaryMounts {
+    pub(super) fn temporary_mounts(
+        &self,
+        node: &NodeFile,
+        cgroups: &CgroupSupport,
+    ) -> TemporaryMounts {
         let as_agent = self.jobs_as_agent;
         let root_logins = self.root_logins.clone();
         let dropped_groups = self.dropped_groups(node);

@@ -101,14 +101,14 @@ impl Service {
         let self_check = watch::Sender::new(startup.node_files.requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status = StatusChannels::default();
-        let Inspection { observer, setup_status } = startup
+        let Inspection { monitor, setup_status } = startup
             .inspect_machine(&options, &setup_file, &status, check_requests, self_check.subscribe())
             .await?;
         let paths = Paths::new(&options.directory);
         if let Err(error) = metrics::prepare(&paths, &options.program) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
-        let trees = Arc::new(CodeCache::new(&paths));
+        let code_cache = Arc::new(CodeCache::new(&paths));
         let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
         let shared = Arc::new(Shared {
             name: startup.node.name.clone(),
@@ -120,11 +120,11 @@ impl Service {
             cache: Arc::new(options.cache()),
             images: options.images(&startup.cgroups),
             accounts: Accounts::new(&options.accounts),
-            temporary_mounts: options.visits(&startup.node, &startup.cgroups),
+            temporary_mounts: options.temporary_mounts(&startup.node, &startup.cgroups),
             node_files: startup.node_files.clone(),
-            inventory: observer.inventory.subscribe(),
-            facts: observer.facts.subscribe(),
-            findings: observer.findings.clone(),
+            inventory: monitor.inventory.subscribe(),
+            facts: monitor.facts.subscribe(),
+            findings: monitor.findings.clone(),
             lease: lease.held,
             new_leases: lease.new_leases,
             arbiter: lease.arbiter,
@@ -153,12 +153,12 @@ impl Service {
         startup.spawn_file_server(&shared, status.served);
         startup.spawn_path_checks(&shared, &options, status.paths);
         startup.spawn_setup(&shared, &options, setup_file, setup_status);
-        startup.spawn_peers(&shared, trees.clone(), new_gang_members);
-        startup.spawn_staging(&shared, trees, stage_orders);
+        startup.spawn_peers(&shared, code_cache.clone(), new_gang_members);
+        startup.spawn_staging(&shared, code_cache, stage_orders);
         startup.spawn_volume_watcher(&shared);
         let stop = startup.tasks.token();
         startup.spawn_fallible("control stream", control::run(shared.clone(), stop.clone()));
-        startup.spawn_fallible("health", observer.run(stop.clone()));
+        startup.spawn_fallible("health", monitor.run(stop.clone()));
         startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
         startup.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
         startup.spawn_cache_tasks(&shared, status.pool_images);
@@ -202,9 +202,9 @@ struct StatusChannels {
     pool_images: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
-/// The health observer, and the channel on which it expects the status of the pool's setup.
+/// The health monitor, and the channel on which it expects the status of the pool's setup.
 struct Inspection {
-    observer: HealthMonitor,
+    monitor: HealthMonitor,
     setup_status: watch::Sender<SetupStatus>,
 }
 
@@ -277,7 +277,7 @@ impl Startup {
     }
 
     /// Takes the first inventory of the machine, which may be slow.
-    #[expect(clippy::too_many_lines, reason = "it wires the observer to all of its inputs")]
+    #[expect(clippy::too_many_lines, reason = "it wires the monitor to all of its inputs")]
     async fn inspect_machine(
         &self,
         options: &Options,
@@ -338,7 +338,7 @@ impl Startup {
             }
         };
         let setup_reported = setup_status.borrow().clone();
-        let observer = HealthMonitor {
+        let monitor = HealthMonitor {
             options: settings,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
@@ -365,7 +365,7 @@ impl Startup {
             machine,
             checks: JoinSet::new(),
         };
-        Ok(Inspection { observer, setup_status })
+        Ok(Inspection { monitor, setup_status })
     }
 
     /// Serves directories of this node to other nodes.
@@ -377,8 +377,9 @@ impl Startup {
         let cgroups = self.cgroups.clone();
         let port = self.peer_port();
         let wanted = shared.file_server.desired.subscribe();
-        let keeper = file_server::Supervisor::new(&shared.paths, cgroups, &port, wanted, status);
-        self.tasks.spawn("file server", keeper.run(self.tasks.token()));
+        let supervisor =
+            file_server::Supervisor::new(&shared.paths, cgroups, &port, wanted, status);
+        self.tasks.spawn("file server", supervisor.run(self.tasks.token()));
     }
 
     /// Checks the paths that the pool and its jobs require.
@@ -428,14 +429,14 @@ impl Startup {
     fn spawn_peers(
         &mut self,
         shared: &Shared,
-        trees: Arc<CodeCache>,
+        code_cache: Arc<CodeCache>,
         new_gang_members: mpsc::Receiver<AssignmentId>,
     ) {
         let stop = self.tasks.token();
         if let Some(Ok(listener)) = self.listener.take() {
             let serving = listener.run(
                 shared.paths.clone(),
-                trees,
+                code_cache,
                 shared.images.clone(),
                 shared.arbiter.clone(),
                 (self.node_files.directory().to_path_buf(), self.certificates.subscribe()),
@@ -455,7 +456,7 @@ impl Startup {
     fn spawn_staging(
         &mut self,
         shared: &Shared,
-        trees: Arc<CodeCache>,
+        code_cache: Arc<CodeCache>,
         orders: mpsc::Receiver<StageOrder>,
     ) {
         let context = Arc::new(staging::Context {
@@ -464,7 +465,7 @@ impl Startup {
             program: shared.program.clone(),
             cluster: shared.cluster.clone(),
             driver: shared.driver.clone(),
-            trees,
+            code_cache,
             accounts: shared.accounts.clone(),
             dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
             images: shared.images.clone(),

@@ -77,13 +77,13 @@ async fn provide_code(
     tree: Hash,
     destination: &Path,
 ) -> Result<(), Failure> {
-    let _guard = context.trees.lock_download(tree).await;
-    if !context.trees.path(tree).exists() {
+    let _guard = context.code_cache.lock_download(tree).await;
+    if !context.code_cache.path(tree).exists() {
         download_to_cache(context, job, tree).await?;
     }
     let context = Arc::clone(context);
     let destination = destination.to_path_buf();
-    let create_link = move || context.trees.link_to(tree, &destination);
+    let create_link = move || context.code_cache.link_to(tree, &destination);
     let linked =
         tokio::task::spawn_blocking(create_link).await.map_err(|error| error.to_string())?;
     Ok(linked.map_err(|error| error.to_string())?)
@@ -91,12 +91,12 @@ async fn provide_code(
 
 /// Downloads a bundle into the cache. Fails if it makes no progress for `PROGRESS_TIMEOUT`.
 async fn download_to_cache(context: &Context, job: JobId, tree: Hash) -> Result<(), Failure> {
-    context.trees.create_directory().map_err(|error| error.to_string())?;
+    context.code_cache.create_directory().map_err(|error| error.to_string())?;
     // This can be slow, so it runs in the background.
-    let trees = Arc::clone(&context.trees);
-    tokio::task::spawn_blocking(move || trees.remove_earlier_boots());
-    let part = Part::begin(&context.trees, tree).map_err(|error| error.to_string())?;
-    let from_nodes = context.trees.may_use_peers();
+    let code_cache = Arc::clone(&context.code_cache);
+    tokio::task::spawn_blocking(move || code_cache.remove_earlier_boots());
+    let part = Part::begin(&context.code_cache, tree).map_err(|error| error.to_string())?;
+    let from_nodes = context.code_cache.may_use_peers();
     // A node that cannot reach its peers is presumably unreachable for them too.
     let name = if from_nodes { Bytes::copy_from_slice(&part.name()) } else { Bytes::new() };
     let mut download = Download { context, job, part, name, from_nodes };
@@ -201,7 +201,7 @@ impl Download<'_> {
     ) -> Result<(), String> {
         let response = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
         if let Err(FetchError::Unreachable) = response {
-            self.context.trees.avoid_peers();
+            self.context.code_cache.avoid_peers();
         }
         let mut pieces = response.map_err(|error| error.to_string())?;
         let mut deadline = Instant::now() + PROGRESS_TIMEOUT;

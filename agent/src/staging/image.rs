@@ -132,9 +132,10 @@ async fn pull_image(
     };
     let workspace = uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let login = Box::new(login);
-    let asker = Requester { name, workspace, login, identity, volume, pull: image.pull, peer };
+    let requester = Requester { name, workspace, login, identity, volume, pull: image.pull, peer };
     let claims = staged.shim_path.join(Kind::Images.name());
-    let mut pull = Pull::new(&staged.context.images, reference, asker).for_assignment(id, claims);
+    let mut pull =
+        Pull::new(&staged.context.images, reference, requester).for_assignment(id, claims);
     let digest = digest(staged, image, &mut pull, host.is_none()).await?;
     *is_authorized = true;
     if host.is_some() && kept_digest(image) == Some(digest) {

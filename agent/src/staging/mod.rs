@@ -73,7 +73,7 @@ pub(crate) struct Context {
     pub(crate) program: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
-    pub(crate) trees: Arc<CodeCache>,
+    pub(crate) code_cache: Arc<CodeCache>,
     /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
     /// The groups that jobs do not get.

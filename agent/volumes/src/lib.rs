@@ -2,7 +2,7 @@
 //!
 //! - `mounts` mounts each kind of volume, and binds volumes into the mount namespace of a job.
 //! - `proxy` has the proxy settings of bucket clients.
-//! - `visits` gives users who run no job on the node temporary access to the same mounts.
+//! - `temporary_mounts` gives users who run no job on the node access to the same mounts.
 #![forbid(unsafe_code)]
 
 pub mod mounts;

@@ -64,7 +64,7 @@ struct ScannedEntry {
 
 /// Evicts entries until it is stopped. `spared` lists the entries that must stay, and may block.
 pub async fn enforce_budget(
-    keeper: Arc<CacheManager>,
+    manager: Arc<CacheManager>,
     spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
 ) {
@@ -75,10 +75,10 @@ pub async fn enforce_budget(
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
-        let keeper = keeper.clone();
+        let manager = manager.clone();
         let spared = spared.clone();
         let stop = stop.clone();
-        let enforce = move || keeper.enforce_budget(&spared, &|| !stop.is_cancelled());
+        let enforce = move || manager.enforce_budget(&spared, &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(enforce).await {
             tracing::error!(target: LOG_TARGET, %error, "cannot enforce the cache size limit");
         }
@@ -86,7 +86,7 @@ pub async fn enforce_budget(
 }
 
 impl CacheManager {
-    /// Creates the keeper. Without `bytes_max`, the budget is a percentage of the disk.
+    /// Creates the manager. Without `bytes_max`, the budget is a percentage of the disk.
     pub fn new(paths: &Paths, bytes_max: Option<u64>) -> CacheManager {
         let state = Mutex::default();
         let kept = watch::Sender::default();
@@ -326,14 +326,14 @@ mod tests {
         response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
         let second = Entry::lock(&account, &keys[1], || {}).unwrap();
         let existing = || keys.each_ref().map(|key| account.join(key).exists());
-        let keeper = CacheManager::new(&paths, None);
+        let manager = CacheManager::new(&paths, None);
         let shrink = |bytes_max| {
-            let entries = keeper.state.lock().unwrap().list(&paths.cache());
+            let entries = manager.state.lock().unwrap().list(&paths.cache());
             assert!(
                 entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
                 "{entries:?}"
             );
-            keeper.shrink(entries, &|bytes| bytes > bytes_max, &|| true);
+            manager.shrink(entries, &|bytes| bytes > bytes_max, &|| true);
         };
         shrink(350_000);
         assert_eq!(existing(), [true, true, false, true]);
@@ -355,13 +355,13 @@ mod tests {
         }
         let entry = Entry::lock(&account, &key([&b"a"[..]]), || {}).unwrap();
         let path = entry.path().to_path_buf();
-        let keeper = CacheManager::new(&paths, Some(0));
-        assert!(keeper.bytes_of(&path) < 100_000);
+        let manager = CacheManager::new(&paths, Some(0));
+        assert!(manager.bytes_of(&path) < 100_000);
         fs::write(path.join("file"), vec![1; 100_000]).unwrap();
         entry.finish().unwrap();
         drop(entry);
-        assert!(keeper.bytes_of(&path) >= 100_000);
-        keeper.enforce_budget(&|| vec![path.clone()], &|| true);
+        assert!(manager.bytes_of(&path) >= 100_000);
+        manager.enforce_budget(&|| vec![path.clone()], &|| true);
         assert!(path.exists());
         CacheManager::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
         assert!(!path.exists());
@@ -376,11 +376,11 @@ mod tests {
         for (name, bytes) in [("ab".repeat(32), LOCALITY_BYTES_MIN), ("cd".repeat(32), 7)] {
             fs::File::create(boot.join(name)).unwrap().set_len(bytes).unwrap();
         }
-        let keeper = CacheManager::new(&paths, None);
-        keeper.enforce_budget(&Vec::new, &|| true);
+        let manager = CacheManager::new(&paths, None);
+        manager.enforce_budget(&Vec::new, &|| true);
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(
-            *keeper.subscribe_contents().borrow(),
+            *manager.subscribe_contents().borrow(),
             [Kept { key, bytes: LOCALITY_BYTES_MIN }]
         );
     }
@@ -396,12 +396,12 @@ mod tests {
         let key = key([&b"a"[..]]);
         drop(Entry::lock(&account, &key, || {}).unwrap());
         let path = account.join(&key);
-        let keeper = CacheManager::new(&paths, None);
+        let manager = CacheManager::new(&paths, None);
         // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim(id(57)).join(Kind::Packages.name())).unwrap();
-        assert!(keeper.evict(&path, &|| true).is_err() && path.exists());
+        assert!(manager.evict(&path, &|| true).is_err() && path.exists());
         fs::remove_dir_all(paths.shims()).unwrap();
-        assert!(keeper.evict(&path, &|| true).unwrap() && !path.exists());
+        assert!(manager.evict(&path, &|| true).unwrap() && !path.exists());
     }
 
     #[test]

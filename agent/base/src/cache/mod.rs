@@ -10,9 +10,9 @@
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
-//! - `order`: a prepare step's request to its program, and the response that lists the entries in
+//! - `request`: a prepare step's request to its program, and the response that lists the entries in
 //!   use.
-//! - `keeper`: the agent's eviction of the least recently used entries.
+//! - `eviction`: the agent's eviction of the least recently used entries.
 //! - `locality`: the keys by which the cache contents are reported to the leader.
 //!
 //! **Invariants:** before an assignment uses an entry, it records the key in its shim's directory

@@ -5,13 +5,13 @@
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
 //!
-//! - `wanted` reads what the job asks for, through `requirements`, `pyproject` and `conda`.
+//! - `request` reads what the job asks for, through `requirements`, `pyproject` and `conda`.
 //! - `local` fingerprints files that are installed, and `python` selects the interpreter.
 //! - `index` decides where packages come from, so that pip and uv agree.
 //! - `environment` finds or creates the cached environment, and `overlay` the job's own part.
 //! - `snapshot` saves an overlay for the next job with the same code.
 //! - `installer` builds the commands of uv, pip and conda, and `process` runs them.
-//! - `verdict` summarizes an installer's failure in one line, and decides whose fault it is.
+//! - `diagnosis` summarizes an installer's failure in one line, and decides whose fault it is.
 //!
 //! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
 //! interpreter, the installer and its settings. No cached environment refers to a job's directory.

@@ -175,9 +175,9 @@ fn cannot_mount(path: &Path, error: &io::Error) -> String {
 /// Whether a private directory of another account keeps the user from a path. Access is also denied
 /// by a file server that rejects the node, and by an unmounted mount point with mode 0.
 fn is_private(path: &Path, user: (u32, u32)) -> bool {
-    let disguise = FsIdentityGuard::switch_to(user);
+    let fs_identity = FsIdentityGuard::switch_to(user);
     // In the user namespace of a non-root agent, owners are not those of the node.
-    let is_own = |uid: u32| disguise.is_some() && uid == user.0;
+    let is_own = |uid: u32| fs_identity.is_some() && uid == user.0;
     let last_reached = path.ancestors().find_map(|directory| directory.metadata().ok());
     last_reached.is_some_and(|metadata| !is_own(metadata.uid()) && metadata.mode() & 0o101 == 0o100)
 }

@@ -71,12 +71,12 @@ impl Bind {
     /// Binds a path that a job names, opened as its user. If symlinks lead elsewhere, the resolved
     /// path gets a second bind.
     pub(super) fn as_user(path: &Path, user: (u32, u32)) -> io::Result<Vec<Bind>> {
-        let disguise = FsIdentityGuard::switch_to(user);
+        let fs_identity = FsIdentityGuard::switch_to(user);
         // Root could follow the magic links in `/proc` into other users' directories.
         let open = |flags| openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
         // Only `O_DIRECTORY` triggers the automounter.
         let source = open(DIRECTORY).or_else(|_| open(PATH_ONLY))?;
-        drop(disguise);
+        drop(fs_identity);
         let real = fs::read_link(path_of(&source))?;
         let targets = std::iter::once(path.into()).chain(Some(real).filter(|real| real != path));
         targets.map(|target| Ok(Bind { mount: clone_mount(&source)?, target })).collect()

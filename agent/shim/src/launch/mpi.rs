@@ -59,13 +59,13 @@ impl Sandbox {
         // All nodes use the MPI family of the first node.
         let kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
         // Search as the job's user, who may have more access to a share than root.
-        let disguise = FsIdentityGuard::switch_to(self.owner());
+        let fs_identity = FsIdentityGuard::switch_to(self.owner());
         let outside = &|path: &Path| self.host_path(path);
         let path = variable("PATH");
         let libraries = variable("LD_LIBRARY_PATH");
         let detected =
             mpi_kind::find(kind, &words, SearchContext { path, libraries, directory, outside })?;
-        drop(disguise);
+        drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless.
         let is_single_rank = self.orders.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.

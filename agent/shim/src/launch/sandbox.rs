@@ -61,9 +61,9 @@ pub(crate) struct Sandbox {
     pub(crate) limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
-    /// The cgroup of the job's processes. `entrance` has the descriptors by which they enter it.
+    /// The cgroup of the job's processes. `cgroup_handle` has the descriptors for entering it.
     pub(crate) cgroup: Cgroup,
-    pub(crate) entrance: Option<CgroupHandle>,
+    pub(crate) cgroup_handle: Option<CgroupHandle>,
     /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
     /// share the shim's.
     pub(crate) mounts: Option<OwnedFd>,
@@ -129,7 +129,7 @@ impl Sandbox {
             limits: Vec::new(),
             notes,
             cgroup: settings.cgroups().find(&tag(*id)),
-            entrance: None,
+            cgroup_handle: None,
             mounts: None,
             bind_mounts: Vec::new(),
             handover: None,
@@ -191,8 +191,8 @@ impl Sandbox {
     /// kill a process that is cloned into a cgroup on which `cgroup.kill` was ever used.
     pub(crate) fn kill(&mut self) {
         self.cgroup.kill();
-        if let Some(entrance) = &mut self.entrance {
-            entrance.directory = None;
+        if let Some(cgroup_handle) = &mut self.cgroup_handle {
+            cgroup_handle.directory = None;
         }
     }
 

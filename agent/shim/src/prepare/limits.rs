@@ -25,7 +25,7 @@ impl Step for Limits {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.cgroup = make_group(sandbox)?;
-        sandbox.entrance = sandbox.cgroup.open_v2()?;
+        sandbox.cgroup_handle = sandbox.cgroup.open_v2()?;
         let (limits, notes) = process_limits(&sandbox.launch.limits);
         sandbox.limits = limits;
         sandbox.notes.extend(notes);

@@ -527,7 +527,7 @@ pub(super) fn start_with_stdio(
         extra_fd,
         cpus: process.cpus.as_ref(),
         session_kind,
-        cgroup: sandbox.entrance.as_ref(),
+        cgroup: sandbox.cgroup_handle.as_ref(),
         mount_namespace,
         user_namespace: root.and_then(|root| root.user_namespace.as_ref()).map(AsFd::as_fd),
         limits: &sandbox.limits,

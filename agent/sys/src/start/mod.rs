@@ -197,7 +197,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let run = |layout: &Layout, stack: &mut Stack, directory| unsafe {
         spawn::spawn(directory, stack, child, layout)
     };
-    let directory = program.cgroup.and_then(|entrance| entrance.directory.as_ref());
+    let directory = program.cgroup.and_then(|cgroup_handle| cgroup_handle.directory.as_ref());
     let started = match directory {
         Some(fd) => run(&layout, &mut stack, Some(fd.as_raw_fd())),
         None => Err(Errno::ENOSYS),
@@ -205,7 +205,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the
     // cgroup itself.
     let started = started.or_else(|_| {
-        layout.procs = program.cgroup.map(|entrance| entrance.procs.as_raw_fd());
+        layout.procs = program.cgroup.map(|cgroup_handle| cgroup_handle.procs.as_raw_fd());
         run(&layout, &mut stack, None)
     });
     let failed = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
