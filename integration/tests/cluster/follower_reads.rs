@@ -5,7 +5,7 @@ use crate::world::trio::{MEMBERS, Setup, Trio};
 use serde_json::Value;
 
 #[test]
-fn every_coordinator_shows_the_inventory_of_a_node_as_root() {
+fn every_coordinator_shows_what_the_agents_report_as_root() {
     let trio = Trio::start(Setup { node: true, ..Setup::default() });
     let hostname = |member| -> Value {
         trio.ask(member, "node show n1 -o json").ok().json()["facts"]["hostname"].take()
@@ -14,5 +14,12 @@ fn every_coordinator_shows_the_inventory_of_a_node_as_root() {
     for member in MEMBERS {
         assert!(hostname(member).is_string(), "coordinator {member}");
         trio.ask(member, "node show n2").exits(66);
+    }
+
+    trio.ask(trio.leader(), "pool set default --image /opt/images/typo.tar").ok();
+    let warns = |member| trio.ask(member, "pool show default").ok().err.contains("does not exist");
+    await_true("the agent has checked the image", || warns(trio.leader()));
+    for member in MEMBERS {
+        assert!(warns(member), "coordinator {member}");
     }
 }
