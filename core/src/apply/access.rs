@@ -1,10 +1,10 @@
-//! Users, their roles, tokens, refused certificates, secrets.
+//! Users and their roles, tokens, revoked certificates, and secrets.
 //!
-//! At all times an enabled user has the role of an admin in the whole cluster: otherwise nobody
-//! could ever give it to anybody again. Whatever is wrong with a token, the answer is the same.
+//! At least one enabled user is always a cluster admin: otherwise the role could never be granted
+//! again. Every invalid token gets the same rejection, whatever is wrong with it.
 
 use super::Context;
-use super::validation::{at_most_bytes, between, legal_name, legal_plain_name, room};
+use super::validation::{at_most_bytes, between, check_capacity, check_name, check_plain_name};
 use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
 use crate::detail;
 use crate::feature;
@@ -15,7 +15,7 @@ use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
 use yard_common::name::is_user_name;
 
-/// Characters of a login, as `useradd` allows them.
+/// The maximum length of a login that `useradd` allows.
 const PLAIN_LOGIN_BYTES_MAX: usize = 32;
 /// The hold reason of a disabled user's jobs. Hashed, so it never changes.
 const HELD_OWNER_DISABLED: &str = "its owner was disabled";
@@ -80,7 +80,7 @@ impl State {
         }
     }
 
-    /// Adds a user with a new name that is legal at a feature level; also the first one.
+    /// Adds a user, including the first admin. The name must be unused, and valid at `level`.
     pub(super) fn add_user(
         &mut self,
         context: &mut Context,
@@ -89,9 +89,9 @@ impl State {
         unix: Option<&str>,
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
-        legal_user_name(level, name)?;
-        legal_login(level, unix)?;
-        let grants = self.legal_grants(grants)?;
+        check_user_name(level, name)?;
+        check_login(level, unix)?;
+        let grants = self.validated_grants(grants)?;
         let object = Object::User(self.add_principal(name, unix, grants)?);
         context.changed(object);
         Ok(Reply::Made(object))
@@ -107,7 +107,7 @@ impl State {
         if let Some(taken) = self.principals.find(name) {
             return Err(Rejection::AlreadyExists(Object::User(taken)));
         }
-        room(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
+        check_capacity(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
         let user = Principal {
             name: name.into(),
             unix: unix.map(Box::from),
@@ -127,8 +127,8 @@ impl State {
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
         let old = self.user(id)?;
-        legal_login(self.feature_level, unix)?;
-        let grants = self.legal_grants(grants)?;
+        check_login(self.feature_level, unix)?;
+        let grants = self.validated_grants(grants)?;
         let new = Principal { unix: unix.map(Box::from), grants, ..old.clone() };
         self.replace_user(context, id, new)
     }
@@ -140,11 +140,13 @@ impl State {
         disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old = self.user(id)?;
-        // Who is in already stays in, if it is enabled once more.
-        let valid_from_wall_ms = match self.feature_level >= feature::USER_QUOTAS {
-            true if disabled || old.disabled => Some(later(old, context.wall_ms)),
-            true | false => old.valid_from_wall_ms,
-        };
+        // Enabling a user who is already enabled must not invalidate their certificates.
+        let valid_from_wall_ms =
+            if self.feature_level >= feature::USER_QUOTAS && (disabled || old.disabled) {
+                Some(next_valid_from_ms(old, context.wall_ms))
+            } else {
+                old.valid_from_wall_ms
+            };
         let new = Principal { disabled, valid_from_wall_ms, ..old.clone() };
         let reply = self.replace_user(context, id, new)?;
         if disabled {
@@ -153,21 +155,22 @@ impl State {
         Ok(reply)
     }
 
-    /// Refuses all certificates that a user has now.
+    /// Revokes all certificates that a user currently has.
     fn revoke_user(&mut self, context: &mut Context, id: PrincipalId) -> Result<Reply, Rejection> {
         let old = self.user(id)?;
         if context.actor == Actor::User(id) {
             let state = detail::revokes_self();
             return Err(Rejection::WrongState(Object::User(id), state));
         }
-        let valid_from_wall_ms = Some(later(old, context.wall_ms));
+        let valid_from_wall_ms = Some(next_valid_from_ms(old, context.wall_ms));
         self.principals[id] = Principal { valid_from_wall_ms, ..old.clone() };
         self.drop_tokens_of(context, id);
         context.changed(Object::User(id));
         Ok(Reply::Done)
     }
 
-    /// A key that fell into wrong hands may have made tokens that outlive it.
+    /// Drops the tokens created by or for a user: a stolen key may have created tokens that outlive
+    /// it.
     fn drop_tokens_of(&mut self, context: &mut Context, id: PrincipalId) {
         self.drop_tokens(context, |token| {
             token.by == Actor::User(id)
@@ -181,7 +184,7 @@ impl State {
         self.principals.get(id).ok_or(Rejection::NotFound(Object::User(id)))
     }
 
-    /// Puts a user's new record in place, unless no admin would be left.
+    /// Replaces a user's record, unless the cluster would have no admin afterwards.
     pub(super) fn replace_user(
         &mut self,
         context: &mut Context,
@@ -192,9 +195,9 @@ impl State {
             return Err(Rejection::WrongState(Object::Service(id), detail::not_a_user()));
         }
         let is_admin = |user: &Principal| user.has(Role::Admin, None);
-        let stays = is_admin(&new)
+        let has_admin = is_admin(&new)
             || self.principals.iter().any(|(other, user)| other != id && is_admin(user));
-        if !stays {
+        if !has_admin {
             let state = detail::last_admin();
             return Err(Rejection::WrongState(Object::User(id), state));
         }
@@ -235,8 +238,8 @@ impl State {
         self.block_tasks(context, id);
     }
 
-    /// Checks roles, and sorts them: one in each workspace.
-    pub(super) fn legal_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
+    /// Validates and sorts grants. A user has at most one role per workspace.
+    pub(super) fn validated_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
         between("grants", grants.len(), 0, limits::GRANTS_MAX)?;
         let mut grants = grants.to_vec();
         grants.sort_unstable();
@@ -244,12 +247,12 @@ impl State {
             return Err(Rejection::invalid("grants", detail::duplicate_role()));
         }
         for workspace in grants.iter().filter_map(|grant| grant.workspace) {
-            self.existing_workspace(workspace)?;
+            self.check_workspace_exists(workspace)?;
         }
         Ok(grants)
     }
 
-    pub(super) fn existing_workspace(&self, id: WorkspaceId) -> Result<(), Rejection> {
+    pub(super) fn check_workspace_exists(&self, id: WorkspaceId) -> Result<(), Rejection> {
         self.workspaces.get(id).ok_or(Rejection::NotFound(Object::Workspace(id))).map(|_| ())
     }
 
@@ -262,11 +265,11 @@ impl State {
         life_ms: u64,
     ) -> Result<Reply, Rejection> {
         between("life_ms", life_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
-        self.legal_scope(scope)?;
+        self.check_token_scope(scope)?;
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
         }
-        room(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
+        check_capacity(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
         if let Scope::Sso { user, .. } = scope {
             self.drop_sso_tokens(context, user);
         }
@@ -278,8 +281,8 @@ impl State {
         Ok(Reply::Made(Object::Token(id)))
     }
 
-    /// Whether what a token is for exists.
-    fn legal_scope(&self, scope: Scope) -> Result<(), Rejection> {
+    /// Checks that the object of a token's scope exists, and may be given such a token.
+    fn check_token_scope(&self, scope: Scope) -> Result<(), Rejection> {
         let (exists, object) = match scope {
             Scope::Join(pool) if self.managed_pools.contains(&pool) => {
                 let state = detail::pool_is_managed(&self.pools[pool].name);
@@ -298,39 +301,46 @@ impl State {
             }
             Scope::Login(user) | Scope::Sso { user, .. } => (true, Object::User(user)),
             Scope::Session { user, .. } => {
-                let unused = self.tokens.iter().filter(|(_, it)| it.scope.is_session_of(user));
-                room(detail::too_many_sessions, unused.count(), limits::USER_SESSION_TOKENS_MAX)?;
+                let session_tokens =
+                    self.tokens.iter().filter(|(_, token)| token.scope.is_session_of(user));
+                check_capacity(
+                    detail::too_many_sessions,
+                    session_tokens.count(),
+                    limits::USER_SESSION_TOKENS_MAX,
+                )?;
                 (true, Object::User(user))
             }
         };
         if exists { Ok(()) } else { Err(Rejection::NotFound(object)) }
     }
 
-    /// What a token is good for, if it is good for what is wanted, and its secret is right.
-    /// Changes nothing.
+    /// Returns a token's scope, if the secret matches, the token has not expired, and
+    /// `accepts_scope` holds. Does not consume the token.
     pub(super) fn check_token(
         &self,
         context: &Context,
         id: TokenId,
         secret_sha256: &[u8; 32],
-        fits: impl Fn(&Scope) -> bool,
+        accepts_scope: impl Fn(&Scope) -> bool,
     ) -> Result<Scope, Rejection> {
         let token = self.tokens.get(&id);
-        let good = token.filter(|token| {
-            token.matches(secret_sha256) && token.ends_ms > context.now_ms && fits(&token.scope)
+        let valid = token.filter(|token| {
+            token.matches(secret_sha256)
+                && token.ends_ms > context.now_ms
+                && accepts_scope(&token.scope)
         });
-        good.map(|token| token.scope).ok_or(Rejection::BadToken)
+        valid.map(|token| token.scope).ok_or(Rejection::BadToken)
     }
 
-    /// Uses a token up. One that is not good is left as it is.
+    /// Consumes a valid token. An invalid one is left unchanged.
     pub(super) fn redeem_token(
         &mut self,
         context: &mut Context,
         id: TokenId,
         secret_sha256: &[u8; 32],
-        fits: impl Fn(&Scope) -> bool,
+        accepts_scope: impl Fn(&Scope) -> bool,
     ) -> Result<Scope, Rejection> {
-        let scope = self.check_token(context, id, secret_sha256, fits)?;
+        let scope = self.check_token(context, id, secret_sha256, accepts_scope)?;
         self.take_token(id);
         context.changed(Object::Token(id));
         Ok(scope)
@@ -352,23 +362,27 @@ impl State {
         }
     }
 
-    /// Takes a token and its timer out.
+    /// Removes a token and its timer.
     fn take_token(&mut self, id: TokenId) -> Option<Token> {
         let token = self.tokens.remove(&id)?;
         self.timers.unset(token.ends_ms, Timer::Token(id));
         Some(token)
     }
 
-    /// The end of a token has come.
+    /// Removes a token whose lifetime is over.
     pub(super) fn expire_token(&mut self, id: TokenId) {
         self.take_token(id);
     }
 
-    /// Takes all tokens of a kind back.
-    pub(super) fn drop_tokens(&mut self, context: &mut Context, wanted: impl Fn(&Token) -> bool) {
-        let found = self.tokens.iter().filter(|(_, token)| wanted(token));
-        let found: Vec<_> = found.map(|(id, _)| *id).collect();
-        for id in found {
+    /// Revokes all tokens for which `should_drop` holds.
+    pub(super) fn drop_tokens(
+        &mut self,
+        context: &mut Context,
+        should_drop: impl Fn(&Token) -> bool,
+    ) {
+        let matching = self.tokens.iter().filter(|(_, token)| should_drop(token));
+        let matching: Vec<_> = matching.map(|(id, _)| *id).collect();
+        for id in matching {
             self.take_token(id);
             context.changed(Object::Token(id));
         }
@@ -387,12 +401,12 @@ impl State {
         if self.revocations.contains(&serial) {
             return Err(Rejection::AlreadyExists(Object::Definition));
         }
-        let now_ms = context.wall_ms;
-        let ended = self.revocations.iter().filter(|(_, old)| old.expires_wall_ms <= now_ms);
-        let ended: Vec<_> = ended.map(|(serial, _)| serial.clone()).collect();
-        let left = self.revocations.len() - ended.len();
-        room(detail::too_many_revocations, left, limits::REVOCATIONS_MAX)?;
-        for old in ended {
+        let now_wall_ms = context.wall_ms;
+        let expired = self.revocations.iter().filter(|(_, old)| old.expires_wall_ms <= now_wall_ms);
+        let expired: Vec<_> = expired.map(|(serial, _)| serial.clone()).collect();
+        let remaining = self.revocations.len() - expired.len();
+        check_capacity(detail::too_many_revocations, remaining, limits::REVOCATIONS_MAX)?;
+        for old in expired {
             self.revocations.remove(&old);
         }
         let revocation = Revocation { reason: reason.into(), expires_wall_ms, by: context.actor };
@@ -408,12 +422,12 @@ impl State {
         ciphertext: &[u8],
         version: u32,
     ) -> Result<Reply, Rejection> {
-        self.existing_workspace(key.workspace)?;
-        legal_name(self.feature_level, "name", &key.name)?;
+        self.check_workspace_exists(key.workspace)?;
+        check_name(self.feature_level, "name", &key.name)?;
         self.store_secret(context, key, ciphertext, version)
     }
 
-    /// Stores a secret of a workspace that there is, or of the cluster.
+    /// Stores a secret of an existing workspace, or of the cluster.
     fn store_secret(
         &mut self,
         context: &mut Context,
@@ -428,7 +442,7 @@ impl State {
             return Err(Rejection::Changed(Object::Definition));
         }
         if old.is_none() {
-            room(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
+            check_capacity(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
             if key.workspace != SecretName::CLUSTER {
                 self.workspaces[key.workspace].holds += 1;
             }
@@ -455,18 +469,19 @@ impl State {
     }
 }
 
-/// The time from which certificates of a user count if those of now do not: the next whole second,
-/// and later than it was, whatever the clock of a leader shows. Who logged in since may have a
-/// certificate of that very second.
-fn later(user: &Principal, now_wall_ms: u64) -> u64 {
+/// The earliest issue time of a user's valid certificates, once the current ones are revoked.
+///
+/// This is the next whole second, and always later than the previous cutoff, whatever the leader's
+/// clock shows: a login since then may have received a certificate of that very second.
+fn next_valid_from_ms(user: &Principal, now_wall_ms: u64) -> u64 {
     let next = (now_wall_ms / 1_000).saturating_add(1).saturating_mul(1_000);
     user.valid_from_wall_ms.map_or(next, |from_ms| from_ms.saturating_add(1_000).max(next))
 }
 
-/// Whether a user may have this name at a feature level.
-fn legal_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
+/// Checks that a user name is valid at a feature level.
+fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
-        return legal_plain_name("name", name);
+        return check_plain_name("name", name);
     }
     if is_user_name(name) {
         return Ok(());
@@ -475,34 +490,36 @@ fn legal_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     Err(Rejection::invalid("name", problem))
 }
 
-/// Whether a login is one that ranks may run as: a name as name services have them, of files or of
-/// a domain (`ann.smith`, `ann@corp.example`, `CORP\\ann`). None is a number that a node could take
-/// for a uid, an option, or `root`.
-fn legal_login(level: FeatureLevel, unix: Option<&str>) -> Result<(), Rejection> {
+/// Checks that ranks may run as this login: a local or domain account name (`ann.smith`,
+/// `ann@corp.example`, `CORP\\ann`). Rejects `root`, and any name that a node could mistake for a
+/// uid or a command-line option.
+fn check_login(level: FeatureLevel, unix: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix else { return Ok(()) };
     if level < feature::NODE_FAULTS {
-        return legal_plain_login(login);
+        return check_plain_login(login);
     }
-    let first = |b: u8| b.is_ascii_alphabetic() || b == b'_';
-    let rest = |b: u8| b.is_ascii_alphanumeric() || b"_-.@+\\".contains(&b);
-    let legal = login.bytes().next().is_some_and(first) && login.bytes().all(rest);
-    if !legal || login.len() > limits::LOGIN_BYTES_MAX {
+    let is_valid_first = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
+    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.@+\\".contains(&byte);
+    let has_valid_bytes =
+        login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
+    if !has_valid_bytes || login.len() > limits::LOGIN_BYTES_MAX {
         let problem = detail::invalid_login(limits::LOGIN_BYTES_MAX);
         return Err(Rejection::invalid("unix", problem));
     }
-    // Name services of domains do not tell upper from lower case.
+    // Domain name services ignore case.
     if login.eq_ignore_ascii_case("root") {
         return Err(Rejection::invalid("unix", detail::root_login()));
     }
     Ok(())
 }
 
-/// What a legal login was at first: `[a-z_][a-z0-9_-]{0,31}`, as `useradd` allows them.
-fn legal_plain_login(login: &str) -> Result<(), Rejection> {
-    let first = |b: u8| b.is_ascii_lowercase() || b == b'_';
-    let rest = |b: u8| first(b) || b.is_ascii_digit() || b == b'-';
-    let legal = login.bytes().next().is_some_and(first) && login.bytes().all(rest);
-    if !legal || login.len() > PLAIN_LOGIN_BYTES_MAX {
+/// The rule for logins below `NODE_FAULTS`: `[a-z_][a-z0-9_-]{0,31}`, as in `useradd`.
+fn check_plain_login(login: &str) -> Result<(), Rejection> {
+    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
+    let is_valid_byte = |byte: u8| is_valid_first(byte) || byte.is_ascii_digit() || byte == b'-';
+    let has_valid_bytes =
+        login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
+    if !has_valid_bytes || login.len() > PLAIN_LOGIN_BYTES_MAX {
         let problem = detail::invalid_plain_login();
         return Err(Rejection::invalid("unix", problem));
     }

@@ -1,4 +1,4 @@
-//! Attempts: how they are stopped, how they end, and what they leave behind.
+//! Stops and ends attempts, and releases their resources.
 
 use super::Context;
 use super::reclaim::Unstarted;
@@ -19,8 +19,8 @@ use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
 impl State {
-    /// Ends tasks by request: what waits is cancelled, if that is the request, and what holds
-    /// resources is stopped. Returns the number of tasks concerned.
+    /// Stops the tasks in `range` that hold resources. If `cause` is `Cancelled`, also cancels the
+    /// pending ones. Returns the number of affected tasks.
     pub(super) fn stop_tasks(
         &mut self,
         context: &mut Context,
@@ -44,8 +44,8 @@ impl State {
         stopped
     }
 
-    /// Tasks that began to wait together share the timer of the first one. Those from here on need
-    /// one of their own, since the ones before them wait no longer.
+    /// Sets a back-off timer for the tasks from `first` on. Tasks that entered back-off together
+    /// share the timer of their first task, and the ones before `first` no longer wait.
     fn keep_backoff(&mut self, id: JobId, first: TaskIndex) {
         if let Some(TaskStatus { phase: Phase::Backoff(until_ms), .. }) =
             self.jobs[id].tasks.get(first)
@@ -54,7 +54,7 @@ impl State {
         }
     }
 
-    /// Stops tasks of one chain: the one that runs, and those that have not started.
+    /// Stops a range of tasks of one chain: the running task, and those that have not started.
     fn stop_run(
         &mut self,
         context: &mut Context,
@@ -62,10 +62,10 @@ impl State {
         run: TaskRange,
         cause: ExitCause,
     ) {
-        // An earlier run of the same request may have ended the allocation.
+        // An earlier task range of the same request may have ended the allocation.
         let Some(allocation) = self.allocations.get_mut(id) else { return };
         let current = allocation.left().tasks().next().map(|(index, _)| index);
-        // The bug: the attempt ends, and its task is tried again.
+        // Mutant: the attempt ends, but its task is retried.
         let cause = match cause {
             ExitCause::Cancelled if mutant!("cancel_lost") => ExitCause::Requeued,
             cause => cause,
@@ -80,14 +80,14 @@ impl State {
         }
     }
 
-    /// Stops what an allocation runs. The first cause stands, but a cancel goes over all others:
-    /// it was answered, so the task must not run again.
+    /// Begins to stop an allocation's attempt. The first cause is kept, except that a cancel
+    /// overrides any other: the cancel was acknowledged, so the task must not run again.
     pub(super) fn begin_stop(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
         let allocation = &mut self.allocations[id];
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.cause.replace(cause) != Some(cause) {
-                // Its nodes take less time to save what it left.
-                // From this level on, nodes learn that an attempt that is stopping was cancelled.
+                // From this level on, nodes learn that a stopping attempt was cancelled, and then
+                // spend less time saving its results.
                 if self.feature_level >= feature::POOL_VOLUMES {
                     self.push_desired(context, id);
                 }
@@ -101,7 +101,8 @@ impl State {
         self.begin_checkpoint_wait(context, id, cause);
         let allocation = &mut self.allocations[id];
         allocation.keep = allocation.keep.min(allocation.started.max(allocation.ended + 1));
-        let (job, current) = (allocation.job, allocation.left().tasks().next());
+        let job = allocation.job;
+        let current = allocation.left().tasks().next();
         let deadline_ms = allocation.deadline_ms.take();
         if let Some(at_ms) = deadline_ms {
             self.timers.unset(at_ms, Timer::Deadline(id));
@@ -122,15 +123,15 @@ impl State {
         }
     }
 
-    /// Mints the next version of a node's desired set.
+    /// Increments the generation of a node's desired set.
     pub(super) fn bump(&mut self, context: &mut Context, id: NodeId) {
         if let Some(node) = self.nodes.get_mut(id) {
             context.bump(id, node);
         }
     }
 
-    /// Ends one attempt of each task of a run: the retry rules say what becomes of them.
-    pub(super) fn conclude(
+    /// Ends one attempt of each task in `run`, and applies the retry rules to those tasks.
+    pub(super) fn conclude_attempts(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -150,14 +151,16 @@ impl State {
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
             self.note_work(context, allocation);
         }
-        let elsewhere = self.weigh_end(context, id, run, allocation, cause);
-        let (mut from, level) = (run.first, self.feature_level);
-        let held = self.allocations.get(allocation);
-        let ran_ms = held.map_or(0, |held| held.ran_ms(context.now_ms));
+        let elsewhere = self.judge_missing_path(context, id, run, allocation, cause);
+        let mut from = run.first;
+        let level = self.feature_level;
+        let record = self.allocations.get(allocation);
+        let ran_ms = record.map_or(0, |record| record.ran_ms(context.now_ms));
         while let Some((part, status)) = self.jobs[id].tasks.next_run(from, run.end()) {
             from = part.end();
             let spent = renewed(level, &self.jobs[id].plan.retry, status.tries, ran_ms);
-            // Unless it goes elsewhere, what went before was no fault of a node, or is over.
+            // Unless the task moves to another node, its earlier failures were not a node's fault,
+            // or are resolved.
             let settled = Tries { elsewhere: None, ..spent };
             let verdict = match elsewhere.and_then(|elsewhere| go_elsewhere(elsewhere, spent)) {
                 Some(verdict) => verdict,
@@ -168,14 +171,14 @@ impl State {
                 }
                 None => decide(level, cause, &self.jobs[id].plan.retry, settled),
             };
-            self.follow(context, id, part, status, cause, verdict);
+            self.apply_verdict(context, id, part, status, cause, verdict);
         }
         self.begin_repair(context.now_ms, allocation, run.first, cause);
     }
 
-    /// Gives tasks of which an attempt ended their next phase. Those that end for good keep what
-    /// they had spent before.
-    pub(super) fn follow(
+    /// Moves tasks whose attempt has ended to the phase that `verdict` gives. Tasks that reach a
+    /// terminal phase keep their previous retry counts.
+    pub(super) fn apply_verdict(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -206,33 +209,36 @@ impl State {
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
         let allocation = &mut self.allocations[id];
         if allocation.ends_in_turn() && !allocation.left().is_empty() {
-            // The last exit was that of the task before: it says nothing about this one.
+            // The recorded exit belongs to the previous task of the chain.
             allocation.shares[0].exit = None;
         }
         let allocation = &self.allocations[id];
-        let (job, left) = (allocation.job, allocation.left());
-        let known = allocation.started.saturating_sub(allocation.ended);
-        // What was told to stop may have started without a report of it, except for a gang that was
-        // called back before it was told to begin.
+        let job = allocation.job;
+        let remaining = allocation.left();
+        let started_count = allocation.started.saturating_sub(allocation.ended);
+        // A stopped attempt may have started without reporting it, unless it is a gang that was
+        // recalled before its start was ordered.
         let never_began = allocation.shares.len() > 1 && allocation.keep == 0;
         let stopped = allocation.cause.is_some() && !never_began;
-        // Who died before it told of a start tells of the end alone. At first that was no start.
-        let ended = allocation.shares.iter().any(|share| share.exit.is_some());
-        let began = stopped || ended && self.feature_level >= feature::NODE_FAULTS;
-        let known = if began { known.max(1) } else { known };
+        // An attempt that died before reporting its start reports only its exit. Below
+        // `NODE_FAULTS`, that did not count as a start.
+        let has_exit = allocation.shares.iter().any(|share| share.exit.is_some());
+        let began = stopped || has_exit && self.feature_level >= feature::NODE_FAULTS;
+        let started_count = if began { started_count.max(1) } else { started_count };
         let final_cause = allocation.final_cause(self.feature_level);
-        let tail = left.slice(known.min(left.len()), left.len());
-        for (index, attempt) in left.slice(0, known).tasks() {
+        let tail = remaining.slice(started_count.min(remaining.len()), remaining.len());
+        for (index, attempt) in remaining.slice(0, started_count).tasks() {
             let cause = self.allocations[id].cause_of(index, final_cause);
-            self.conclude(context, job, TaskRange::one(index), attempt, cause, id);
+            self.conclude_attempts(context, job, TaskRange::one(index), attempt, cause, id);
         }
-        // Without a stop, it ends with tasks that are left only if all of them came back.
+        // Without a stop, tasks remain at this point only if the nodes have returned all of them.
         self.give_back_tasks(context, id, &tail, !began);
-        self.dissolve(context, id);
+        self.remove_allocation(context, id);
     }
 
-    /// Takes an allocation apart: what is not seen reaped stays behind on its node.
-    fn dissolve(&mut self, context: &mut Context, id: AllocationId) {
+    /// Removes an allocation. Shares that were not reported as reaped stay on their nodes as
+    /// leftovers.
+    fn remove_allocation(&mut self, context: &mut Context, id: AllocationId) {
         self.end_spares(context, id);
         let Some(allocation) = self.allocations.remove(id) else { return };
         if let Some(at_ms) = allocation.deadline_ms {
@@ -248,7 +254,7 @@ impl State {
             self.timers.unset(since_ms + AHEAD_MS, Timer::Turn(id));
         }
         for share in &allocation.shares {
-            self.leave_behind(context, id, &allocation, share);
+            self.release_share(context, id, &allocation, share);
         }
         let payers = State::payers(&self.jobs[allocation.job]);
         self.count_released(&payers, &allocation.holding());
@@ -263,8 +269,8 @@ impl State {
         context.events.push(Event::Freed(id));
     }
 
-    /// Frees a share, or keeps it in its node's books until it is seen reaped.
-    fn leave_behind(
+    /// Frees a share, or records it as a leftover of its node until it is reported as reaped.
+    fn release_share(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -274,35 +280,37 @@ impl State {
         let Some(node) = self.nodes.get_mut(share.node) else { return };
         node.allocations.remove(&id);
         let key = Allocation::assignment(id, share);
-        let freed = match share.state {
+        let is_freed = match share.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
             AssignmentState::Gone => mutant!("doubt_forgotten"),
             AssignmentState::Reaped => true,
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };
-        if freed {
+        if is_freed {
             node.give_back(&share.amounts, &share.gpus);
         } else {
             let in_doubt = share.state == AssignmentState::Gone;
-            let (amounts, gpus) = (share.amounts, share.gpus);
-            let (job, chain) = (allocation.job, allocation.chain.clone());
-            let left = Leftover { amounts, gpus, in_doubt, job, chain };
-            node.leftovers.insert(key, left);
+            let amounts = share.amounts;
+            let gpus = share.gpus;
+            let job = allocation.job;
+            let chain = allocation.chain.clone();
+            let leftover = Leftover { amounts, gpus, in_doubt, job, chain };
+            node.leftovers.insert(key, leftover);
         }
         context.bump(share.node, node);
     }
 
-    /// Rolls up what shares of an allocation used until now.
+    /// Records the usage of an allocation's `shares` up to now.
     fn bill(&mut self, context: &Context, allocation: &Allocation, shares: &[Share]) {
         let job = &self.jobs[allocation.job];
         let lost = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
-        // A gang has GPUs of one model; shares without any come on top.
+        // All GPUs of a gang are of one model. Shares without GPUs get a separate entry.
         let mut by_model: Vec<(&str, Amounts, u64)> = Vec::new();
         for share in shares {
             let node = self.nodes.get(share.node);
             let model = node.and_then(|node| model_of(node, &share.gpus)).unwrap_or_default();
             let parts = share.gpus.total_parts();
-            match by_model.iter_mut().find(|(known, ..)| *known == model) {
+            match by_model.iter_mut().find(|(entry_model, ..)| *entry_model == model) {
                 Some((_, sum, gpu_parts)) => {
                     *sum = sum.checked_add(&share.amounts).unwrap_or(*sum);
                     *gpu_parts += parts;
@@ -311,7 +319,8 @@ impl State {
             }
         }
         let for_ms = context.now_ms - allocation.granted_ms;
-        let (owner, queue) = (job.owner, job.queue);
+        let owner = job.owner;
+        let queue = job.queue;
         for (model, amounts, gpu_parts) in by_model {
             let key = UsageKey { day: 0, owner, queue, model: model.into() };
             let held = Held { amounts, gpu_parts, lost };
@@ -322,21 +331,23 @@ impl State {
         }
     }
 
-    /// Every share on a node is given up: it is in doubt until the node says otherwise.
-    pub(super) fn give_up_shares(
+    /// Marks a node's shares of the `affected` allocations as `Gone`. Their resources are in doubt
+    /// until the node reports them as reaped.
+    pub(super) fn abandon_shares(
         &mut self,
         context: &mut Context,
         node: NodeId,
-        wanted: impl Fn(&State, &Allocation) -> bool,
+        affected: impl Fn(&State, &Allocation) -> bool,
     ) {
         for id in self.allocations_on(node) {
-            if wanted(self, &self.allocations[id]) {
+            if affected(self, &self.allocations[id]) {
                 self.lose_shares(context, id, node, AssignmentState::Gone);
             }
         }
     }
 
-    /// The machine was off: nothing of before runs there, so nothing is in doubt.
+    /// Frees all resources of a node that was powered off. No earlier process survives there, so
+    /// none of them is in doubt.
     pub(super) fn clear_node(&mut self, context: &mut Context, id: NodeId) {
         self.drop_spares_on(context, id);
         for allocation in self.allocations_on(id) {
@@ -344,17 +355,17 @@ impl State {
         }
         let node = &mut self.nodes[id];
         let leftovers = std::mem::take(&mut node.leftovers);
-        for (_, left) in leftovers.iter() {
-            node.give_back(&left.amounts, &left.gpus);
+        for (_, leftover) in leftovers.iter() {
+            node.give_back(&leftover.amounts, &leftover.gpus);
         }
         self.bump(context, id);
     }
 
-    /// Every attempt ends: the cluster was restored, and what runs belongs to another life.
+    /// Ends all attempts after a restore: they belong to an earlier incarnation.
     pub(super) fn void_all_attempts(&mut self, context: &mut Context) {
         let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for node in nodes {
-            self.give_up_shares(context, node, |_, _| true);
+            self.abandon_shares(context, node, |_, _| true);
         }
     }
 
@@ -363,7 +374,7 @@ impl State {
         self.nodes[node].allocations.iter().map(|(id, ())| *id).collect()
     }
 
-    /// The shares of an allocation on a node are over without a word from it.
+    /// Ends an allocation's shares on a node without a report from that node.
     fn lose_shares(
         &mut self,
         context: &mut Context,
@@ -378,25 +389,29 @@ impl State {
             self.blame_machine(context, id, node, ExitCause::NodeLost);
         }
         if state == AssignmentState::Reaped {
-            // What is taken out of the books below is billed until now.
+            // Bill these shares now, since their resources are released below.
             let allocation = self.allocations[id].clone();
-            let here = allocation.shares.iter().filter(|share| share.node == node);
-            let here: Vec<_> = here.copied().collect();
-            self.bill(context, &allocation, &here);
+            let on_node = allocation.shares.iter().filter(|share| share.node == node);
+            let on_node: Vec<_> = on_node.copied().collect();
+            self.bill(context, &allocation, &on_node);
         }
-        let (mut freed, shares) = (Vec::new(), &mut self.allocations[id].shares);
+        let mut freed = Vec::new();
+        let shares = &mut self.allocations[id].shares;
         let is_unsaved =
             |share: &Share| share.node == node && share.state != AssignmentState::Reaped;
         if saves && shares.iter().any(is_unsaved) {
-            // What its ranks left was not saved yet, so no success of the gang is worth anything.
-            shares.iter_mut().for_each(|one| one.exit = one.exit.filter(|exit| !exit.is_success()));
+            // The results on this node were not saved yet, so no successful exit of the gang
+            // counts.
+            shares
+                .iter_mut()
+                .for_each(|share| share.exit = share.exit.filter(|exit| !exit.is_success()));
         }
         for share in shares.iter_mut().filter(|share| share.node == node) {
             if share.state.may_become(state) {
                 share.state = state;
             }
             if state == AssignmentState::Reaped {
-                // The node may come back with other devices: its books must not name these.
+                // The node may return with different devices, so no record may refer to these.
                 freed.push((share.amounts, share.gpus));
                 (share.amounts, share.gpus) = Default::default();
             }
@@ -415,7 +430,7 @@ impl State {
         self.end_if_over(context, id);
     }
 
-    /// Whether what an allocation leaves is saved before its end is told.
+    /// Whether an allocation's results are saved before its end is reported.
     pub(super) fn saves(&self, allocation: &Allocation) -> bool {
         allocation.saves.unwrap_or_else(|| self.jobs[allocation.job].plan.saves())
     }
@@ -429,7 +444,7 @@ impl State {
 }
 
 impl Context {
-    /// Mints the next version of a node's desired set.
+    /// Increments the generation of a node's desired set.
     pub(super) fn bump(&mut self, id: NodeId, node: &mut Node) {
         node.generation = Generation(node.generation.0 + 1);
         self.events.push(Event::Desired { node: id, generation: node.generation });
@@ -443,12 +458,12 @@ impl Allocation {
         if cancelled { ExitCause::Cancelled } else { cause }
     }
 
-    /// How long the task whose turn it is has run.
+    /// How long the current task of the chain has run.
     fn ran_ms(&self, now_ms: u64) -> u64 {
         self.limit_from_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
 
-    /// What it counts for in the totals.
+    /// The resources that the allocation counts toward quotas, including its spares.
     ///
     /// # Panics
     /// Never: its shares fit their nodes.

@@ -1,8 +1,7 @@
-//! Authorisation of commands: who may do what, in one table; whatever it does not allow is refused.
+//! Authorization of commands: one table of permissions. Anything that it does not allow is refused.
 //!
-//! Roles are looked up in the state at the time of the command, so a role that was taken away
-//! counts no more from the next command on. A job in a workspace in which a user has no role is to
-//! that user as if it did not exist.
+//! Roles are read from the state when the command is applied, so a revoked role has no effect from
+//! the next command on. To a user without a role in a workspace, its jobs appear not to exist.
 
 use crate::command::{Actor, Need, Object, Rejection, Role};
 use crate::detail::{self, Detail};
@@ -11,16 +10,15 @@ use crate::state::State;
 use yard_common::id::{JobId, TokenId, WorkspaceId};
 
 impl State {
-    /// Whether the actor may ask for this at all. Looks at who asks, never at whether it makes
-    /// sense.
+    /// Checks that the actor has the permission `need`. Does not validate the command itself.
     pub(super) fn authorise(&self, actor: Actor, need: Need) -> Result<(), Rejection> {
         let need = if let Need::Token(token) = need { self.need_of_token(token) } else { need };
         if let (Need::Job(id) | Need::Interact(id), Actor::User(_)) = (need, actor)
-            && !self.sees(actor, id)
+            && !self.can_view_job(actor, id)
         {
             return Err(Rejection::NotFound(Object::Job(id)));
         }
-        if self.meets(actor, need) {
+        if self.has_permission(actor, need) {
             return Ok(());
         }
         Err(Rejection::NotAllowed(self.describe_need(need)))
@@ -48,14 +46,14 @@ impl State {
         }
     }
 
-    /// Who may make a token may take it back. What is asked for one that does not exist must not
-    /// be less: the answer would tell whether it exists.
+    /// Revoking a token needs the same permission as creating it. An unknown token must not need
+    /// less, or the reply would reveal whether it exists.
     fn need_of_token(&self, token: TokenId) -> Need {
         let scope = self.tokens.get(&token).map(|token| token.scope);
         scope.map_or(Need::Cluster(Role::Admin), Need::of_token)
     }
 
-    fn meets(&self, actor: Actor, need: Need) -> bool {
+    fn has_permission(&self, actor: Actor, need: Need) -> bool {
         match need {
             Need::Leader => actor == Actor::Leader,
             Need::Bearer => actor == Actor::Bearer,
@@ -72,32 +70,32 @@ impl State {
                 let is_linked =
                     self.principals.get(user).and_then(|user| user.sso_subject()).is_some();
                 actor == Actor::User(user) && !self.services.contains(&user)
-                    || is_linked && self.meets(actor, Need::Service(ServiceKind::Portal))
+                    || is_linked && self.has_permission(actor, Need::Service(ServiceKind::Portal))
             }
             Need::Cluster(role) => self.has_role(actor, role, None),
             Need::Workspace(role, workspace) => self.has_role(actor, role, Some(workspace)),
-            Need::Job(id) => self.owns_or_is(actor, id, Role::Operator),
-            Need::Interact(id) => self.owns_or_is(actor, id, Role::Admin),
-            Need::Token(id) => self.meets(actor, self.need_of_token(id)),
+            Need::Job(id) => self.may_manage_job(actor, id, Role::Operator),
+            Need::Interact(id) => self.may_manage_job(actor, id, Role::Admin),
+            Need::Token(id) => self.has_permission(actor, self.need_of_token(id)),
         }
     }
 
-    /// Whether a job is the actor's own, or the actor has this role where the job is.
-    fn owns_or_is(&self, actor: Actor, id: JobId, role: Role) -> bool {
+    /// Whether the actor has `role` in the job's workspace. For the job's owner, `User` is enough.
+    fn may_manage_job(&self, actor: Actor, id: JobId, role: Role) -> bool {
         self.jobs.get(id).is_some_and(|job| {
-            let least = if actor == Actor::User(job.owner) { Role::User } else { role };
-            self.has_role(actor, least, Some(job.workspace))
+            let required = if actor == Actor::User(job.owner) { Role::User } else { role };
+            self.has_role(actor, required, Some(job.workspace))
         })
     }
 
     /// Whether a user may know that a job exists.
-    fn sees(&self, actor: Actor, id: JobId) -> bool {
+    fn can_view_job(&self, actor: Actor, id: JobId) -> bool {
         let job = self.jobs.get(id);
         job.is_some_and(|job| self.has_role(actor, Role::Viewer, Some(job.workspace)))
     }
 
-    /// Whether the actor is a user with a role, or a higher one, in a workspace; with none: in the
-    /// whole cluster. Neither the leader, nor an agent, nor a bearer has any role.
+    /// Whether the actor is a user with at least `role` in `workspace`, or in the whole cluster if
+    /// that is `None`. The leader, agents and token bearers have no roles.
     fn has_role(&self, actor: Actor, role: Role, workspace: Option<WorkspaceId>) -> bool {
         match actor {
             Actor::User(id) => {

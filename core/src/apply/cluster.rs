@@ -1,4 +1,4 @@
-//! The cluster itself: its start, leaders, time, feature level and members.
+//! Cluster-wide commands: initialization, leader changes, restores, feature level and membership.
 
 use super::Context;
 use super::validation::between;
@@ -24,8 +24,8 @@ use yard_common::id::{
 
 /// Name of the workspace, pool and queue that every cluster has.
 pub(super) const DEFAULT: &str = "default";
-/// Where ids of jobs end that a restore skips to: programs that read them as floating point numbers
-/// read no further.
+/// The highest job id that a restore skips to. Programs that parse ids as floating-point numbers
+/// cannot represent much larger ones.
 const JOB_ID_SKIP_MAX: u64 = 4_000 * 1_000_000_000_000;
 
 impl State {
@@ -38,44 +38,45 @@ impl State {
             Cluster::Initialise { cluster, admin, unix } => {
                 self.initialise(context, *cluster, admin, unix.as_deref())
             }
-            // The fence was moved before the command got here.
+            // `admit` has already recorded the new leader.
             Cluster::LeaderStarted => {
                 self.deactivate_services(context);
                 self.charge_outage(context);
                 Ok(Reply::Done)
             }
-            // What is due fires after every command.
+            // Due timers fire after every command.
             Cluster::Tick => Ok(Reply::Done),
             Cluster::Restored { incarnation, after_ms } => {
                 self.begin_incarnation(context, *incarnation, *after_ms)
             }
             Cluster::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
             Cluster::Members { voters, joint } => self.set_members(context, voters, joint.as_ref()),
-            Cluster::AddMember(member) => self.let_vote(context, *member),
+            Cluster::AddMember(member) => self.promote_to_voter(context, *member),
             Cluster::RemoveMember(member) => self.remove_member(context, *member),
             Cluster::MemberLeft(member) => self.member_left(context, *member),
-            Cluster::CallRoll { after } => self.call_roll(context, *after),
+            Cluster::CallRoll { after } => self.rotate_arbiters(context, *after),
         }
     }
 
-    /// The present roll becomes the one before. Not twice for one proposal: nodes that have not
-    /// heard of the first would count by a roll that nobody knows any more.
-    fn call_roll(&mut self, context: &mut Context, after: u64) -> Result<Reply, Rejection> {
+    /// Starts a new arbiter set; the current one becomes the previous one. A proposal must not
+    /// apply twice: nodes that missed the first change would rely on a set that the cluster has
+    /// forgotten.
+    fn rotate_arbiters(&mut self, context: &mut Context, after: u64) -> Result<Reply, Rejection> {
         if after != self.rolls.number {
             return Err(Rejection::Stale(Object::Cluster));
         }
         let next = self.rolls.followed_by(self.next_roll());
         let old = std::mem::replace(&mut self.rolls, next);
         if !self.machines.is_empty() {
-            let left = old.before.iter().filter(|node| !self.rolls.names(**node));
-            for machine in left.filter_map(|node| self.nodes.get(*node)?.machine) {
+            let former_arbiters = old.before.iter().filter(|node| !self.rolls.names(**node));
+            for machine in former_arbiters.filter_map(|node| self.nodes.get(*node)?.machine) {
                 self.announce_draining(context, machine);
             }
         }
         Ok(Reply::Done)
     }
 
-    /// Makes what every cluster begins with.
+    /// Creates the first admin, and the default workspace, pool and queue.
     fn initialise(
         &mut self,
         context: &mut Context,
@@ -87,18 +88,20 @@ impl State {
             return Err(Rejection::WrongState(Object::Cluster, detail::already_initialized()));
         }
         let grant = Grant { workspace: None, role: Role::Admin };
-        // Nothing exists yet, so after the check of the names nothing can fail. They are those of
-        // the level that the cluster is about to begin with: whoever makes one has no other member.
-        let made = self.add_user(context, FEATURE_LEVEL_MAX, admin, unix, &[grant])?;
+        // The state is empty, so only the validation of the names can fail. It uses the highest
+        // feature level, at which the cluster is about to start: a new cluster has no other
+        // coordinator.
+        let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin, unix, &[grant])?;
         self.cluster = Some(cluster);
         context.changed(Object::Cluster);
         self.add_workspace(context, DEFAULT)?;
         self.add_pool(context, DEFAULT, &PoolChange::default())?;
         self.add_queue(context, DEFAULT, &QueueChange::default())?;
-        Ok(made)
+        Ok(reply)
     }
 
-    /// The state is as of a backup, and agents may be ahead of it: nothing that they hold counts.
+    /// Starts a new incarnation after a restore. Agents may be ahead of the backup, so all of their
+    /// assignments and leases become void.
     fn begin_incarnation(
         &mut self,
         context: &mut Context,
@@ -116,10 +119,11 @@ impl State {
             return Err(Rejection::invalid("incarnation", problem));
         }
         self.incarnation = incarnation;
-        self.leave_out(first, after_ms);
-        // A token that was used after the backup would be good again.
+        self.skip_issued_ids(first, after_ms);
+        // A token that was used after the backup would be valid again.
         self.drop_tokens(context, |_| true);
-        // Whoever joined is part of the cluster that was, and joins anew; no number is used again.
+        // Coordinators that joined belong to the old cluster, and must join again. Their ids are
+        // not reused.
         self.members = Ordered::default();
         self.rolls = Rolls::default();
         self.deactivate_services(context);
@@ -127,7 +131,7 @@ impl State {
         let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for id in nodes {
             let node = &mut self.nodes[id];
-            // Above any lease that the node got after the backup: it would keep that one.
+            // Exceed any lease that the node received after the backup, or it would keep that one.
             node.lease = LeaseId(first.max(node.lease.0 + 1));
             node.resync = true;
             self.bump(context, id);
@@ -140,21 +144,23 @@ impl State {
         Ok(Reply::Incarnation(self.incarnation))
     }
 
-    /// What was given out after the backup is not given out again: an agent tells its assignments
-    /// apart by their ids, certificates name users and nodes by theirs, and people jobs.
-    fn leave_out(&mut self, first: u64, after_ms: u64) {
+    /// Skips the ids that may have been issued after the backup. Agents identify assignments by id,
+    /// certificates identify users and nodes by id, and people refer to jobs by id.
+    fn skip_issued_ids(&mut self, first_allocation: u64, after_ms: u64) {
         let after_s = after_ms / 1_000;
-        self.allocations.skip_to(AllocationId(first));
+        self.allocations.skip_to(AllocationId(first_allocation));
         let jobs = RESTORE_JOBS_LEAST.saturating_add(after_s.saturating_mul(RESTORE_JOBS_PER_S));
         let jobs = self.jobs.next_id().0.saturating_add(jobs).min(JOB_ID_SKIP_MAX);
-        // A round number shows that it is one of a new life, and two lives do not share one.
+        // A round number marks the ids of a new incarnation, and no two incarnations share one.
         self.jobs.skip_to(JobId(jobs.next_multiple_of(RESTORE_JOBS_PER_S)));
-        let ids = RESTORE_IDS_LEAST.saturating_add(after_s.saturating_mul(RESTORE_IDS_PER_S));
-        let after = |next: u32, most: u64| {
-            next.saturating_add(u32::try_from(ids.min(most)).unwrap_or(u32::MAX))
+        let skip_count =
+            RESTORE_IDS_LEAST.saturating_add(after_s.saturating_mul(RESTORE_IDS_PER_S));
+        let skip_ahead = |next: u32, skip_max: u64| {
+            next.saturating_add(u32::try_from(skip_count.min(skip_max)).unwrap_or(u32::MAX))
         };
-        self.nodes.skip_to(NodeId(after(self.nodes.next_id().0, RESTORE_NODES_MAX)));
-        self.principals.skip_to(PrincipalId(after(self.principals.next_id().0, RESTORE_USERS_MAX)));
+        self.nodes.skip_to(NodeId(skip_ahead(self.nodes.next_id().0, RESTORE_NODES_MAX)));
+        self.principals
+            .skip_to(PrincipalId(skip_ahead(self.principals.next_id().0, RESTORE_USERS_MAX)));
     }
 
     /// Any unfinished task may have had further attempts after the backup, even a queued one.
@@ -172,33 +178,34 @@ impl State {
         }
     }
 
-    /// Raises the level. That it rises by one only is seen to where all levels are.
+    /// Raises the feature level. The rule that it rises by only one is enforced where all levels
+    /// are known.
     fn raise_feature_level(
         &mut self,
         context: &mut Context,
         raise: &Raise,
     ) -> Result<Reply, Rejection> {
         let Raise { level, version, understood_by } = raise;
-        let have = self.feature_level;
-        if *level <= have {
-            let state = detail::level_not_higher(have);
+        let current = self.feature_level;
+        if *level <= current {
+            let state = detail::level_not_higher(current);
             return Err(Rejection::WrongState(Object::Cluster, state));
         }
         between("version", version.len(), 1, LABEL_BYTES_MAX)?;
-        // One that joined since it was asked for has not been asked.
+        // A coordinator that joined after the proposal has not confirmed the level.
         if let Some(id) = self.must_understand().difference(understood_by).next() {
             let state = detail::level_unconfirmed(level);
             return Err(Rejection::WrongState(Object::Member(*id), state));
         }
         self.feature_level = *level;
         self.level_version = version.as_str().into();
-        if have < feature::SHARING && feature::SHARING <= *level {
+        if current < feature::SHARING && feature::SHARING <= *level {
             self.begin_fair_share();
         }
-        if have < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
+        if current < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
             self.begin_user_quotas();
         }
-        if have < feature::BUDGETS && feature::BUDGETS <= *level {
+        if current < feature::BUDGETS && feature::BUDGETS <= *level {
             self.begin_metering(context);
         }
         let pools: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();

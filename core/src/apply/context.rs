@@ -1,34 +1,36 @@
-//! What one command carries along while it is applied.
+//! The inputs and accumulated effects of the command that is being applied.
 
 use crate::command::{Actor, Envelope, Object};
 use crate::event::Event;
 use yard_common::id::{JobId, LeaderId, LogIndex, RequestId, TaskRange};
 use yard_common::limits::DURATION_MS_MAX;
 
-/// One command on its way through the state.
+/// The context of one command while it is applied.
 pub(crate) struct Context {
     /// Position in the log.
     pub(crate) index: LogIndex,
-    /// Who asks.
+    /// The actor that issued the command.
     pub(crate) actor: Actor,
-    /// Who led.
+    /// The leader that proposed the command.
     pub(crate) leader: LeaderId,
-    /// As which request.
+    /// The client's request id, for deduplication.
     pub(crate) request: Option<RequestId>,
     /// The cluster's time.
     pub(crate) now_ms: u64,
-    /// The wall clock, for people.
+    /// The leader's wall-clock time, for display and for calendar dates.
     pub(crate) wall_ms: u64,
-    /// What happened, in order.
+    /// The events that the command has produced, in order.
     pub(crate) events: Vec<Event>,
-    /// Jobs of which tasks moved: their state and place in the queue are settled at the end.
+    /// Jobs whose tasks changed. Their state and queue position are updated at the end of the
+    /// command.
     pub(crate) touched: Vec<JobId>,
-    /// Tasks that ended for good: arrays that wait for them index by index look at them.
+    /// Tasks that reached a terminal state. Arrays with per-index dependencies on them are
+    /// re-evaluated.
     pub(crate) ended: Vec<(JobId, TaskRange)>,
 }
 
 impl Context {
-    /// For a command that is about to be applied.
+    /// Creates the context of a command that is about to be applied.
     pub(crate) fn new(index: LogIndex, envelope: &Envelope) -> Context {
         Context {
             index,
@@ -43,23 +45,23 @@ impl Context {
         }
     }
 
-    /// The cluster's time after so many milliseconds from now.
+    /// The cluster's time `ms` milliseconds from now.
     pub(crate) fn in_ms(&self, ms: u64) -> u64 {
         self.now_ms.saturating_add(ms)
     }
 
-    /// The cluster's time at which a date comes; now, if it has come or there is none.
+    /// Converts a wall-clock time to the cluster's time. Returns now if it is past or `None`.
     pub(crate) fn date_ms(&self, wall_ms: Option<u64>) -> u64 {
         let delay_ms = wall_ms.map_or(0, |at_ms| at_ms.saturating_sub(self.wall_ms));
         self.in_ms(delay_ms.min(DURATION_MS_MAX))
     }
 
-    /// Tells watchers that an object came, changed or went.
+    /// Notifies watchers that an object was created, changed or removed.
     pub(crate) fn changed(&mut self, object: Object) {
         self.events.push(Event::Changed(object));
     }
 
-    /// Notes that the state of a job is to be settled.
+    /// Marks a job's state for an update at the end of the command.
     pub(crate) fn touch(&mut self, job: JobId) {
         if self.touched.last() != Some(&job) {
             self.touched.push(job);

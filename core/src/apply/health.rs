@@ -1,4 +1,4 @@
-//! Health of nodes: what they tell of themselves, GPUs that are held back, cordons and their end.
+//! Node health: reported conditions, drained GPUs, and the checks that lift cordons.
 
 use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
@@ -12,7 +12,7 @@ use crate::state::{HeldBack, Node, State, Timer};
 use yard_common::id::NodeId;
 
 impl State {
-    /// Holds a GPU back. What runs on it goes on.
+    /// Excludes a GPU from new placements. Attempts that use it keep running.
     pub(super) fn drain_gpu(
         &mut self,
         context: &mut Context,
@@ -36,16 +36,16 @@ impl State {
         }
         let since_wall_ms = context.wall_ms;
         let held = HeldBack { gpu: gpu.into(), reason: reason.into(), since_wall_ms };
-        let all = &mut self.nodes[id].held_back;
-        match all.iter_mut().find(|held| *held.gpu == *gpu) {
+        let drained = &mut self.nodes[id].held_back;
+        match drained.iter_mut().find(|held| *held.gpu == *gpu) {
             Some(old) => old.reason = held.reason,
-            None => all.push(held),
+            None => drained.push(held),
         }
         context.changed(Object::Node(id));
         Ok(Reply::Done)
     }
 
-    /// Gives a GPU back, and lets the node look at it anew.
+    /// Returns a drained GPU to service, and requests a health check from its node.
     pub(super) fn undrain_gpu(
         &mut self,
         context: &mut Context,
@@ -59,38 +59,39 @@ impl State {
             return Err(Rejection::invalid("gpu", problem));
         }
         self.nodes[id].held_back.retain(|held| *held.gpu != *gpu);
-        self.want_check(context, id);
+        self.request_health_check(context, id);
         Ok(Reply::Done)
     }
 
-    /// The node looks at itself anew.
+    /// Requests a health check from a node.
     pub(super) fn check_node(
         &mut self,
         context: &mut Context,
         id: NodeId,
     ) -> Result<Reply, Rejection> {
         self.node(id)?;
-        self.want_check(context, id);
+        self.request_health_check(context, id);
         Ok(Reply::Done)
     }
 
-    fn want_check(&mut self, context: &mut Context, id: NodeId) {
+    fn request_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = &mut self.nodes[id];
         node.check = node.check.saturating_add(1);
         context.bump(id, node);
         context.changed(Object::Node(id));
     }
 
-    /// A cordon has lasted for a while.
-    pub(super) fn ask_check(&mut self, context: &mut Context, id: NodeId) {
+    /// Requests a health check from a cordoned node, if one is due.
+    pub(super) fn check_cordoned_node(&mut self, context: &mut Context, id: NodeId) {
         let cordon = self.nodes.get(id).and_then(|node| node.cordon.as_ref());
         if cordon.is_some_and(|cordon| cordon.check_at_ms <= context.now_ms) {
-            self.want_check(context, id);
+            self.request_health_check(context, id);
         }
     }
 
-    /// What a node tells of its health has been taken in: it may come back from a cordon.
-    pub(super) fn settle_health(&mut self, context: &mut Context, id: NodeId, checked: u32) {
+    /// Updates a node's health from its new inventory, and lifts its cordon if it passed a due
+    /// check. `previous_check` is the last check that it had completed before this inventory.
+    pub(super) fn settle_health(&mut self, context: &mut Context, id: NodeId, previous_check: u32) {
         let node = &mut self.nodes[id];
         node.unwell = self.pools[node.pool].is_unwell(&node.facts);
         node.setup_due = self.pools[node.pool].is_setup_due(&node.facts, node.machine.is_some());
@@ -99,10 +100,10 @@ impl State {
         }
         let node = &mut self.nodes[id];
         let Some(cordon) = node.cordon.as_ref().filter(|_| node.cordoned) else { return };
-        // The last check that was asked for, since its time had come, and done just now.
-        let due = cordon.check_at_ms <= context.now_ms;
-        let done = node.facts.checked == node.check && node.facts.checked != checked;
-        if !due || !done {
+        // Only the latest requested check counts, if it was due and has just completed.
+        let is_due = cordon.check_at_ms <= context.now_ms;
+        let is_done = node.facts.checked == node.check && node.facts.checked != previous_check;
+        if !is_due || !is_done {
             return;
         }
         if node.unwell {
@@ -113,7 +114,7 @@ impl State {
         }
     }
 
-    /// Takes a cordon off.
+    /// Lifts a node's cordon, and clears its record of failures.
     pub(super) fn end_cordon(&mut self, id: NodeId) {
         let node = &mut self.nodes[id];
         node.cordoned = false;
@@ -129,7 +130,7 @@ impl State {
         let node = &mut self.nodes[id];
         let doublings = node.cordons.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
         let at_ms = context.in_ms(CORDON_MS << doublings);
-        // The bug: nobody asks how the machine is, ever.
+        // Mutant: a cordoned node is never checked again.
         if let Some(cordon) = node.cordon.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
             self.timers.unset(cordon.check_at_ms, Timer::Check(id));
             cordon.check_at_ms = at_ms;
@@ -138,7 +139,7 @@ impl State {
     }
 }
 
-/// Checks what a machine says of its health.
+/// Validates the health conditions that a node reports.
 pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
     let conditions = &inventory.conditions;
     if conditions.len() > CONDITIONS_MAX {
@@ -164,9 +165,10 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
 }
 
 impl Node {
-    /// What is wrong with a device, as its agent tells.
+    /// The health conditions that the agent reports for the device at `position`.
     pub fn conditions_of(&self, position: usize) -> impl Iterator<Item = &Condition> {
-        let of = move |condition: &&Condition| condition.device.map(usize::from) == Some(position);
-        self.facts.conditions.iter().filter(of)
+        let is_of_device =
+            move |condition: &&Condition| condition.device.map(usize::from) == Some(position);
+        self.facts.conditions.iter().filter(is_of_device)
     }
 }

@@ -1,12 +1,12 @@
-//! Workspaces, pools, queues, limits, settings, volumes.
+//! Workspaces, pools, queues, limits, settings and volumes.
 //!
-//! What is named by something else stays until that is gone; those called `default` stay for
-//! good. Limits and roles in something that goes, go with it.
+//! An object cannot be removed while another one refers to it, and those named `default` can never
+//! be removed. Removing an object also removes its limits and the roles in it.
 
 use super::Context;
 use super::cluster::DEFAULT;
-use super::image::legal_images;
-use super::validation::{at_most_bytes, between, legal_name, room};
+use super::image::check_images;
+use super::validation::{at_most_bytes, between, check_capacity, check_name};
 use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
     Scope, Setup, SetupId, capability, check_needs,
@@ -55,13 +55,13 @@ impl State {
         context: &mut Context,
         name: &str,
     ) -> Result<Reply, Rejection> {
-        legal_name(self.feature_level, "name", name)?;
+        check_name(self.feature_level, "name", name)?;
         if let Some(taken) = self.workspaces.find(name) {
             return Err(Rejection::AlreadyExists(Object::Workspace(taken)));
         }
-        room(detail::too_many_workspaces, self.workspaces.len(), HOLDERS_MAX)?;
+        check_capacity(detail::too_many_workspaces, self.workspaces.len(), HOLDERS_MAX)?;
         let workspace = Workspace { name: name.into(), jobs: 0, holds: 0 };
-        Ok(made(context, Object::Workspace(self.workspaces.push(name, workspace))))
+        Ok(announce_created(context, Object::Workspace(self.workspaces.push(name, workspace))))
     }
 
     fn remove_workspace(
@@ -72,7 +72,7 @@ impl State {
         let object = Object::Workspace(id);
         let workspace = self.workspaces.get(id).ok_or(Rejection::NotFound(object))?;
         let Workspace { name, jobs, holds } = workspace.clone();
-        not_default(object, &name)?;
+        check_not_default(object, &name)?;
         if jobs + holds > 0 {
             let what = detail::workspace_not_empty(jobs, holds);
             return Err(Rejection::InUse(object, what));
@@ -101,16 +101,16 @@ impl State {
         name: &str,
         set: &PoolChange,
     ) -> Result<Reply, Rejection> {
-        legal_name(self.feature_level, "name", name)?;
-        self.legal_pool(set)?;
+        check_name(self.feature_level, "name", name)?;
+        self.check_pool_settings(set)?;
         if let Some(taken) = self.pools.find(name) {
             return Err(Rejection::AlreadyExists(Object::Pool(taken)));
         }
-        room(detail::too_many_pools, self.pools.len(), HOLDERS_MAX)?;
-        let set = merged(set, PoolChange::default());
+        check_capacity(detail::too_many_pools, self.pools.len(), HOLDERS_MAX)?;
+        let set = merge_pool_settings(set, PoolChange::default());
         let pool = Pool {
             name: name.into(),
-            able: self.able(&set),
+            able: self.required_capabilities(&set),
             set,
             nodes: 0,
             floor: None,
@@ -118,7 +118,7 @@ impl State {
             setup_id: SetupId::default(),
             sizes: (self.feature_level >= feature::NODE_FAULTS).then(Vec::new),
         };
-        Ok(made(context, Object::Pool(self.pools.push(name, pool))))
+        Ok(announce_created(context, Object::Pool(self.pools.push(name, pool))))
     }
 
     fn set_pool(
@@ -127,80 +127,87 @@ impl State {
         id: PoolId,
         set: &PoolChange,
     ) -> Result<Reply, Rejection> {
-        self.legal_pool(set)?;
+        self.check_pool_settings(set)?;
         let pool = self.pools.get(id).ok_or(Rejection::NotFound(Object::Pool(id)))?;
-        self.pools[id].set = merged(set, pool.set.clone());
+        self.pools[id].set = merge_pool_settings(set, pool.set.clone());
         self.settle_pool(context, id);
         Ok(Reply::Done)
     }
 
-    /// What machines of a pool must have is another now, or may be.
+    /// Recomputes a pool's requirements, and the health of its nodes, after they may have changed.
     fn settle_pool(&mut self, context: &mut Context, id: PoolId) {
-        self.pools[id].able = self.able(&self.pools[id].set);
+        self.pools[id].able = self.required_capabilities(&self.pools[id].set);
         let pool = self.pools[id].clone();
-        // What machines have not looked for keeps new work from them, until they have it.
-        let here = self.nodes.iter().filter(|(_, node)| node.pool == id);
-        let unwell = here.map(|(id, node)| (id, node.unwell, pool.is_unwell(&node.facts)));
-        let changed: Vec<_> = unwell.filter(|(_, before, after)| before != after).collect();
-        for (node, _, unwell) in changed {
-            self.nodes[node].unwell = unwell;
+        // A node takes no new work until it has checked each required path and found it.
+        let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
+        let unhealthy = pool_nodes.map(|(id, node)| (id, node.unwell, pool.is_unwell(&node.facts)));
+        let changed: Vec<_> = unhealthy.filter(|(_, before, after)| before != after).collect();
+        for (node, _, unhealthy) in changed {
+            self.nodes[node].unwell = unhealthy;
             context.changed(Object::Node(node));
-            if unwell {
+            if unhealthy {
                 self.reclaim_node(context, node);
             }
         }
         context.changed(Object::Pool(id));
     }
 
-    /// What machines of a pool must be able to do for its volumes and network restrictions.
-    fn able(&self, set: &PoolChange) -> Option<Vec<Box<str>>> {
+    /// The capabilities that a pool's nodes need for its volumes and network restrictions.
+    fn required_capabilities(&self, set: &PoolChange) -> Option<Vec<Box<str>>> {
         if set.mounts.is_none() && set.networks.is_none() {
             return None;
         }
         let volumes = set.mounts.iter().flatten().filter_map(|mount| self.volume_of(mount));
-        let able = volumes.flat_map(|volume| {
+        let capabilities = volumes.flat_map(|volume| {
             let saves = volume.has_server() && !volume.read_only;
             let kind = capability::of_mount(&volume.kind);
             let tuned = volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
             let saves = saves.then(|| capability::SAVE.into());
             [volume.answers, saves, tuned, Some(kind)].into_iter().flatten()
         });
-        let mut able: Vec<Box<str>> =
-            able.chain(set.networks.as_ref().map(|_| capability::EGRESS.into())).collect();
-        able.sort_unstable();
-        able.dedup();
-        Some(able)
+        let mut capabilities: Vec<Box<str>> =
+            capabilities.chain(set.networks.as_ref().map(|_| capability::EGRESS.into())).collect();
+        capabilities.sort_unstable();
+        capabilities.dedup();
+        Some(capabilities)
     }
 
-    /// A volume for all jobs of a pool.
+    /// The definition of a volume that a pool mounts for all of its jobs.
     fn volume_of(&self, mount: &PoolMount) -> Option<MountSpec> {
         let id = self.mount_names.get(&(mount.workspace, mount.name.as_str().into()))?;
         stored_volume(mount.workspace, &self.mounts.get(*id)?.definition)
     }
 
-    /// Checks that a volume for all jobs of a pool has its secret: without it none would start.
-    fn legal_secret(&self, of: WorkspaceId, volume: Option<MountSpec>) -> Result<(), Rejection> {
+    /// Checks that the secret of a pool's volume exists: without it, no job in the pool could
+    /// start.
+    fn check_volume_secret(
+        &self,
+        workspace: WorkspaceId,
+        volume: Option<MountSpec>,
+    ) -> Result<(), Rejection> {
         let Some(name) = volume.and_then(|volume| volume.secret) else { return Ok(()) };
-        let key = SecretName { workspace: of, name };
+        let key = SecretName { workspace, name };
         if self.secrets.contains(&key) {
             return Ok(());
         }
-        let of = self.key_of(Object::Workspace(of));
-        Err(Rejection::invalid("mounts", detail::no_such_secret(of, &key.name)))
+        let workspace_key = self.key_of(Object::Workspace(workspace));
+        Err(Rejection::invalid("mounts", detail::no_such_secret(workspace_key, &key.name)))
     }
 
-    /// A pool with a volume that a secret is for.
+    /// A pool that mounts a volume which uses this secret, if any.
     pub(super) fn pool_that_needs(&self, key: &SecretName) -> Option<PoolId> {
-        let has = |mount: &PoolMount| {
+        let uses_secret = |mount: &PoolMount| {
             mount.workspace == key.workspace
-                && self.volume_of(mount).is_some_and(|one| one.secret.as_ref() == Some(&key.name))
+                && self
+                    .volume_of(mount)
+                    .is_some_and(|volume| volume.secret.as_ref() == Some(&key.name))
         };
         let mut pools = self.pools.iter();
-        pools.find(|(_, pool)| pool.set.mounts.iter().flatten().any(has)).map(|(id, _)| id)
+        pools.find(|(_, pool)| pool.set.mounts.iter().flatten().any(uses_secret)).map(|(id, _)| id)
     }
 
-    /// Checks what operators set for a pool.
-    fn legal_pool(&self, set: &PoolChange) -> Result<(), Rejection> {
+    /// Validates a pool's settings.
+    fn check_pool_settings(&self, set: &PoolChange) -> Result<(), Rejection> {
         at_most_bytes("description", set.description.as_bytes(), REASON_BYTES_MAX)?;
         if let Some(Err(problem)) = set.needs.as_deref().map(check_needs) {
             return Err(Rejection::invalid("needs", problem));
@@ -209,24 +216,26 @@ impl State {
         let paths: Vec<String> = mounts.iter().map(|mount| mount.path.clone()).collect();
         check_needs(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
         let key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
-        if let Some(gone) = mounts.iter().find(|mount| !self.mount_names.contains(&key(mount))) {
-            let name = self.key_of(Object::Workspace(gone.workspace));
-            let shown = detail::quote(&gone.name, 80);
+        if let Some(unknown) = mounts.iter().find(|mount| !self.mount_names.contains(&key(mount))) {
+            let name = self.key_of(Object::Workspace(unknown.workspace));
+            let shown = detail::quote(&unknown.name, 80);
             return Err(Rejection::invalid("mounts", detail::no_such_volume(name, shown)));
         }
-        for (at, mount) in mounts.iter().enumerate() {
-            if let Some(other) = mounts[..at].iter().find(|one| overlap(&one.path, &mount.path)) {
+        for (index, mount) in mounts.iter().enumerate() {
+            if let Some(other) =
+                mounts[..index].iter().find(|earlier| overlap(&earlier.path, &mount.path))
+            {
                 let problem = detail::mounts_overlap(&mount.path, &other.path);
                 return Err(Rejection::invalid("mounts", problem));
             }
-            self.legal_secret(mount.workspace, self.volume_of(mount))?;
+            self.check_volume_secret(mount.workspace, self.volume_of(mount))?;
         }
         if let Some(policy) = &set.networks {
             between("networks", policy.allow.len().max(policy.deny.len()), 0, NETWORKS_MAX)?;
             let invalid = |entry| detail::not_a_network(detail::quote(entry, 80));
             policy.rules([]).map_err(|entry| Rejection::invalid("networks", invalid(entry)))?;
         }
-        legal_images(set)?;
+        check_images(set)?;
         if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
             between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
@@ -236,16 +245,18 @@ impl State {
         between("lease_ms", set.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     }
 
-    /// Pools that have a volume for all of their jobs.
+    /// The pools that mount a volume for all of their jobs.
     fn pools_with(&self, mount: &Mount) -> Vec<PoolId> {
-        let is_it = |one: &PoolMount| one.workspace == mount.workspace && *one.name == *mount.name;
+        let is_same_volume = |pool_mount: &PoolMount| {
+            pool_mount.workspace == mount.workspace && *pool_mount.name == *mount.name
+        };
         let pools = self.pools.iter();
-        let pools = pools.filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_it));
+        let pools = pools.filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_same_volume));
         pools.map(|(id, _)| id).collect()
     }
 
-    /// What machines have not done keeps new work from them from this command on, whenever they
-    /// hear of it. The same once more is no change: nothing is done again.
+    /// Sets a pool's setup. From this command on, nodes that have not run it take no new work, even
+    /// before they receive it. An identical setup is no change, and does not run again.
     fn set_setup(
         &mut self,
         context: &mut Context,
@@ -262,8 +273,8 @@ impl State {
         pool.setup = setup.cloned();
         pool.setup_id = pool.setup_id.next(setup);
         let pool = pool.clone();
-        let here = self.nodes.iter().filter(|(_, node)| node.pool == id);
-        let due = here.map(|(id, node)| {
+        let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
+        let due = pool_nodes.map(|(id, node)| {
             (id, node.setup_due, pool.is_setup_due(&node.facts, node.machine.is_some()))
         });
         let changed: Vec<_> = due.filter(|(_, before, after)| before != after).collect();
@@ -275,7 +286,7 @@ impl State {
             }
         }
         context.changed(Object::Pool(id));
-        // It may install the driver of GPUs that no machine has shown so far.
+        // The setup may install a driver for GPUs that no machine has reported so far.
         self.forget_measurements(context, id, true);
         Ok(Reply::Done)
     }
@@ -283,8 +294,9 @@ impl State {
     fn remove_pool(&mut self, context: &mut Context, id: PoolId) -> Result<Reply, Rejection> {
         let object = Object::Pool(id);
         let pool = self.pools.get(id).ok_or(Rejection::NotFound(object))?;
-        let (name, nodes) = (pool.name.clone(), pool.nodes);
-        not_default(object, &name)?;
+        let name = pool.name.clone();
+        let nodes = pool.nodes;
+        check_not_default(object, &name)?;
         self.check_no_machines(id)?;
         self.check_unreserved(object)?;
         if nodes > 0 {
@@ -302,7 +314,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A queue, or a job that has not ended, that names a pool.
+    /// A queue or an unfinished job that refers to a pool, if any.
     fn user_of_pool(&self, id: PoolId) -> Option<Object> {
         let mut queues = self.queues.iter();
         if let Some((queue, _)) = queues.find(|(_, queue)| queue.set.pools.contains(&id)) {
@@ -322,14 +334,14 @@ impl State {
         name: &str,
         set: &QueueChange,
     ) -> Result<Reply, Rejection> {
-        legal_name(self.feature_level, "name", name)?;
-        self.legal_queue(set)?;
+        check_name(self.feature_level, "name", name)?;
+        self.check_queue_settings(set)?;
         if let Some(taken) = self.queues.find(name) {
             return Err(Rejection::AlreadyExists(Object::Queue(taken)));
         }
-        room(detail::too_many_queues, self.queues.len(), HOLDERS_MAX)?;
+        check_capacity(detail::too_many_queues, self.queues.len(), HOLDERS_MAX)?;
         let queue = Queue { name: name.into(), set: set.clone(), jobs: 0 };
-        Ok(made(context, Object::Queue(self.queues.push(name, queue))))
+        Ok(announce_created(context, Object::Queue(self.queues.push(name, queue))))
     }
 
     fn set_queue(
@@ -338,7 +350,7 @@ impl State {
         id: QueueId,
         set: &QueueChange,
     ) -> Result<Reply, Rejection> {
-        self.legal_queue(set)?;
+        self.check_queue_settings(set)?;
         let queue = self.queues.get_mut(id).ok_or(Rejection::NotFound(Object::Queue(id)))?;
         let capacity_order = set.capacity_order.or(queue.set.capacity_order);
         let policy = set.policy.or(queue.set.policy);
@@ -351,8 +363,9 @@ impl State {
     fn remove_queue(&mut self, context: &mut Context, id: QueueId) -> Result<Reply, Rejection> {
         let object = Object::Queue(id);
         let queue = self.queues.get(id).ok_or(Rejection::NotFound(object))?;
-        let (name, jobs) = (queue.name.clone(), queue.jobs);
-        not_default(object, &name)?;
+        let name = queue.name.clone();
+        let jobs = queue.jobs;
+        check_not_default(object, &name)?;
         if jobs > 0 {
             let what = detail::queue_not_empty(jobs);
             return Err(Rejection::InUse(object, what));
@@ -364,8 +377,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Checks what operators set for a queue.
-    fn legal_queue(&self, set: &QueueChange) -> Result<(), Rejection> {
+    /// Validates a queue's settings.
+    fn check_queue_settings(&self, set: &QueueChange) -> Result<(), Rejection> {
         between("priority", set.priority, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         super::sharing::check_policy(set.policy())?;
         let job_max = set.job_priority_max;
@@ -411,13 +424,17 @@ impl State {
         name: &str,
         value: Option<&str>,
     ) -> Result<Reply, Rejection> {
-        legal_name(self.feature_level, "name", name)?;
+        check_name(self.feature_level, "name", name)?;
         let name = Box::from(name);
         match value {
             Some(value) => {
                 at_most_bytes("value", value.as_bytes(), DEFINITION_BYTES_MAX)?;
                 if !self.settings.contains(&name) {
-                    room(detail::too_many_settings, self.settings.len(), DEFINITIONS_MAX)?;
+                    check_capacity(
+                        detail::too_many_settings,
+                        self.settings.len(),
+                        DEFINITIONS_MAX,
+                    )?;
                 }
                 self.settings.insert(name, value.into());
             }
@@ -436,20 +453,20 @@ impl State {
         name: &str,
         definition: &str,
     ) -> Result<Reply, Rejection> {
-        self.existing_workspace(workspace)?;
-        legal_name(self.feature_level, "name", name)?;
+        self.check_workspace_exists(workspace)?;
+        check_name(self.feature_level, "name", name)?;
         at_most_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
         let key = (workspace, Box::from(name));
         if let Some(taken) = self.mount_names.get(&key) {
             return Err(Rejection::AlreadyExists(Object::Mount(*taken)));
         }
-        room(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
+        check_capacity(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
         let mount = Mount { workspace, name: name.into(), definition: definition.into() };
         let id = self.mounts.push(mount);
         self.mount_names.insert(key, id);
         self.workspaces[workspace].holds += 1;
         self.require_volume_support(context, id);
-        Ok(made(context, Object::Mount(id)))
+        Ok(announce_created(context, Object::Mount(id)))
     }
 
     fn set_mount(
@@ -462,7 +479,7 @@ impl State {
         let mount = self.mounts.get(id).ok_or(Rejection::NotFound(Object::Mount(id)))?;
         let pools = self.pools_with(mount);
         if !pools.is_empty() {
-            self.legal_secret(mount.workspace, stored_volume(mount.workspace, definition))?;
+            self.check_volume_secret(mount.workspace, stored_volume(mount.workspace, definition))?;
         }
         self.mounts[id].definition = definition.into();
         context.changed(Object::Mount(id));
@@ -488,27 +505,27 @@ impl State {
     }
 }
 
-fn made(context: &mut Context, object: Object) -> Reply {
+fn announce_created(context: &mut Context, object: Object) -> Reply {
     context.changed(object);
     Reply::Made(object)
 }
 
-fn not_default(object: Object, name: &str) -> Result<(), Rejection> {
+fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT {
         return Err(Rejection::InUse(object, detail::default_is_permanent()));
     }
     Ok(())
 }
 
-/// What a pool has after a change. A client that knows nothing of its needs and volumes must not
-/// remove them.
-fn merged(set: &PoolChange, before: PoolChange) -> PoolChange {
+/// A pool's settings after a change. Fields that the change omits keep their values, so that a
+/// client that does not know them cannot remove them.
+fn merge_pool_settings(set: &PoolChange, before: PoolChange) -> PoolChange {
     let needs = set.needs.clone().or(before.needs).filter(|needs| !needs.is_empty());
     let mounts = set.mounts.clone().or(before.mounts).filter(|mounts| !mounts.is_empty());
     let fence_ms = set.fence_ms.or(before.fence_ms).filter(|ms| *ms > 0);
     let isolation = set.isolation.or(before.isolation);
     let image = set.image.clone().or(before.image).filter(|image| !image.is_empty());
-    let preload = set.preload.clone().or(before.preload).filter(|all| !all.is_empty());
+    let preload = set.preload.clone().or(before.preload).filter(|images| !images.is_empty());
     let networks = set.networks.clone().or(before.networks).filter(|policy| !policy.is_empty());
     PoolChange { needs, mounts, fence_ms, isolation, image, preload, networks, ..set.clone() }
 }

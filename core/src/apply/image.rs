@@ -1,4 +1,4 @@
-//! Images: the digest of an attempt, and what pools say of them (docs/adr/0050).
+//! Container images: the pinned digest of an attempt, and a pool's image settings (docs/adr/0050).
 
 use super::Context;
 use crate::command::{Object, PoolChange, Rejection, Reply};
@@ -9,7 +9,7 @@ use yard_common::image::{Digest, HOST, Reference};
 use yard_common::limits::IMAGES_PRELOADED_MAX;
 
 impl State {
-    /// A node of an attempt has found out what the reference of its job names.
+    /// Pins the digest to which a node of an attempt has resolved its job's image reference.
     pub(super) fn pin_image(
         &mut self,
         context: &mut Context,
@@ -18,10 +18,11 @@ impl State {
         digest: Digest,
     ) -> Result<Reply, Rejection> {
         let allocation = self.allocations.get(id);
-        let own = allocation.filter(|one| one.shares.iter().any(|share| share.node == node));
-        let own = own.and_then(|one| Some((one.job, one.attempt()?)));
-        let own = own.filter(|(job, _)| self.jobs[*job].plan.has_image());
-        let (job, attempt) = own.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
+        let (job, attempt) = allocation
+            .filter(|allocation| allocation.shares.iter().any(|share| share.node == node))
+            .and_then(|allocation| Some((allocation.job, allocation.attempt()?)))
+            .filter(|(job, _)| self.jobs[*job].plan.has_image())
+            .ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         self.jobs[job].pin_image(attempt, digest);
         context.changed(Object::Job(job));
         Ok(Reply::Done)
@@ -29,11 +30,13 @@ impl State {
 }
 
 /// Checks the images of a pool.
-pub(super) fn legal_images(set: &PoolChange) -> Result<(), Rejection> {
-    let read = |field: &'static str, text: &str| {
+pub(super) fn check_images(set: &PoolChange) -> Result<(), Rejection> {
+    let check = |field: &'static str, text: &str| {
         let problem = match text.parse::<Reference>() {
             _ if text == HOST => detail::image_is_host(detail::quote(text, 80)),
-            Err(bad) => detail::invalid_image(detail::quote(text, 80), &bad.key, bad.to_string()),
+            Err(error) => {
+                detail::invalid_image(detail::quote(text, 80), &error.key, error.to_string())
+            }
             Ok(Reference::File(_)) if field == "preload" => {
                 detail::preload_of_file(detail::quote(text, 80))
             }
@@ -49,6 +52,9 @@ pub(super) fn legal_images(set: &PoolChange) -> Result<(), Rejection> {
         let problem = detail::too_many_images(preload.len(), IMAGES_PRELOADED_MAX);
         return Err(Rejection::invalid("preload", problem));
     }
-    set.image.iter().filter(|one| !one.is_empty()).try_for_each(|one| read("image", one))?;
-    preload.iter().try_for_each(|one| read("preload", one))
+    set.image
+        .iter()
+        .filter(|image| !image.is_empty())
+        .try_for_each(|image| check("image", image))?;
+    preload.iter().try_for_each(|image| check("preload", image))
 }

@@ -1,4 +1,4 @@
-//! Changes of jobs by their owners and by operators.
+//! Commands with which owners and operators change jobs.
 
 use super::Context;
 use super::validation::at_most_bytes;
@@ -7,7 +7,7 @@ use crate::detail;
 use crate::feature;
 use crate::limits::REASON_BYTES_MAX;
 use crate::mutant;
-use crate::state::{Cancel, Phase, State, TaskStatus};
+use crate::state::{Cancel, Phase, State};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, LeaderId, MemberId, TaskIndex, TaskRange};
 
@@ -48,7 +48,7 @@ impl State {
     }
 
     /// Fails unless the job exists and has not ended.
-    fn unfinished(&self, id: JobId) -> Result<(), Rejection> {
+    fn check_unfinished(&self, id: JobId) -> Result<(), Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         if job.state.is_terminal() {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_finished(job.state)));
@@ -62,9 +62,10 @@ impl State {
         id: JobId,
         change: &Adjust,
     ) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         let job = &self.jobs[id];
-        let (queue, place) = (job.queue, job.place(id));
+        let queue = job.queue;
+        let place = job.place(id);
         if let Some(priority) = change.priority {
             self.check_priority(queue, priority)?;
         }
@@ -87,14 +88,14 @@ impl State {
             self.move_time_limit(context, id, limit_ms);
         }
         if change.running_max.is_some() {
-            self.reclaim_places(context, id);
+            self.reclaim_for_throttle(context, id);
         }
         context.changed(Object::Job(id));
         context.touch(id);
         Ok(Reply::Done)
     }
 
-    /// Changes the time limit of a job. Attempts that run end so much later, or earlier.
+    /// Changes a job's time limit, and moves the deadlines of its running attempts accordingly.
     fn move_time_limit(&mut self, context: &mut Context, id: JobId, limit_ms: Option<u64>) {
         let old_ms = self.jobs[id].plan.time_limit_ms;
         self.jobs[id].plan.make_mut().time_limit_ms = limit_ms;
@@ -116,13 +117,13 @@ impl State {
         for allocation in running {
             self.shift_time_limit(allocation, old_ms, limit_ms);
             if self.feature_level >= feature::NODE_FAULTS {
-                // Its nodes keep to the limit as well.
+                // The nodes also enforce the limit.
                 self.push_desired(context, allocation);
             }
         }
     }
 
-    /// Ends tasks that run; a cancel also those that wait.
+    /// Stops running tasks. A cancel also ends pending ones.
     fn end_tasks(
         &mut self,
         context: &mut Context,
@@ -131,16 +132,17 @@ impl State {
         reason: &str,
         cause: ExitCause,
     ) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         check_reason(reason)?;
-        let all = self.jobs[id].tasks.range();
-        let range = tasks.unwrap_or(all);
-        if range.len == 0 || range.first < all.first || range.end() > all.end() {
-            return Err(Rejection::invalid("tasks", detail::tasks_out_of_range(range, all)));
+        let job_tasks = self.jobs[id].tasks.range();
+        let range = tasks.unwrap_or(job_tasks);
+        if range.len == 0 || range.first < job_tasks.first || range.end() > job_tasks.end() {
+            return Err(Rejection::invalid("tasks", detail::tasks_out_of_range(range, job_tasks)));
         }
         let stopped = self.stop_tasks(context, id, range, cause);
         if cause == ExitCause::Cancelled && stopped > 0 {
-            let (by, reason) = (context.actor, reason.into());
+            let by = context.actor;
+            let reason = reason.into();
             self.jobs[id].note_cancel(Cancel { tasks: range, by, reason });
         }
         context.changed(Object::Job(id));
@@ -153,7 +155,7 @@ impl State {
         id: JobId,
         reason: &str,
     ) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         check_reason(reason)?;
         self.jobs[id].waits.held = Some(reason.into());
         context.changed(Object::Job(id));
@@ -165,7 +167,7 @@ impl State {
     }
 
     fn release(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         if self.jobs[id].waits.held.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_held()));
         }
@@ -181,7 +183,7 @@ impl State {
         id: JobId,
         reason: &str,
     ) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         check_reason(reason)?;
         self.jobs[id].waits.suspended = Some(reason.into());
         let blocked = self.block_tasks(context, id);
@@ -192,7 +194,7 @@ impl State {
     }
 
     fn resume(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         if self.jobs[id].waits.suspended.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_suspended()));
         }
@@ -202,10 +204,10 @@ impl State {
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
-    /// Lets somebody in beside the ranks of a task. Which attempt, and whether it runs yet, is the
-    /// agent's to say.
+    /// Admits an exec session next to a task's ranks. The agent decides which attempt that is, and
+    /// whether it is running yet.
     fn interact(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
-        self.unfinished(id)?;
+        self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
         if !tasks.contains(task) {
             return Err(Rejection::invalid("task", detail::tasks_out_of_range(task, tasks)));
@@ -213,44 +215,46 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// The state as it would be if a job were neither held nor suspended: a copy, for questions.
+    /// A copy of the state in which a job is neither held nor suspended, for dry runs.
     #[must_use]
     pub fn as_if_released(&self, id: JobId) -> State {
-        let mut world = self.clone();
+        let mut copy = self.clone();
         let leader = LeaderId { term: 0, member: MemberId(0) };
         let stamp = Stamp { cluster_ms: self.now_ms(), ..Stamp::default() };
         let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
         let mut context = Context::new(self.applied, &envelope);
-        (world.jobs[id].waits.held, world.jobs[id].waits.suspended) = (None, None);
-        let range = world.jobs[id].tasks.range();
-        world.unblock_tasks(&mut context, id, range);
-        world.settle_jobs(&mut context);
-        world
+        copy.jobs[id].waits.held = None;
+        copy.jobs[id].waits.suspended = None;
+        let range = copy.jobs[id].tasks.range();
+        copy.unblock_tasks(&mut context, id, range);
+        copy.settle_jobs(&mut context);
+        copy
     }
 
-    /// Looks at the jobs that a job waits for as a whole: it goes on, goes on waiting, or ends.
+    /// Re-evaluates a job's whole-job dependencies: its tasks are unblocked, keep waiting, or fail.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
-        let found = job.plan.after.whole().map(|(other, wanted)| self.satisfies(other, wanted));
-        let found: Vec<_> = found.collect();
+        let satisfied =
+            job.plan.after.whole().map(|(other, required)| self.satisfies(other, required));
+        let satisfied: Vec<_> = satisfied.collect();
         let range = job.tasks.range();
-        if found.contains(&Some(false)) {
+        if satisfied.contains(&Some(false)) {
             let cause = Some(ExitCause::DependencyFailed);
-            let waits = |phase: Phase| phase.state().is_pending();
-            self.move_tasks(context, id, range, waits, Phase::Failed, cause);
+            let is_pending = |phase: Phase| phase.state().is_pending();
+            self.move_tasks(context, id, range, is_pending, Phase::Failed, cause);
             return;
         }
-        let open = found.iter().filter(|answer| answer.is_none()).count();
-        let open = u32::try_from(open).unwrap_or(u32::MAX);
-        if self.jobs[id].waits.jobs != open {
-            self.jobs[id].waits.jobs = open;
+        let unresolved = satisfied.iter().filter(|answer| answer.is_none()).count();
+        let unresolved = u32::try_from(unresolved).unwrap_or(u32::MAX);
+        if self.jobs[id].waits.jobs != unresolved {
+            self.jobs[id].waits.jobs = unresolved;
         }
-        if open == 0 {
+        if unresolved == 0 {
             self.unblock_tasks(context, id, range);
         }
     }
 
-    /// Tasks wait no longer after a failure.
+    /// Queues the tasks from `first` on whose back-off has expired.
     pub(super) fn end_backoff(&mut self, context: &mut Context, id: JobId, first: u32) {
         let Some(job) = self.jobs.get(id) else { return };
         let end = job.tasks.range().end();
@@ -258,9 +262,9 @@ impl State {
             return;
         }
         let now_ms = context.now_ms;
-        let due = |status: &TaskStatus| matches!(status.phase, Phase::Backoff(t) if t <= now_ms);
+        let is_due = |phase: Phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= now_ms);
         let runs = job.tasks.within(TaskRange::between(first, end));
-        let last = runs.take_while(|(_, status)| due(status)).last();
+        let last = runs.take_while(|(_, status)| is_due(status.phase)).last();
         if let Some((run, _)) = last {
             let range = TaskRange::between(first, run.end());
             self.move_tasks(context, id, range, |_| true, Phase::Queued, None);

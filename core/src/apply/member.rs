@@ -1,10 +1,10 @@
-//! Members of the coordinator: they join, vote, and leave.
+//! Coordinator membership: joining, becoming a voter, and leaving.
 //!
-//! Apply only writes down what is wanted. The membership of the log changes by entries of the log
-//! itself, which the leader proposes.
+//! Apply only records the intent. The Raft membership changes through separate log entries, which
+//! the leader proposes.
 
 use super::Context;
-use super::validation::{between, reached, room};
+use super::validation::{between, check_capacity, limit_reached};
 use crate::command::{Object, Rejection, Reply, Scope};
 use crate::detail;
 use crate::lease::Membership;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use yard_common::id::{FeatureLevel, MemberId, TokenId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 
-/// What a machine shows to join: the token, the hash of its secret, and that of its own key.
+/// A joining coordinator's token id, the hash of the token's secret, and the hash of its own key.
 type Proof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
 
 impl State {
@@ -27,28 +27,29 @@ impl State {
         if let Some(id) = self.member_of(token, secret_sha256, key_sha256) {
             return Ok(Reply::Member(id));
         }
-        let fits = |scope: &Scope| *scope == Scope::Member;
-        self.check_token(context, token, secret_sha256, fits)?;
+        let is_member_scope = |scope: &Scope| *scope == Scope::Member;
+        self.check_token(context, token, secret_sha256, is_member_scope)?;
         between("address", address.len(), 1, LABEL_BYTES_MAX)?;
         if level_max < self.feature_level {
             let problem = detail::level_unsupported(level_max, self.feature_level);
             return Err(Rejection::invalid("level_max", problem));
         }
-        let taken =
+        let has_address =
             |(_, member): &(&MemberId, &Member)| !member.leaves && &*member.address == address;
-        if let Some((id, _)) = self.members.iter().find(taken) {
+        if let Some((id, _)) = self.members.iter().find(has_address) {
             let problem = detail::address_taken(id);
             return Err(Rejection::invalid("address", problem));
         }
-        // Founders have no records, and agents take no longer list.
-        room(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
+        // Founders have no records, so count one more. Agents reject a list longer than
+        // `MEMBERS_MAX`.
+        check_capacity(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
         let last = self.member_last.max(self.highest_voter());
         let id = last
             .checked_add(1)
             .map(MemberId)
-            .ok_or(reached(detail::member_ids_exhausted(), last))?;
+            .ok_or(limit_reached(detail::member_ids_exhausted(), last))?;
         let ends_ms = self.tokens.get(&token).map_or(0, |token| token.ends_ms);
-        self.redeem_token(context, token, secret_sha256, fits)?;
+        self.redeem_token(context, token, secret_sha256, is_member_scope)?;
         let joined =
             Joined { token, secret_sha256: *secret_sha256, key_sha256: *key_sha256, ends_ms };
         self.member_last = id.0;
@@ -59,7 +60,7 @@ impl State {
         Ok(Reply::Member(id))
     }
 
-    /// The member that joined by this proof, as long as the token would be good.
+    /// The coordinator that joined with this token and key, until the token would have expired.
     #[must_use]
     pub fn member_of(
         &self,
@@ -76,8 +77,8 @@ impl State {
         found.map(|(id, _)| *id)
     }
 
-    /// Members that must understand whatever is in the log: those that vote, and those that joined.
-    /// Not those that are to leave, which may be gone for good.
+    /// The coordinators that must understand every log entry: voters, and those that have joined.
+    /// Excludes those that are leaving, which may be permanently down.
     #[must_use]
     pub fn must_understand(&self) -> BTreeSet<MemberId> {
         let Membership { voters, joint, .. } = &self.membership;
@@ -89,15 +90,14 @@ impl State {
         ids.filter(|id| !leaves(id)).copied().collect()
     }
 
-    /// Whether a member was part of the cluster, and is not any more. Numbers are never given out
-    /// twice, so that it never will be again.
+    /// Whether a coordinator has left the cluster. Ids are never reused, so it cannot return.
     #[must_use]
     pub fn has_left(&self, id: MemberId) -> bool {
         let is_known = self.members.contains(&id) || self.membership.is_voter(id);
         id.0 <= self.member_last && !is_known
     }
 
-    pub(super) fn let_vote(
+    pub(super) fn promote_to_voter(
         &mut self,
         context: &mut Context,
         id: MemberId,
@@ -107,7 +107,7 @@ impl State {
             Some(member) if !member.leaves => {
                 self.members.insert(id, Member { votes: true, ..member });
             }
-            // One that founded the cluster.
+            // A founding coordinator has no record, and already votes.
             None if self.membership.is_voter(id) => {}
             Some(_) | None => return Err(Rejection::NotFound(Object::Member(id))),
         }
@@ -139,9 +139,11 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The highest number among the voters. A state of an earlier release knows of no other one.
+    /// The highest id among the voters. A state from an earlier release records no other member
+    /// ids.
     pub(super) fn highest_voter(&self) -> u64 {
-        let (old, new) = (&self.membership.voters, &self.membership.joint);
+        let old = &self.membership.voters;
+        let new = &self.membership.joint;
         old.iter().chain(new.iter().flatten()).map(|id| id.0).max().unwrap_or(0)
     }
 

@@ -1,8 +1,8 @@
 //! `State::apply`: the only way that the state changes. One file per family of commands.
 //!
-//! A command is checked whole before anything is changed, so a refused one leaves no trace but its
-//! audit record. What follows from a change (a job that ends, a task that may go on, a timer that
-//! is due) is settled within the same command, within bounds.
+//! A command is fully validated before anything changes, so a refused one leaves only its audit
+//! record. The consequences of a change (a job finishes, a task is unblocked, a timer fires) are
+//! processed within the same command, up to fixed limits.
 
 mod access;
 mod attempt;
@@ -56,8 +56,8 @@ impl State {
     /// Applies one committed command. Commands of one log entry share its index.
     ///
     /// # Panics
-    /// If the index falls, or if the command leads to a state that breaks a rule of the house. Then
-    /// the state is of no use any more; see [`State::apply_or_refuse`].
+    /// If the index decreases, or if the command breaks an invariant of the state. The state is
+    /// then unusable; see [`State::apply_or_refuse`].
     pub fn apply(&mut self, index: LogIndex, envelope: &Envelope, command: &Command) -> Applied {
         assert!(index >= self.applied, "index {index} applied after {}", self.applied);
         self.applied = index;
@@ -65,7 +65,7 @@ impl State {
         let reply = self.admit(&mut context, command).and_then(|()| {
             let before = self.clock;
             context.now_ms = self.advance_clock(envelope);
-            self.follow_calendar(&context, before);
+            self.follow_wall_clock(&context, before);
             let reply = self.answer(&mut context, envelope, command);
             self.settle(&mut context);
             reply
@@ -75,8 +75,8 @@ impl State {
         audited(context, envelope, command, reply)
     }
 
-    /// Whether the command may be considered at all: it is of the leader that started last, of a
-    /// cluster that exists, and of an actor that is not shut out.
+    /// Checks that the command comes from the latest leader, that the cluster is initialized, and
+    /// that the actor exists and is neither disabled nor removed.
     fn admit(&mut self, context: &mut Context, command: &Command) -> Result<(), Rejection> {
         let leader = context.leader;
         if context.actor == Actor::Leader {
@@ -88,7 +88,8 @@ impl State {
                     self.leader = Some(leader);
                     return Ok(());
                 }
-                // The log itself says so, whoever leads, and before there is a cluster.
+                // Membership comes from the Raft log itself, under any leader and even before the
+                // cluster is initialized.
                 Command::Cluster(Cluster::Members { .. }) => return Ok(()),
                 _ => (),
             }
@@ -117,7 +118,7 @@ impl State {
         }
     }
 
-    /// Moves the cluster's time on; it never falls.
+    /// Advances the cluster's time, which never decreases.
     fn advance_clock(&mut self, envelope: &Envelope) -> u64 {
         self.clock.cluster_ms = self.clock.cluster_ms.max(envelope.stamp.cluster_ms);
         if mutant!("clock_falls") {
@@ -127,7 +128,7 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// The answer to a command: the first one again, if its request was answered before.
+    /// Runs a command, or repeats the original reply if its request was already answered.
     fn answer(
         &mut self,
         context: &mut Context,
@@ -137,37 +138,40 @@ impl State {
         let Some(request) = envelope.request else {
             return self.run(context, command);
         };
-        let body = hash_on(0, command);
+        let body_hash = hash_on(0, command);
         if let Some(answer) = self.dedup.get(context.actor, request) {
-            let (same, object) = match &answer.made {
+            let (first_reply, object) = match &answer.made {
                 Made::Job(job) => (Reply::Job(*job), Object::Job(*job)),
                 Made::Other(_, reply) => (reply.clone(), Object::Definition),
             };
-            return if answer.body == body {
-                Ok(same)
+            return if answer.body == body_hash {
+                Ok(first_reply)
             } else {
                 Err(Rejection::AlreadyExists(object))
             };
         }
         let reply = self.run(context, command)?;
         let made = match &reply {
-            // A job that was changed is remembered under the request that made it.
+            // A job is recorded only under the request that created it, not under those that change
+            // it.
             Reply::Job(job) if self.jobs[*job].request == request => Made::Job(*job),
             other => Made::Other(context.now_ms, other.clone()),
         };
         if !mutant!("dedup_forgets") {
-            self.dedup.remember(context.actor, request, Answer { body, made });
+            self.dedup.remember(context.actor, request, Answer { body: body_hash, made });
         }
         Ok(reply)
     }
 
-    /// Does what the command asks, or changes nothing.
+    /// Authorizes and executes a command. A rejected command changes nothing.
     fn run(&mut self, context: &mut Context, command: &Command) -> Result<Reply, Rejection> {
         let rule = rule(command);
         self.authorise(context.actor, rule.need)?;
-        let (needed, have) = (rule.level, self.feature_level);
+        let needed = rule.level;
+        let have = self.feature_level;
         if needed > have {
-            // Whoever proposed it should have known. Members that do not know it never get here.
+            // The proposer should have checked this. Coordinators that cannot decode the command
+            // never get here.
             return Err(Rejection::FeatureLevelTooLow { needed, have });
         }
         match command {
@@ -184,7 +188,8 @@ impl State {
         }
     }
 
-    /// Lets due timers fire, draws the consequences for jobs, and forgets what is too old.
+    /// Processes a command's consequences: updates jobs, fires due timers, and drops expired
+    /// records.
     fn settle(&mut self, context: &mut Context) {
         self.settle_jobs(context);
         self.fire_timers(context);
@@ -198,7 +203,7 @@ impl State {
     }
 }
 
-/// What came of a command, with the record of who asked for it.
+/// A command's result, with its audit record.
 fn audited(
     context: Context,
     envelope: &Envelope,
@@ -223,10 +228,8 @@ fn hash_of(
     reply: &Result<Reply, Rejection>,
     context: &Context,
 ) -> u64 {
-    // The bug: what each member has by itself gets into the hash.
-    let before = match mutant!("hash_by_member") {
-        true => before ^ context.events.as_ptr() as u64,
-        false => before,
-    };
+    // Mutant: a value that differs between coordinators enters the hash.
+    let before =
+        if mutant!("hash_by_member") { before ^ context.events.as_ptr() as u64 } else { before };
     hash_on(before, &(index, reply, &context.events))
 }

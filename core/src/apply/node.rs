@@ -1,8 +1,8 @@
-//! Nodes: joining, silence, return, maintenance, drain, end.
+//! The lifecycle of nodes: joining, loss and return, maintenance, drains, and removal.
 
 use super::Context;
 use super::health::check_conditions;
-use super::validation::{at_most_bytes, between, legal_name, room};
+use super::validation::{at_most_bytes, between, check_capacity, check_name};
 use crate::command::{
     Actor, DrainPlan, Inventory, NodeCommand, Object, Rejection, Reply, Scope, check_capabilities,
     check_path_results,
@@ -31,24 +31,30 @@ impl State {
             NodeCommand::Join { token, secret_sha256, name, inventory } => {
                 self.join(context, *token, secret_sha256, name, inventory)
             }
-            NodeCommand::Update { node, inventory } => self.update(context, *node, inventory),
+            NodeCommand::Update { node, inventory } => {
+                self.update_inventory(context, *node, inventory)
+            }
             NodeCommand::Suspect { node, lease } => {
-                self.check_silence(context, *node, *lease)?;
-                self.step_node(context, *node, NodeState::Suspect)
+                self.check_reachability_change(context, *node, *lease)?;
+                self.transition_node(context, *node, NodeState::Suspect)
             }
-            NodeCommand::Lost(lost) => self.lost(context, lost),
+            NodeCommand::Lost(lost) => self.mark_lost(context, lost),
             NodeCommand::Returned { node, lease } => {
-                self.check_silence(context, *node, *lease)?;
-                self.step_node(context, *node, NodeState::Up)
+                self.check_reachability_change(context, *node, *lease)?;
+                self.transition_node(context, *node, NodeState::Up)
             }
-            NodeCommand::Lift(lift) => self.lift(context, lift),
-            NodeCommand::Maintenance { node, for_ms } => self.maintenance(context, *node, *for_ms),
-            NodeCommand::GoesDown { node, for_ms } => self.goes_down(context, *node, *for_ms),
+            NodeCommand::Lift(lift) => self.lift_lease_promises(context, lift),
+            NodeCommand::Maintenance { node, for_ms } => {
+                self.set_maintenance(context, *node, *for_ms)
+            }
+            NodeCommand::GoesDown { node, for_ms } => {
+                self.prepare_shutdown(context, *node, *for_ms)
+            }
             NodeCommand::Notice { node, plan } => self.set_notice(context, *node, plan.as_ref()),
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }
-            NodeCommand::Back(node) => self.back(context, *node),
+            NodeCommand::Back(node) => self.mark_agent_back(context, *node),
             NodeCommand::Drain { node, plan } => self.drain(context, *node, plan),
             NodeCommand::Undrain(node) => self.undrain(context, *node),
             NodeCommand::ConfirmDead(node) => self.confirm_dead(context, *node),
@@ -74,12 +80,12 @@ impl State {
         inventory: &Inventory,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine_to_join(name, token, secret_sha256);
-        let joins = |scope: &Scope| matches!(scope, Scope::Join(_));
+        let is_join_scope = |scope: &Scope| matches!(scope, Scope::Join(_));
         if machine.is_none() {
-            // First of all: whoever has no token must not learn which names are taken.
-            self.check_token(context, token, secret_sha256, joins)?;
+            // Check the token first: a caller without one must not learn which names are taken.
+            self.check_token(context, token, secret_sha256, is_join_scope)?;
         }
-        legal_name(self.feature_level, "name", name)?;
+        check_name(self.feature_level, "name", name)?;
         check_inventory(inventory)?;
         if let Some(id) = machine.and_then(|id| self.machines[id].node) {
             let Node { lease, generation, .. } = self.nodes[id];
@@ -91,10 +97,10 @@ impl State {
         if let Some((taken, _)) = self.machine_named(name).filter(|_| machine.is_none()) {
             return Err(Rejection::AlreadyExists(Object::Machine(taken)));
         }
-        room(detail::too_many_nodes, self.nodes.len(), limits::NODES_MAX)?;
+        check_capacity(detail::too_many_nodes, self.nodes.len(), limits::NODES_MAX)?;
         let pool = match machine {
             Some(id) => self.machines[id].pool,
-            None => match self.redeem_token(context, token, secret_sha256, joins)? {
+            None => match self.redeem_token(context, token, secret_sha256, is_join_scope)? {
                 Scope::Join(pool) => pool,
                 Scope::Login(_)
                 | Scope::Session { .. }
@@ -117,7 +123,8 @@ impl State {
         inventory: &Inventory,
     ) -> Reply {
         let facts = inventory.clone();
-        let (lease, generation) = (LeaseId(1), Generation(1));
+        let lease = LeaseId(1);
+        let generation = Generation(1);
         let device_parts = Shared::from(vec![0; facts.devices.len()]);
         let unwell = self.pools[pool].is_unwell(&facts);
         let setup_due = self.pools[pool].is_setup_due(&facts, machine.is_some());
@@ -167,7 +174,7 @@ impl State {
         Reply::Node { node: id, lease, generation }
     }
 
-    fn update(
+    fn update_inventory(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -178,9 +185,9 @@ impl State {
         let pool = node.pool;
         let rebooted = node.facts.boot != inventory.boot
             || mutant!("change_is_boot") && node.facts.amounts != inventory.amounts;
-        let known = node.facts.devices.iter().zip(&inventory.devices);
-        let in_order = inventory.devices.len() >= node.facts.devices.len() && { known }
-            .all(|(old, new)| old.uuid == new.uuid);
+        let mut device_pairs = node.facts.devices.iter().zip(&inventory.devices);
+        let in_order = inventory.devices.len() >= node.facts.devices.len()
+            && device_pairs.all(|(old, new)| old.uuid == new.uuid);
         if !rebooted && !in_order {
             let problem = detail::devices_reordered();
             return Err(Rejection::invalid("devices", problem));
@@ -191,14 +198,15 @@ impl State {
             self.clear_node(context, id);
         }
         let node = &mut self.nodes[id];
-        let checked = node.facts.checked;
+        let previous_check = node.facts.checked;
         let is_resized =
             node.facts.amounts != inventory.amounts || node.facts.devices != inventory.devices;
         let facts = inventory.clone();
         node.device_parts.make_mut().resize(facts.devices.len(), 0);
         node.facts = Shared::from(facts);
-        let (lease, generation) = (node.lease, node.generation);
-        self.settle_health(context, id, checked);
+        let lease = node.lease;
+        let generation = node.generation;
+        self.settle_health(context, id, previous_check);
         self.note_path_results(context, id);
         // Every new node reports once, and measuring takes time for each node of the pool.
         if is_resized || self.pools[pool].sizes.is_none() || self.feature_level < feature::SHARING {
@@ -211,31 +219,36 @@ impl State {
         Ok(Reply::Node { node: id, lease, generation })
     }
 
-    /// Measures the nodes of a pool again. A managed pool also has sizes while it is empty.
+    /// Recomputes the node sizes of a pool. A managed pool has sizes even while it is empty.
     pub(super) fn measure_pool(&mut self, pool: PoolId) {
-        let is_first = self.feature_level < feature::NODE_FAULTS;
-        let (mut floor, mut sizes) = (None, Vec::new());
+        let records_sizes = self.feature_level >= feature::NODE_FAULTS;
+        let mut floor = None;
+        let mut sizes = Vec::new();
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
             let gpus = node.facts.devices.len() as u32;
             floor = Some(Floor::with(floor, &node.facts.amounts, gpus));
             Size::add(&mut sizes, &node.facts.amounts, &node.facts.devices);
         }
-        for shape in self.managed_pools.get(&pool).into_iter().flat_map(|it| it.known_resources()) {
+        for shape in
+            self.managed_pools.get(&pool).into_iter().flat_map(|managed| managed.known_resources())
+        {
             floor = Some(Floor::with(floor, &shape.amounts, shape.gpus.into()));
             Size::add(&mut sizes, &shape.amounts, &shape.devices());
         }
         let pool = &mut self.pools[pool];
-        (pool.floor, pool.sizes) = (floor, (!is_first).then_some(sizes));
+        pool.floor = floor;
+        pool.sizes = records_sizes.then_some(sizes);
     }
 
-    /// Refuses what is said about a lease that was replaced.
+    /// Rejects a command that refers to a superseded lease.
     fn check_lease(&self, id: NodeId, lease: LeaseId) -> Result<&Node, Rejection> {
         let node = self.node(id)?;
         if node.lease == lease { Ok(node) } else { Err(Rejection::Stale(Object::Node(id))) }
     }
 
-    /// The same, and refuses what is said about silence on purpose.
-    fn check_silence(
+    /// Rejects a change of reachability if the lease is superseded, or if the node is away for
+    /// maintenance.
+    fn check_reachability_change(
         &self,
         context: &Context,
         id: NodeId,
@@ -249,7 +262,7 @@ impl State {
     }
 
     /// Moves a node to another state.
-    fn step_node(
+    fn transition_node(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -264,25 +277,27 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A majority promised never to renew the lease again: what runs there is given up, except
-    /// for jobs that tolerate silence.
-    fn lost(&mut self, context: &mut Context, lost: &Lost) -> Result<Reply, Rejection> {
+    /// Marks a node `Lost`, after a majority has promised never to renew its lease. Its shares are
+    /// abandoned, except those of jobs with `tolerant` isolation.
+    fn mark_lost(&mut self, context: &mut Context, lost: &Lost) -> Result<Reply, Rejection> {
         let id = lost.node;
-        // Also when its agent is back: what ran when it left counts on all of the time.
+        // Even if the agent is back: ranks that ran when it left rely on the whole maintenance
+        // window.
         if self.check_lease(id, lost.lease)?.maintenance_until_ms > context.now_ms {
             let state = detail::maintenance_not_over();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         let next = lost.next_lease(self.nodes[id].lease, self.membership.id);
         let next = next.ok_or(Rejection::Stale(Object::Node(id)))?;
-        self.step_node(context, id, NodeState::Lost)?;
+        self.transition_node(context, id, NodeState::Lost)?;
         self.nodes[id].lease = next;
         self.bump(context, id);
-        let tolerant =
+        let is_tolerant =
             |state: &State, job| state.jobs[job].plan.isolation.class == IsolationClass::Tolerant;
-        let gone = |state: &State, allocation: &Allocation| !tolerant(state, allocation.job);
-        self.note_loss(context, id, gone);
-        self.give_up_shares(context, id, gone);
+        let is_abandoned =
+            |state: &State, allocation: &Allocation| !is_tolerant(state, allocation.job);
+        self.note_loss(context, id, is_abandoned);
+        self.abandon_shares(context, id, is_abandoned);
         self.confirm_notice(context, id);
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= feature::RECOVERY {
@@ -294,8 +309,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The time that an earlier loss of the node began would end while its ranks count on a later
-    /// one.
+    /// Cancels the tolerance timers of a node's earlier losses. They would fire while its ranks
+    /// rely on the period of the latest loss.
     fn forget_tolerance(&mut self, id: NodeId) {
         let earlier = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
         for (at_ms, timer) in earlier.collect::<Vec<_>>() {
@@ -303,13 +318,18 @@ impl State {
         }
     }
 
-    /// Promises about the lease did not end in its loss: a new lease makes them void.
-    fn lift(&mut self, context: &mut Context, lift: &Lift) -> Result<Reply, Rejection> {
+    /// Issues a new lease, which voids promises about the old one that did not lead to the node's
+    /// loss.
+    fn lift_lease_promises(
+        &mut self,
+        context: &mut Context,
+        lift: &Lift,
+    ) -> Result<Reply, Rejection> {
         let id = lift.node;
         let next = lift.next_lease(self.node(id)?.lease);
         let next = next.ok_or(Rejection::Stale(Object::Node(id)))?;
         if self.nodes[id].state == NodeState::Suspect {
-            self.step_node(context, id, NodeState::Up)?;
+            self.transition_node(context, id, NodeState::Up)?;
         }
         self.nodes[id].lease = next;
         self.bump(context, id);
@@ -317,7 +337,7 @@ impl State {
         Ok(Reply::Node { node: id, lease: node.lease, generation: node.generation })
     }
 
-    fn maintenance(
+    fn set_maintenance(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -331,16 +351,17 @@ impl State {
             let problem = detail::duration_too_long(for_ms, limits::MAINTENANCE_MS_MAX);
             return Err(Rejection::invalid("for_ms", problem));
         }
-        // Nobody but its agent knows whether ranks count on the time.
+        // Only the node's agent knows whether ranks still rely on the maintenance window.
         if for_ms == 0 && context.actor != Actor::Node(id) {
-            return self.back(context, id);
+            return self.mark_agent_back(context, id);
         }
         let old_ms = node.maintenance_until_ms;
         self.timers.unset(old_ms, Timer::Maintenance(id));
-        // Ranks may count on what was granted before.
+        // Never shorten the window: ranks may rely on the time that was already granted.
         let until_ms = if for_ms == 0 { 0 } else { old_ms.max(context.in_ms(for_ms)) };
         let node = &mut self.nodes[id];
-        (node.maintenance_until_ms, node.back) = (until_ms, false);
+        node.maintenance_until_ms = until_ms;
+        node.back = false;
         if until_ms > 0 {
             self.timers.set(until_ms, Timer::Maintenance(id));
         }
@@ -348,9 +369,9 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The machine is about to go down. All ranks of a gang are told at once: they may save their
-    /// work together, and none fails for want of another before the cause is known.
-    fn goes_down(
+    /// Prepares for a node's shutdown. All ranks of a gang are stopped together, so that they can
+    /// checkpoint together, and none fails on a missing peer before the cause is known.
+    fn prepare_shutdown(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -359,17 +380,22 @@ impl State {
         if for_ms == 0 {
             return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
-        // Once its provider has taken the machine, silence means what it always does.
-        let left_ms = self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
-        self.maintenance(context, id, left_ms.map_or(for_ms, |left_ms| left_ms.clamp(1, for_ms)))?;
+        // Once the provider has reclaimed the machine, missing heartbeats mean a loss as usual.
+        let remaining_ms =
+            self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
+        self.set_maintenance(
+            context,
+            id,
+            remaining_ms.map_or(for_ms, |remaining_ms| remaining_ms.clamp(1, for_ms)),
+        )?;
         for allocation in self.allocations_on(id) {
             self.begin_stop_within(context, allocation, ExitCause::PlannedEvent, for_ms);
         }
         Ok(Reply::Done)
     }
 
-    /// The agent is there again. Nothing to say if the time is over, or was never granted.
-    fn back(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
+    /// Records that a node's agent is back. Does nothing outside a maintenance window.
+    fn mark_agent_back(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         if self.node(id)?.is_away(context.now_ms) {
             self.nodes[id].back = true;
             context.changed(Object::Node(id));
@@ -411,7 +437,7 @@ impl State {
         context.changed(Object::Node(id));
     }
 
-    /// Takes the timers of a drain back.
+    /// Removes a node's drain and its timers.
     pub(super) fn forget_drain(&mut self, id: NodeId) {
         if let Some(drain) = self.nodes[id].drain.take() {
             self.timers.unset(drain.at_ms, Timer::Drain(id));
@@ -426,7 +452,8 @@ impl State {
         let node = &self.nodes[id];
         if node.drain.is_none() && !node.cordoned {
             if node.notice.is_some() {
-                // Nobody else takes back that of an agent which asks no cloud any more.
+                // This is the only way to clear the notice of an agent that no longer polls its
+                // cloud.
                 return self.set_notice(context, id, None);
             }
             let state = detail::not_drained();
@@ -442,8 +469,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Whoever runs the machine says that it is off. A node that speaks is not dead: that would
-    /// start tasks twice.
+    /// Handles an operator's confirmation that a node is powered off. Refused for a node that is
+    /// `Up`, since its tasks would then run twice.
     fn confirm_dead(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.state == NodeState::Up {
@@ -459,13 +486,14 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Nothing runs on a node any more: it is lost, and holds nothing.
+    /// Marks a node on which nothing runs any more as `Lost`, and frees all of its resources.
     pub(super) fn declare_dead(&mut self, context: &mut Context, id: NodeId) {
         if self.nodes[id].state != NodeState::Lost {
             self.nodes[id].state = NodeState::Lost;
             context.events.push(Event::Node { node: id, state: NodeState::Lost });
             if self.feature_level >= feature::RECOVERY {
-                // Members may have promised this one away: it could never come back under it.
+                // Coordinators may have promised not to renew this lease, so the node could never
+                // return under it.
                 self.nodes[id].lease.0 += 1;
             }
         }
@@ -478,14 +506,15 @@ impl State {
             let state = detail::node_is_managed(&node.name);
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
-        let stays_out = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
+        let takes_no_work = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
             || node.state == NodeState::Lost;
         if !node.is_idle() {
-            let held = node.allocations.len() + node.leftovers.len() + node.spare_of().len();
-            let what = detail::node_busy(held);
+            let holder_count =
+                node.allocations.len() + node.leftovers.len() + node.spare_of().len();
+            let what = detail::node_busy(holder_count);
             return Err(Rejection::InUse(Object::Node(id), what));
         }
-        if !stays_out {
+        if !takes_no_work {
             let state = detail::node_accepts_jobs();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
@@ -500,7 +529,8 @@ impl State {
         self.forget_notice(id);
         self.end_cordon(id);
         self.timers.unset(until_ms, Timer::Maintenance(id));
-        let (name, pool) = (self.nodes[id].name.clone(), self.nodes[id].pool);
+        let name = self.nodes[id].name.clone();
+        let pool = self.nodes[id].pool;
         self.nodes.remove(id, &name);
         self.pools[pool].nodes -= 1;
         self.measure_pool(pool);
@@ -511,7 +541,7 @@ impl State {
     }
 }
 
-/// Checks what a machine says about itself.
+/// Validates the inventory that a node reports.
 fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     let Inventory { devices, labels, address, version, amounts, .. } = inventory;
     if devices.len() > limits::NODE_DEVICES_MAX {
@@ -547,7 +577,9 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if let Some(Err(problem)) = inventory.capabilities.as_deref().map(check_capabilities) {
         return Err(Rejection::invalid("capabilities", problem));
     }
-    if let Some(unsaved) = inventory.evacuation.as_ref().and_then(|it| it.unsaved.as_ref()) {
+    if let Some(unsaved) =
+        inventory.evacuation.as_ref().and_then(|evacuation| evacuation.unsaved.as_ref())
+    {
         between("evacuation.jobs", unsaved.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
         at_most_bytes("evacuation.why", unsaved.why.as_bytes(), limits::REASON_BYTES_MAX)?;
     }

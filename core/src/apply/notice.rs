@@ -1,4 +1,4 @@
-//! Notices of clouds: a node is emptied in time, and not waited for once it is gone.
+//! Cloud notices: a node is drained before the announced event, and not waited for once it is gone.
 
 use super::Context;
 use super::validation::at_most_bytes;
@@ -13,14 +13,14 @@ use yard_common::ExitCause;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
-/// How long before an event ranks are killed, in milliseconds: their end is still to be reported.
+/// How long before the event ranks are killed, so that their exit can still be reported.
 const REPORT_MS: u64 = 2_000;
-/// What a machine is taken to have left whose provider names no time. A later time than that is one
-/// that was named: the event was put off.
+/// The time that a machine is assumed to have left if its provider gives none. Any longer time came
+/// from the provider, and means that the event was postponed.
 const UNDATED_MS: u64 = 30_000;
 
 impl State {
-    /// What a node's provider announces now, in the place of what it did before.
+    /// Replaces a node's notice with its provider's current announcement, if any.
     pub(super) fn set_notice(
         &mut self,
         context: &mut Context,
@@ -35,15 +35,15 @@ impl State {
                 return Err(Rejection::invalid("in_ms", problem));
             }
         }
-        let before = self.forget_notice(id);
-        if before.is_some() || plan.is_some() {
+        let previous = self.forget_notice(id);
+        if previous.is_some() || plan.is_some() {
             context.changed(Object::Node(id));
         }
         let Some(plan) = plan else { return Ok(Reply::Done) };
-        let told_ms = context.in_ms(plan.in_ms);
-        // Some providers name no time, and an agent that begins anew counts from then on.
-        let is_again = |old: &&Notice| old.kind == NoticeKind::Gone && *old.name == *plan.name;
-        let again = before.as_deref().filter(is_again).filter(|_| plan.in_ms <= UNDATED_MS);
+        let announced_ms = context.in_ms(plan.in_ms);
+        // Some providers give no time, and a restarted agent counts from its restart.
+        let is_repeat = |old: &&Notice| old.kind == NoticeKind::Gone && *old.name == *plan.name;
+        let repeated = previous.as_deref().filter(is_repeat).filter(|_| plan.in_ms <= UNDATED_MS);
         // The replacement of a machine at risk is likely to be at risk too, so the machine stays.
         let stays_open = plan.kind == NoticeKind::AtRisk
             && self.nodes[id].machine.is_some()
@@ -52,9 +52,9 @@ impl State {
         let notice = Notice {
             kind: plan.kind,
             name: plan.name.as_str().into(),
-            at_ms: again.map_or(told_ms, |old| old.at_ms.min(told_ms)),
+            at_ms: repeated.map_or(announced_ms, |old| old.at_ms.min(announced_ms)),
             drain_ms: drains_in_ms.map(|in_ms| context.in_ms(in_ms)),
-            kept_ms: told_ms.saturating_add(KEPT_MS),
+            kept_ms: announced_ms.saturating_add(KEPT_MS),
         };
         for at_ms in notice.times_ms() {
             self.timers.set(at_ms, Timer::Notice(id));
@@ -63,7 +63,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Takes a notice back, with its timers.
+    /// Removes a node's notice and its timers.
     pub(super) fn forget_notice(&mut self, id: NodeId) -> Option<Box<Notice>> {
         self.nodes[id].notice.as_ref()?;
         let notice = self.nodes[id].notice.take()?;
@@ -73,8 +73,8 @@ impl State {
         Some(notice)
     }
 
-    /// One of the times of a notice has come.
-    pub(super) fn pass_notice(&mut self, context: &mut Context, id: NodeId) {
+    /// Handles a notice's timer: drains the node, stops its attempts, or expires the notice.
+    pub(super) fn on_notice_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(notice) = self.nodes.get(id).and_then(|node| node.notice.clone()) else { return };
         context.changed(Object::Node(id));
         if notice.kept_ms <= context.now_ms {
@@ -90,7 +90,8 @@ impl State {
             let within_ms = notice.at_ms.saturating_sub(context.in_ms(REPORT_MS));
             for allocation in self.allocations_on(id) {
                 match within_ms {
-                    // Nobody knows how long the machine has: its jobs may as well try to save.
+                    // The remaining time is unknown, so the jobs may as well try to save a
+                    // checkpoint.
                     0 => self.begin_stop(context, allocation, cause),
                     _ => self.begin_stop_within(context, allocation, cause, within_ms),
                 }
@@ -99,7 +100,8 @@ impl State {
         self.confirm_notice(context, id);
     }
 
-    /// A node that is lost when its provider was to take it away is dead: nothing waits for it.
+    /// Frees the resources of a `Lost` node whose announced reclaim time has passed: the node is
+    /// dead.
     pub(super) fn confirm_notice(&mut self, context: &mut Context, id: NodeId) {
         let node = &self.nodes[id];
         if node.state == NodeState::Lost && node.is_taken(context.now_ms) {

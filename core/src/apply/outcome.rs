@@ -11,9 +11,10 @@ use yard_common::state::AssignmentState;
 impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
     pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
-        let all_succeeded = match self.first_rank_decides {
-            true => self.shares.first().is_some_and(Share::has_succeeded),
-            false => self.shares.iter().all(Share::has_succeeded),
+        let all_succeeded = if self.first_rank_decides {
+            self.shares.first().is_some_and(Share::has_succeeded)
+        } else {
+            self.shares.iter().all(Share::has_succeeded)
         };
         if all_succeeded
             && level >= feature::RESULTS
@@ -23,9 +24,9 @@ impl Allocation {
             return self.cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
         }
         match self.cause {
-            // It was done before the stop reached it.
+            // The attempt finished before the stop reached it.
             Some(cause) if all_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
-            // Of the rank that decides: its node was lost before all was saved.
+            // The deciding rank succeeded, but a node was lost before all results were saved.
             Some(cause) if cause.is_success() => ExitCause::NodeLost,
             Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
             Some(cause) => cause,

@@ -1,5 +1,5 @@
-//! Commits what the scheduler decided: every placement is checked again, and taken whole or not
-//! at all.
+//! Applies the scheduler's plan. Each placement is validated again, and applied in full or not at
+//! all.
 
 use super::Context;
 use super::spares::split_spares;
@@ -18,13 +18,13 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState};
 
-/// A placement that was checked: all that is left is to take it.
-struct Checked {
-    /// The tasks with the attempts that are minted for them.
+/// A placement that has passed validation, and is ready to be applied.
+struct CheckedPlacement {
+    /// The tasks, with their new attempt numbers.
     chain: Chain,
     shares: Vec<Share>,
     spares: Vec<Share>,
-    /// Without the spares.
+    /// The resources that count toward quotas, excluding the spares.
     holding: Holding,
     repaired: Option<Box<Repaired>>,
 }
@@ -53,41 +53,41 @@ impl State {
             }
         }
         let decisions = plan.decisions.as_deref();
-        for (job, position) in decisions.iter().flat_map(|all| &all.alternatives) {
+        for (job, position) in decisions.iter().flat_map(|decided| &decided.alternatives) {
             self.switch_shape(*job, *position);
         }
         // Checked first: later placements may use up the guarantee that these were decided under.
         let allowed = plan
             .preemptions()
             .iter()
-            .filter(|one| self.check_preemption(context.now_ms, one).is_some());
+            .filter(|preemption| self.check_preemption(context.now_ms, preemption).is_some());
         let allowed: Vec<_> = allowed.collect();
         let placed = plan.placements.iter().map(|placement| self.place(context, placement));
         let placements: Vec<_> = placed.collect();
-        for job in decisions.iter().flat_map(|all| &all.promoted) {
+        for job in decisions.iter().flat_map(|decided| &decided.promoted) {
             let mut results = plan.placements.iter().zip(&placements);
             if results.any(|(placement, result)| placement.job == *job && result.is_ok()) {
                 self.note_promotion(*job);
             }
         }
         allowed.into_iter().for_each(|preemption| self.preempt(context, preemption));
-        for more in more_nodes {
-            // What does not fit any more is left out, and the next round looks again.
-            let _ = self.add_nodes(context, more);
+        for addition in more_nodes {
+            // Nodes that no longer fit are skipped; the next round tries again.
+            let _ = self.add_nodes(context, addition);
         }
         self.reservations = Default::default();
         for promise in &plan.promises {
-            self.promise(promise);
+            self.record_promise(promise);
         }
         Ok(Reply::Planned { placements })
     }
 
-    /// Keeps a promise in the books, if it still makes sense.
-    fn promise(&mut self, promise: &Promise) {
+    /// Records the nodes promised to a task, if it is still queued and they still exist.
+    fn record_promise(&mut self, promise: &Promise) {
         let job = self.jobs.get(promise.job);
         let status = job.and_then(|job| job.tasks.get(promise.task));
-        let waits = status.is_some_and(|status| status.phase == Phase::Queued);
-        if waits && promise.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
+        let is_queued = status.is_some_and(|status| status.phase == Phase::Queued);
+        if is_queued && promise.nodes.iter().all(|node| self.nodes.get(*node).is_some()) {
             self.reservations.insert((promise.job, promise.task), promise.clone());
         }
     }
@@ -101,9 +101,11 @@ impl State {
         let checked = self.check_placement(context.now_ms, placement)?;
         let id = self.allocations.next_id();
         let job = &self.jobs[placement.job];
-        let (payers, shape) = (State::payers(job), job.shape);
+        let payers = State::payers(job);
+        let shape = job.shape;
         let prepare_ms = job.plan.prepare_ms.saturating_add(BARRIER_SLACK_MS);
-        // What saves has ended when all is saved, which is told with its last process.
+        // An attempt that saves results ends only once they are saved, which is reported with the
+        // reaping of its last process.
         let pool = self.nodes[checked.shares[0].node].pool;
         let saves = self.pools[pool].saves().then_some(true);
         let strict = job.plan.isolation.class == IsolationClass::Strict
@@ -119,7 +121,7 @@ impl State {
         self.shapes.share(shape);
         self.jobs[placement.job].allocations += 1;
         self.grant(context, id, placement.job, &checked.chain);
-        // One node has no gang to wait for: it starts as soon as it is prepared.
+        // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
         let alone = checked.shares.len() == 1;
         let state = if alone { AttemptState::Running } else { AttemptState::Preparing };
         let deadline_ms = context.now_ms.saturating_add(prepare_ms);
@@ -159,11 +161,12 @@ impl State {
         Ok(id)
     }
 
-    /// Tasks of a job hold an allocation from now on.
+    /// Assigns an allocation to a chain of tasks, and moves them to `Preparing`.
     fn grant(&mut self, context: &mut Context, id: AllocationId, job: JobId, chain: &Chain) {
         for &ChainLink { tasks, attempt } in &chain.0 {
             context.events.push(Event::Granted { allocation: id, job, tasks, attempt });
-            // Tasks with the same next attempt may differ in what their last ones left behind.
+            // Tasks with the same next attempt number may differ in their retry counts and last
+            // causes.
             let mut from = tasks.first;
             while let Some((run, status)) = self.jobs[job].tasks.next_run(from, tasks.end()) {
                 from = run.end();
@@ -175,11 +178,15 @@ impl State {
     }
 
     /// Checks a placement against the state as it is now.
-    fn check_placement(&self, now_ms: u64, placement: &Placement) -> Result<Checked, Rejection> {
+    fn check_placement(
+        &self,
+        now_ms: u64,
+        placement: &Placement,
+    ) -> Result<CheckedPlacement, Rejection> {
         let object = Object::Job(placement.job);
         let job = self.jobs.get(placement.job).ok_or(Rejection::NotFound(object))?;
-        let waits = job.waits.any() && !mutant!("hold_ignored");
-        if waits || !self.queues[job.queue].set.starts {
+        let is_blocked = job.waits.any() && !mutant!("hold_ignored");
+        if is_blocked || !self.queues[job.queue].set.starts {
             return Err(Rejection::DoesNotFit(detail::job_not_startable()));
         }
         let shape = self.shapes.get(job.shape);
@@ -192,12 +199,13 @@ impl State {
         let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
         let repair = self.repairs.get(&task);
         let is_sharing = self.feature_level >= feature::SHARING;
-        let has_run = is_sharing && job.tasks.get(task.index).is_some_and(|it| it.attempt.0 > 0);
+        let has_run =
+            is_sharing && job.tasks.get(task.index).is_some_and(|status| status.attempt.0 > 0);
         check_groups(&job.plan, repair.is_some() || has_run, &placement.shares)?;
         let mut shares = self.check_shares(now_ms, job, shape, &placement.shares)?;
         if chain.len() > 1 && self.pools[self.nodes[shares[0].node].pool].saves() {
-            let what = detail::pool_forbids_chains();
-            return Err(Rejection::DoesNotFit(what));
+            let problem = detail::pool_forbids_chains();
+            return Err(Rejection::DoesNotFit(problem));
         }
         let mut holding = self.check_holding(job, &shares, 1)?;
         let spares = split_spares(&job.plan, repair, &mut shares);
@@ -205,10 +213,11 @@ impl State {
             holding = self.check_holding(job, &shares, 1)?;
         }
         let repaired = repair.filter(|_| is_sharing).map(|repair| repair.outcome(&shares).into());
-        Ok(Checked { chain, shares, spares, holding, repaired })
+        Ok(CheckedPlacement { chain, shares, spares, holding, repaired })
     }
 
-    /// What shares and so many tasks count for, if the limits of a job allow that much more.
+    /// The resources that `shares` and `tasks` count toward quotas. Fails if they exceed a job's
+    /// quota.
     pub(super) fn check_holding(
         &self,
         job: &Job,
@@ -236,7 +245,7 @@ impl State {
         Ok(holding)
     }
 
-    /// Checks that shares of groups of a shape go together, and that each fits its node.
+    /// Checks that the chosen shares are compatible with each other, and that each fits its node.
     pub(super) fn check_shares(
         &self,
         now_ms: u64,
@@ -248,11 +257,11 @@ impl State {
         let first = first.ok_or_else(|| Rejection::DoesNotFit(detail::first_node_missing()))?;
         let pool = &self.pools[first.pool];
         let within = shape.place.within.as_deref();
-        let same_place = within.and_then(|level| fit::label_of(first, level));
+        let topology_label = within.and_then(|level| fit::label_of(first, level));
         let queue_pools = &self.queues[job.queue].set.pools;
-        // Only groups can share a node; the shares of one lie on different ones.
-        let mut rooms: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
-        let shared = shape.groups.len() > 1;
+        // Only shares of different groups can be on the same node.
+        let mut free_by_node: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
+        let may_share_nodes = shape.groups.len() > 1;
         let mut model = None;
         let mut shares = Vec::with_capacity(choices.len());
         for choice in choices {
@@ -260,7 +269,7 @@ impl State {
             let node = node.ok_or_else(|| Rejection::DoesNotFit(detail::node_missing()))?;
             let name = &node.name;
             check_pool(first.pool, node.pool)?;
-            if within.is_some_and(|level| fit::label_of(node, level) != same_place) {
+            if within.is_some_and(|level| fit::label_of(node, level) != topology_label) {
                 return Err(unfit(name, Unfit::Label));
             }
             self.allows(shape, queue_pools, node).map_err(|why| unfit(name, why))?;
@@ -270,14 +279,15 @@ impl State {
             }
             let group = &shape.groups[usize::from(choice.group)];
             let demand = Demand::of(shape, group, pool);
-            let mut alone = None;
-            let room = match shared {
-                true => rooms.entry(choice.node).or_insert_with(|| FreeResources::of(node)),
-                false => alone.insert(FreeResources::of(node)),
+            let mut unshared_free = None;
+            let free = if may_share_nodes {
+                free_by_node.entry(choice.node).or_insert_with(|| FreeResources::of(node))
+            } else {
+                unshared_free.insert(FreeResources::of(node))
             };
-            room.take(&demand, node, &choice.gpus).map_err(|why| unfit(name, why))?;
-            let its_model = fit::model_of(node, &choice.gpus);
-            if its_model.is_some() && *model.get_or_insert(its_model) != its_model {
+            free.take(&demand, node, &choice.gpus).map_err(|why| unfit(name, why))?;
+            let share_model = fit::model_of(node, &choice.gpus);
+            if share_model.is_some() && *model.get_or_insert(share_model) != share_model {
                 return Err(unfit(name, Unfit::GpuKind));
             }
             shares.push(Share {
@@ -294,17 +304,17 @@ impl State {
     }
 }
 
-/// A node that does not take its share.
+/// The rejection for a share that does not fit its node.
 fn unfit(node: &str, why: Unfit) -> Rejection {
     Rejection::DoesNotFit(detail::node_unfit(node, why))
 }
 
-/// A gang lies in one pool: amounts that are left to the cluster are a share of its nodes.
+/// A gang stays in one pool, since `auto` amounts are a fraction of that pool's nodes.
 fn check_pool(first: PoolId, pool: PoolId) -> Result<(), Rejection> {
     if first == pool { Ok(()) } else { Err(Rejection::DoesNotFit(detail::mixed_pools())) }
 }
 
-/// Checks that the tasks all wait in the queue, and mints their attempts.
+/// Checks that all tasks are queued, and assigns their next attempt numbers.
 fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     let mut chain = Chain::default();
     let mut end = None;
@@ -323,7 +333,7 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
             }
             covered += run.len;
             let attempt = AttemptNumber(match status.attempt.0 {
-                // The bug: a retry looks like the attempt before it.
+                // Mutant: a retry reuses the previous attempt's number.
                 number if mutant!("attempt_reused") => number.max(1),
                 number => number.max(job.attempt_floor.map_or(0, |floor| floor.0)) + 1,
             });
@@ -346,8 +356,8 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that every group has as many machines as it asks for, each at most once. Only a first
-/// attempt needs its spares.
+/// Checks that each group has a valid number of distinct nodes. Only a first attempt needs its
+/// spares.
 fn check_groups(plan: &JobPlan, has_run: bool, choices: &[ShareChoice]) -> Result<(), Rejection> {
     let shape = &plan.shape;
     if choices.len() > GANG_NODES_MAX as usize {
@@ -357,7 +367,7 @@ fn check_groups(plan: &JobPlan, has_run: bool, choices: &[ShareChoice]) -> Resul
         return Err(Rejection::invalid("shares", detail::shares_unsorted()));
     }
     let key = |choice: &ShareChoice| (choice.group, choice.node);
-    // The scheduler names them in order, in which equal ones would be neighbours.
+    // The scheduler normally lists nodes in strictly ascending order, which rules out duplicates.
     if !choices.is_sorted_by(|a, b| key(a) < key(b)) {
         let mut seen: Vec<_> = choices.iter().map(key).collect();
         seen.sort_unstable();
@@ -368,8 +378,9 @@ fn check_groups(plan: &JobPlan, has_run: bool, choices: &[ShareChoice]) -> Resul
     for (position, group) in shape.groups.iter().enumerate() {
         let of_group = choices.iter().filter(|choice| usize::from(choice.group) == position);
         let count = of_group.count() as u64;
-        let least = if has_run { *plan.running_nodes(position).start() } else { group.nodes_min };
-        if count < u64::from(least) || count > u64::from(group.nodes_max) {
+        let nodes_min =
+            if has_run { *plan.running_nodes(position).start() } else { group.nodes_min };
+        if count < u64::from(nodes_min) || count > u64::from(group.nodes_max) {
             let what = detail::wrong_node_count(&group.name, count);
             return Err(Rejection::DoesNotFit(what));
         }

@@ -1,7 +1,7 @@
 //! The portal's commands, and the outbox of notifications.
 
 use super::Context;
-use super::validation::{at_most_bytes, between, legal_name};
+use super::validation::{at_most_bytes, between, check_name};
 use crate::command::{Rejection, Reply};
 use crate::event::Event;
 use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, WEBHOOKS_MAX};
@@ -48,15 +48,15 @@ impl State {
 
     fn set_webhooks(&mut self, webhooks: &[Webhook]) -> Result<Reply, Rejection> {
         between("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
-        let mut all = Ordered::default();
+        let mut by_name = Ordered::default();
         for webhook in webhooks {
             between("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
             for name in webhook.workspaces.iter().chain([&webhook.name]) {
-                legal_name(self.feature_level, "webhooks", name)?;
+                check_name(self.feature_level, "webhooks", name)?;
             }
-            all.insert(webhook.name.clone(), webhook.clone());
+            by_name.insert(webhook.name.clone(), webhook.clone());
         }
-        self.outbox.webhooks = all;
+        self.outbox.webhooks = by_name;
         Ok(Reply::Done)
     }
 
@@ -88,7 +88,8 @@ impl State {
         }
     }
 
-    /// A job is never `Running` if its start and its exit arrive in one report.
+    /// The job that `event` shows to have started for the first time, if it has subscriptions. An
+    /// exit also counts: a job is never `Running` if its start and its exit arrive in one report.
     fn first_start(&self, event: &Event) -> Option<JobId> {
         let (Event::Job { job, state: JobState::Running }
         | Event::AttemptEnded {

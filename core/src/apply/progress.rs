@@ -8,7 +8,7 @@ use yard_common::id::{AllocationId, JobId, TaskRange};
 use yard_common::state::TaskState;
 
 impl State {
-    /// An attempt that holds its resources reports progress.
+    /// Handles a progress report from an attempt that still holds its resources.
     pub(super) fn progress_reported(
         &mut self,
         context: &mut Context,
@@ -16,9 +16,8 @@ impl State {
         progress: &Progress,
     ) {
         let allocation = &self.allocations[id];
-        let (job, Some((task, _))) = (allocation.job, allocation.left().tasks().next()) else {
-            return;
-        };
+        let job = allocation.job;
+        let Some((task, _)) = allocation.left().tasks().next() else { return };
         match progress {
             Progress::Trial(report) => self.trial_reported(context, job, task, report),
             Progress::Work(report) => {
@@ -35,19 +34,20 @@ impl State {
     pub(super) fn settle_batch(&mut self, context: &mut Context, id: JobId) {
         let Job { batch: Some(queue), tasks, .. } = &mut self.jobs[id] else { return };
         if queue.is_merged {
-            let (range, waits) = (tasks.range(), |phase: Phase| phase.state().is_pending());
+            let range = tasks.range();
+            let is_pending = |phase: Phase| phase.state().is_pending();
             self.move_tasks(
                 context,
                 id,
                 range,
-                waits,
+                is_pending,
                 Phase::Cancelled,
                 Some(ExitCause::Cancelled),
             );
             return;
         }
         let is_running =
-            |task| tasks.get(task).is_some_and(|it| it.phase.state() == TaskState::Running);
+            |task| tasks.get(task).is_some_and(|status| status.phase.state() == TaskState::Running);
         for granted in queue.dispatch(is_running) {
             self.push_desired(context, granted);
         }
@@ -55,7 +55,7 @@ impl State {
 }
 
 impl Job {
-    /// Tasks have moved to a state.
+    /// Updates the trials and the work queue after tasks have moved to `state`.
     pub(super) fn update_progress(&mut self, tasks: TaskRange, state: TaskState) {
         if !self.plan.reports_progress() || state.is_active() {
             return;

@@ -1,9 +1,10 @@
-//! Reclaims work that was given out early. Nodes hold tasks that have not started: those of an
-//! array that wait behind another one, and those that are being prepared. What is decided meanwhile
-//! counts for them as for tasks that wait in their queue.
+//! Recalls tasks that nodes hold but have not started: array tasks that wait behind another task,
+//! and tasks that are being prepared. Holds, drains and limits thus apply to them as they do to
+//! queued tasks.
 //!
-//! **Invariant.** Only a node knows what it has started. What is called back stays with it until it
-//! has answered, or is given up: a task that begins just then runs on, and no other node gets it.
+//! **Invariant.** Only a node knows which tasks it has started. A recalled task stays with its node
+//! until the node has answered or is marked `Lost`: a task that starts just then keeps running, and
+//! no other node gets it.
 
 use super::Context;
 use crate::agent::Chain;
@@ -17,18 +18,18 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskR
 use yard_common::limits::AHEAD_MS;
 use yard_common::state::AttemptState;
 
-/// Which tasks of an allocation go back, of those that have not started.
+/// Which of an allocation's unstarted tasks to recall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unstarted {
-    /// Those that wait behind another one.
+    /// Only the tasks that wait behind the current one.
     Behind,
-    /// All of them.
+    /// All unstarted tasks, including the current one.
     All,
 }
 
-/// Whether all of it begins now. The ranks of a gang begin together: once that was said, none of
-/// them is called back.
-fn begins(allocation: &Allocation) -> bool {
+/// Whether it is too late to recall an allocation's current task. The ranks of a gang start
+/// together: once the start was ordered, none of them is recalled.
+fn is_past_recall(allocation: &Allocation) -> bool {
     match allocation.state {
         AttemptState::Preparing => false,
         AttemptState::Running => allocation.shares.len() > 1,
@@ -37,12 +38,12 @@ fn begins(allocation: &Allocation) -> bool {
 }
 
 impl State {
-    /// Calls back tasks of an allocation that have not started.
+    /// Recalls unstarted tasks of an allocation.
     pub(super) fn reclaim(&mut self, context: &mut Context, id: AllocationId, which: Unstarted) {
-        let is_first = self.feature_level < feature::NODE_FAULTS;
+        let is_legacy = self.feature_level < feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         let keep = match which {
-            Unstarted::All if !is_first && !begins(allocation) => allocation.started,
+            Unstarted::All if !is_legacy && !is_past_recall(allocation) => allocation.started,
             Unstarted::All | Unstarted::Behind => allocation.started.max(allocation.ended + 1),
         };
         if keep < allocation.keep {
@@ -51,7 +52,7 @@ impl State {
         }
     }
 
-    /// The same for allocations that are concerned by a decision. At first they kept what they had.
+    /// Recalls unstarted tasks of several allocations. Does nothing below `NODE_FAULTS`.
     fn reclaim_each(
         &mut self,
         context: &mut Context,
@@ -72,90 +73,98 @@ impl State {
         runs.filter_map(|(_, status)| status.phase.allocation()).collect()
     }
 
-    /// A job is to start nothing more.
+    /// Recalls all unstarted tasks of a job.
     pub(super) fn reclaim_job(&mut self, context: &mut Context, id: JobId) {
-        let held = self.allocations_of(id);
-        self.reclaim_each(context, held, Unstarted::All);
+        let allocations = self.allocations_of(id);
+        self.reclaim_each(context, allocations, Unstarted::All);
     }
 
-    /// A node is to start nothing more.
+    /// Recalls all unstarted tasks on a node.
     pub(super) fn reclaim_node(&mut self, context: &mut Context, id: NodeId) {
         if mutant!("drain_keeps_dealt") {
             return;
         }
-        let held = self.allocations_on(id);
-        self.reclaim_each(context, held, Unstarted::All);
+        let allocations = self.allocations_on(id);
+        self.reclaim_each(context, allocations, Unstarted::All);
     }
 
-    /// A queue is to start nothing more, or nothing more in some pools.
+    /// Recalls a queue's unstarted tasks, if it starts no jobs or may no longer use their pool.
     pub(super) fn reclaim_queue(&mut self, context: &mut Context, id: QueueId) {
         let set = &self.queues[id].set;
         let may_use = |node: &NodeId| {
             let pool = self.nodes.get(*node).map(|node| node.pool);
             set.pools.is_empty() || pool.is_some_and(|pool| set.pools.contains(&pool))
         };
-        let held = self.allocations.iter().filter(|(_, allocation)| {
+        let affected = self.allocations.iter().filter(|(_, allocation)| {
             let mut nodes = allocation.shares.iter().map(|share| share.node);
-            self.jobs[allocation.job].queue == id && (!set.starts || !nodes.all(|n| may_use(&n)))
+            self.jobs[allocation.job].queue == id
+                && (!set.starts || !nodes.all(|node| may_use(&node)))
         });
-        let held: Vec<_> = held.map(|(id, _)| id).collect();
-        self.reclaim_each(context, held, Unstarted::All);
+        let affected: Vec<_> = affected.map(|(id, _)| id).collect();
+        self.reclaim_each(context, affected, Unstarted::All);
     }
 
-    /// A limit has changed. What runs goes on, and what was granted first stays; of the rest, that
-    /// goes back which would start beyond the limit.
+    /// Recalls the unstarted tasks that would exceed a changed limit. Running tasks continue, and
+    /// allocations that were granted earlier take precedence.
     pub(super) fn reclaim_limited(&mut self, context: &mut Context, scope: LimitScope) {
         let Some(limit) = self.holdings.limit(scope) else { return };
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
         let mut held = Holdings::under(scope, *limit);
-        let bounded = self.allocations.iter().map(|(id, one)| {
-            (id, State::payers(&self.jobs[one.job]), one.holding(), one.started > 0 || begins(one))
+        let in_scope = self.allocations.iter().map(|(id, allocation)| {
+            let payers = State::payers(&self.jobs[allocation.job]);
+            let holding = allocation.holding();
+            let has_started = allocation.started > 0 || is_past_recall(allocation);
+            (id, payers, holding, has_started)
         });
-        let bounded = bounded.filter(|(_, payers, ..)| payers.keys().iter().any(|k| k.1 == scope));
-        let (begun, fresh): (Vec<_>, Vec<_>) = bounded.partition(|(.., has_begun)| *has_begun);
-        begun.iter().for_each(|(_, payers, holding, _)| held.add(payers, holding));
-        let mut passing = Vec::new();
-        for (id, payers, holding, has_begun) in begun.iter().chain(&fresh) {
-            if *has_begun {
+        let in_scope =
+            in_scope.filter(|(_, payers, ..)| payers.keys().iter().any(|key| key.1 == scope));
+        let (started, unstarted): (Vec<_>, Vec<_>) =
+            in_scope.partition(|(.., has_started)| *has_started);
+        started.iter().for_each(|(_, payers, holding, _)| held.add(payers, holding));
+        let mut over_limit = Vec::new();
+        for (id, payers, holding, has_started) in started.iter().chain(&unstarted) {
+            if *has_started {
                 held.take_off(payers, holding);
             }
-            let passes = held.excess(payers, holding).is_some();
-            if *has_begun || !passes {
+            let exceeds_limit = held.excess(payers, holding).is_some();
+            if *has_started || !exceeds_limit {
                 held.add(payers, holding);
             }
-            if passes {
-                passing.push(*id);
+            if exceeds_limit {
+                over_limit.push(*id);
             }
         }
-        self.reclaim_each(context, passing, Unstarted::All);
+        self.reclaim_each(context, over_limit, Unstarted::All);
     }
 
-    /// Another number of tasks of an array may run at a time. What waits behind others is dealt
-    /// anew; of more places than there may be, those go first where nothing has started.
-    pub(super) fn reclaim_places(&mut self, context: &mut Context, id: JobId) {
+    /// Applies a change of an array's `max_running`. Tasks that wait behind others are recalled, to
+    /// be placed again. If there are too many allocations, those that have not started are
+    /// recalled.
+    pub(super) fn reclaim_for_throttle(&mut self, context: &mut Context, id: JobId) {
         if mutant!("throttle_keeps_granted") {
             return;
         }
         let array = self.jobs[id].plan.array.as_ref();
         let max = array.and_then(|array| array.running_max).map_or(usize::MAX, |max| max as usize);
-        // What is being stopped may run, though nobody has told of its start. Once it did not
-        // count.
-        let all_count = self.feature_level >= feature::REQUIRED_PATHS;
-        let has_begun = |id: &AllocationId| {
-            let held = &self.allocations[*id];
-            held.started > 0 || all_count && begins(held)
+        // A stopping attempt may be running, even if its start was not reported. Below this level
+        // it was not counted.
+        let counts_unreported = self.feature_level >= feature::REQUIRED_PATHS;
+        let has_started = |id: &AllocationId| {
+            let allocation = &self.allocations[*id];
+            allocation.started > 0 || counts_unreported && is_past_recall(allocation)
         };
-        let (begun, fresh): (Vec<_>, Vec<_>) =
-            self.allocations_of(id).into_iter().partition(has_begun);
-        let (kept, rest) = fresh.split_at(max.saturating_sub(begun.len()).min(fresh.len()));
-        self.reclaim_each(context, rest.iter().copied(), Unstarted::All);
-        self.reclaim_each(context, begun.into_iter().chain(kept.to_vec()), Unstarted::Behind);
+        let (started, unstarted): (Vec<_>, Vec<_>) =
+            self.allocations_of(id).into_iter().partition(has_started);
+        let (kept, excess) =
+            unstarted.split_at(max.saturating_sub(started.len()).min(unstarted.len()));
+        self.reclaim_each(context, excess.iter().copied(), Unstarted::All);
+        self.reclaim_each(context, started.into_iter().chain(kept.to_vec()), Unstarted::Behind);
     }
 
-    /// Cancels the tasks of a job that wait, and calls back those that have not started. What comes
-    /// back is cancelled in its turn.
+    /// Cancels a job's pending tasks, and recalls its unstarted ones. Those are cancelled when
+    /// their nodes return them.
     pub(super) fn cancel_waiting(&mut self, context: &mut Context, id: JobId) {
         let range = self.jobs[id].tasks.range();
         let waiting = |phase: Phase| phase.state().is_pending();
@@ -166,7 +175,7 @@ impl State {
         }
     }
 
-    /// It is the turn of the next task of an allocation.
+    /// Starts timing the next task of an array's chain.
     pub(super) fn begin_turn(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &self.allocations[id];
         let is_array = self.jobs[allocation.job].plan.array.is_some();
@@ -183,7 +192,7 @@ impl State {
         }
     }
 
-    /// Tasks of an array have ended that ran in turn.
+    /// Records the duration of finished tasks of a chain, and starts timing the next one.
     pub(super) fn end_turns(&mut self, now_ms: u64, id: AllocationId, tasks: u32) {
         let allocation = &self.allocations[id];
         let Some(since_ms) = allocation.turn_ms.filter(|_| allocation.cause.is_none()) else {
@@ -194,9 +203,9 @@ impl State {
         self.begin_turn(now_ms, id);
     }
 
-    /// A task has had its turn for as long as all that was dealt with it was to take: whatever it
-    /// does, what waits behind it may start elsewhere.
-    pub(super) fn pass_turn(&mut self, context: &mut Context, id: AllocationId) {
+    /// Handles a task that has been current for `AHEAD_MS`, the time planned for its whole chain.
+    /// The tasks behind it are recalled, so that they can start elsewhere.
+    pub(super) fn on_turn_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.turn_ms.filter(|_| allocation.has_tail());
         if since_ms.is_some_and(|since_ms| since_ms + AHEAD_MS <= context.now_ms) {
@@ -208,8 +217,9 @@ impl State {
         }
     }
 
-    /// Puts tasks back that an allocation held, which costs them nothing. `never_started`: whether
-    /// all nodes have said so, which frees the numbers of the attempts for the next ones.
+    /// Returns an allocation's tasks to the queue without charging a retry. `never_started` means
+    /// that all nodes have confirmed that they did not start, so their attempt numbers can be
+    /// reused.
     pub(super) fn give_back_tasks(
         &mut self,
         context: &mut Context,
@@ -217,33 +227,48 @@ impl State {
         tail: &Chain,
         never_started: bool,
     ) {
-        let (job, cancelled) = (self.allocations[id].job, self.allocations[id].cancelled.clone());
-        // At first each task was put back by itself, and members compare what they tell of it.
-        let is_first = self.feature_level < feature::NODE_FAULTS;
-        let free = never_started && !is_first || mutant!("number_used_twice");
+        let job = self.allocations[id].job;
+        let cancelled = self.allocations[id].cancelled.clone();
+        // Below this level tasks were returned one by one, and coordinators compare the resulting
+        // events.
+        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        let reuse_attempt = never_started && !is_legacy || mutant!("number_used_twice");
         for link in &tail.0 {
-            if cancelled.is_empty() && !is_first {
-                self.give_back(context, job, link.tasks, free);
+            if cancelled.is_empty() && !is_legacy {
+                self.give_back(context, job, link.tasks, reuse_attempt);
                 continue;
             }
             for index in link.tasks.indices() {
                 let task = TaskRange::one(index);
                 if cancelled.iter().any(|range| range.contains(index)) {
-                    self.conclude(context, job, task, link.attempt, ExitCause::Cancelled, id);
+                    self.conclude_attempts(
+                        context,
+                        job,
+                        task,
+                        link.attempt,
+                        ExitCause::Cancelled,
+                        id,
+                    );
                 } else {
-                    self.give_back(context, job, task, free);
+                    self.give_back(context, job, task, reuse_attempt);
                 }
             }
         }
     }
 
-    fn give_back(&mut self, context: &mut Context, id: JobId, tasks: TaskRange, free: bool) {
+    fn give_back(
+        &mut self,
+        context: &mut Context,
+        id: JobId,
+        tasks: TaskRange,
+        reuse_attempt: bool,
+    ) {
         let phase =
             if self.jobs[id].is_blocked(tasks.first) { Phase::Blocked } else { Phase::Queued };
         let mut from = tasks.first;
         while let Some((run, status)) = self.jobs[id].tasks.next_run(from, tasks.end()) {
             from = run.end();
-            let attempt = AttemptNumber(status.attempt.0 - u32::from(free));
+            let attempt = AttemptNumber(status.attempt.0 - u32::from(reuse_attempt));
             self.set_tasks(context, id, run, TaskStatus { phase, attempt, ..status });
         }
     }

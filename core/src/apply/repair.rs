@@ -1,5 +1,5 @@
-//! Gangs that lose nodes: whose fault the end of the attempt is, and what is kept for the next one
-//! (docs/adr/0048).
+//! Gangs that lose nodes: the cause of the attempt's end, and the nodes that are kept for the next
+//! attempt (docs/adr/0048).
 
 use super::Context;
 use crate::feature;
@@ -11,19 +11,19 @@ use yard_common::cause::{Fault, PrepareStep};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange};
 
 impl State {
-    /// Whether an attempt stops for what may have come of the loss of a node: ranks that miss a
-    /// peer fail, or hang, seconds before anybody may say that its machine is gone.
-    pub(super) fn may_follow_from(&self, allocation: &Allocation, node: NodeId) -> bool {
-        let is_unheard = |share: &Share| share.node == node && !share.is_over();
+    /// Whether the loss of `node` may explain why an attempt is stopping. Ranks that lose a peer
+    /// fail or hang seconds before its node can be marked `Lost`.
+    pub(super) fn may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
+        let is_active_on_node = |share: &Share| share.node == node && !share.is_over();
         self.feature_level >= feature::RECOVERY
             && allocation.shares.len() > 1
-            && allocation.cause.is_some_and(may_be_for_a_peer)
-            && allocation.shares.iter().any(is_unheard)
+            && allocation.cause.is_some_and(may_be_peer_loss)
+            && allocation.shares.iter().any(is_active_on_node)
             && !mutant!("survivors_blamed")
     }
 
-    /// The shares of an attempt on a node are about to be over by the fault of the machine. Returns
-    /// whether that, and not what came before, is why the attempt ends.
+    /// Records that a node's failure is about to end an attempt's shares there. Returns whether
+    /// that failure, and not an earlier cause, ends the attempt.
     pub(super) fn blame_machine(
         &mut self,
         context: &mut Context,
@@ -32,13 +32,14 @@ impl State {
         cause: ExitCause,
     ) -> bool {
         let allocation = &self.allocations[id];
-        let (job, was_running) = (allocation.job, allocation.cause.is_none());
+        let job = allocation.job;
+        let was_running = allocation.cause.is_none();
         if self.feature_level < feature::RECOVERY || self.jobs[job].plan.shape.is_single_node() {
             return was_running;
         }
-        let takes_blame = self.may_follow_from(allocation, node);
+        let takes_blame = self.may_be_caused_by_node(allocation, node);
         let is_cause = was_running || takes_blame;
-        // Nodes that were told to stop may give the cause of the stop as their own.
+        // A node that was ordered to stop may report the cause of that stop as its own.
         if is_cause || cause == ExitCause::NodeLost {
             let lost = self.allocations[id].lost.get_or_insert_default();
             if !lost.contains(&node) {
@@ -48,13 +49,13 @@ impl State {
         if takes_blame {
             self.allocations[id].cause = Some(cause);
             self.acquit(id, node);
-            // With less time to end than they were given.
+            // The new cause gives the ranks less time to exit.
             self.push_desired(context, id);
         }
         is_cause
     }
 
-    /// What failed of an attempt on other nodes than this one says nothing about them.
+    /// Discards an attempt's failures on all nodes but `culprit`: those nodes were not at fault.
     fn acquit(&mut self, id: AllocationId, culprit: NodeId) {
         let allocation = &self.allocations[id];
         let Some((task, attempt)) = allocation.left().tasks().next() else { return };
@@ -69,8 +70,8 @@ impl State {
         }
     }
 
-    /// An attempt has ended, and its task has its next phase: if it lost nodes or changes its size,
-    /// the rest is kept for it.
+    /// Reserves the surviving nodes for a task whose attempt lost nodes or is being resized. The
+    /// task must already be in its next phase.
     pub(super) fn begin_repair(
         &mut self,
         now_ms: u64,
@@ -78,13 +79,13 @@ impl State {
         index: TaskIndex,
         cause: ExitCause,
     ) {
-        let is_taken =
+        let is_planned =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
-        let has_failed = cause == ExitCause::NodeLost || is_of_machine(cause);
+        let has_failed = cause == ExitCause::NodeLost || is_node_failure(cause);
         // A repair lasts until the next attempt has started.
         let is_unprepared = matches!(cause, ExitCause::PrepareFailed(_));
         let is_due = |allocation: &&Allocation| {
-            is_taken
+            is_planned
                 || has_failed && allocation.lost.is_some()
                 || is_unprepared && allocation.repaired.is_some()
         };
@@ -105,28 +106,35 @@ impl State {
         let sizing = job.plan.sizing();
         let sizes = job.plan.running_nodes(sizing.group.into());
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
-        // More than it asked for as spares are those that it grows by.
-        let more = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
-        let size = allocation.size_of(sizing.group).saturating_add(more).min(*sizes.end());
-        let waits = size > *sizes.start() && cause != ExitCause::Resized;
-        let is_left = |node: &NodeId| !allocation.lost.iter().flatten().any(|lost| lost == node);
+        // The gang grows by the spares that it holds beyond the requested number.
+        let growth = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
+        let size = allocation.size_of(sizing.group).saturating_add(growth).min(*sizes.end());
+        let waits_for_full_size = size > *sizes.start() && cause != ExitCause::Resized;
+        let has_survived =
+            |node: &NodeId| !allocation.lost.iter().flatten().any(|lost| lost == node);
         let failures = || job.failures.iter().flat_map(Failures::all);
         let attempt = job.tasks.get(index).map(|status| status.attempt);
         let is_prepared = |node: &NodeId| {
             !is_unprepared
-                || !failures()
-                    .any(|it| (it.node, it.task, Some(it.attempt)) == (*node, index, attempt))
+                || !failures().any(|failure| {
+                    (failure.node, failure.task, Some(failure.attempt)) == (*node, index, attempt)
+                })
         };
-        let left =
-            |share: &Share| (share.group, Some(share.node).filter(is_left).filter(is_prepared));
+        let kept_share = |share: &Share| {
+            (share.group, Some(share.node).filter(has_survived).filter(is_prepared))
+        };
         let repair = Repair {
             allocation: id,
             cause,
-            shares: allocation.shares.iter().map(left).collect(),
+            shares: allocation.shares.iter().map(kept_share).collect(),
             spares,
             size,
             since_ms,
-            smaller_ms: since_ms.saturating_add(if waits { sizing.regrow_after_ms } else { 0 }),
+            smaller_ms: since_ms.saturating_add(if waits_for_full_size {
+                sizing.regrow_after_ms
+            } else {
+                0
+            }),
         };
         if repair.nodes(sizing.group).next().is_none() {
             return;
@@ -152,14 +160,15 @@ impl State {
             })
     }
 
-    /// A time of a repair has come. All but the last only make the scheduler look again.
-    pub(super) fn pass_repair(&mut self, context: &mut Context, task: TaskId) {
+    /// Handles a repair's timer. The last one ends the repair; the others only trigger a scheduling
+    /// round.
+    pub(super) fn on_repair_timer(&mut self, context: &mut Context, task: TaskId) {
         if self.repairs.get(&task).is_some_and(|repair| repair.until_ms() <= context.now_ms) {
             self.end_repairs(task.job, TaskRange::one(task.index));
         }
     }
 
-    /// Nothing is kept any more for these tasks.
+    /// Ends the repairs of these tasks, which releases their reserved nodes.
     pub(super) fn end_repairs(&mut self, job: JobId, tasks: TaskRange) {
         if self.repairs.is_empty() {
             return;
@@ -175,7 +184,7 @@ impl State {
 }
 
 impl Repair {
-    /// What the attempt with these shares remembers of its repair.
+    /// The record of this repair that the new attempt, with these shares, keeps.
     pub(super) fn outcome(&self, shares: &[Share]) -> Repaired {
         let is_new = |share: &&Share| {
             self.cause == ExitCause::Resized
@@ -185,15 +194,15 @@ impl Repair {
     }
 }
 
-/// Whether a node says of its own share that the machine has failed. One that says `NodeLost` only
-/// repeats why it was told to stop.
-pub(super) fn is_of_machine(cause: ExitCause) -> bool {
+/// Whether an exit cause means that the reporting node itself failed. A node that reports
+/// `NodeLost` only repeats the cause of the stop that it received.
+pub(super) fn is_node_failure(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }
 
-/// Whether ranks end so when a peer is gone.
-fn may_be_for_a_peer(cause: ExitCause) -> bool {
-    let by_itself = matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
-    let waited = [ExitCause::Stalled, ExitCause::PrepareFailed(PrepareStep::Barrier)];
-    by_itself && !cause.is_success() || waited.contains(&cause)
+/// Whether the loss of a peer can make ranks end with this cause.
+fn may_be_peer_loss(cause: ExitCause) -> bool {
+    let is_process_exit = matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
+    let timeouts = [ExitCause::Stalled, ExitCause::PrepareFailed(PrepareStep::Barrier)];
+    is_process_exit && !cause.is_success() || timeouts.contains(&cause)
 }

@@ -1,8 +1,8 @@
-//! Reports of agents. They are in order per node, may come more than once, and count only for
-//! the attempt that holds the resources: what comes late is history.
+//! Reports of agents. They are ordered per node and may be repeated. Only the attempt that holds
+//! the resources is affected: a late report changes no task.
 
 use super::Context;
-use super::repair::is_of_machine;
+use super::repair::is_node_failure;
 use crate::agent::{Chain, Exit, Report, ReportKind};
 use crate::command::{NodeReport, Object, Rejection, Reply};
 use crate::detail;
@@ -24,7 +24,7 @@ impl State {
         let object = Object::Node(report.node);
         let node = self.nodes.get(report.node).ok_or(Rejection::NotFound(object))?;
         if node.state == NodeState::Lost {
-            // Its attempts may run elsewhere by now. It comes back under a new lease first.
+            // The node's attempts may run elsewhere by now. It must first return under a new lease.
             return Err(Rejection::Stale(object));
         }
         if report.reports.iter().map(Report::ranges).sum::<usize>() > REPORT_RANGES_MAX {
@@ -33,24 +33,27 @@ impl State {
                 limit: REPORT_RANGES_MAX as u64,
             });
         }
-        for one in &report.reports {
+        for entry in &report.reports {
             let node = &mut self.nodes[report.node];
-            // Without a gap: a report that was refused while the node was lost comes again.
-            let next = one.sequence.0 == node.reported.0.saturating_add(1);
-            let first = node.resync && one.sequence > node.reported;
-            if next || first {
-                (node.reported, node.resync) = (one.sequence, false);
-                self.take_report(context, report.node, one);
+            // Accept no gap, except after a restore: a report that was refused while the node was
+            // lost is sent again.
+            let is_next = entry.sequence.0 == node.reported.0.saturating_add(1);
+            let is_resync = node.resync && entry.sequence > node.reported;
+            if is_next || is_resync {
+                node.reported = entry.sequence;
+                node.resync = false;
+                self.apply_report(context, report.node, entry);
             }
         }
         Ok(Reply::Reported(self.nodes[report.node].reported))
     }
 
-    /// Lets one report take effect, if its assignment still stands.
-    fn take_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
+    /// Applies one report. If its assignment has ended, the report can only free leftovers.
+    fn apply_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
         let id = report.assignment.allocation;
         let allocation = self.allocations.get(id);
-        let share = allocation.and_then(|a| a.share_of(node, report.assignment.group));
+        let share =
+            allocation.and_then(|allocation| allocation.share_of(node, report.assignment.group));
         let Some(share) = share else {
             if report.what == ReportKind::Reaped {
                 self.reap_leftover(context, node, report);
@@ -75,41 +78,42 @@ impl State {
         }
     }
 
-    /// Frees what an ended attempt left behind.
+    /// Frees the resources that an ended attempt still held on a node.
     fn reap_leftover(&mut self, context: &mut Context, id: NodeId, report: &Report) {
         let node = &mut self.nodes[id];
-        if let Some(left) = node.leftovers.remove(&report.assignment) {
-            node.give_back(&left.amounts, &left.gpus);
+        if let Some(leftover) = node.leftovers.remove(&report.assignment) {
+            node.give_back(&leftover.amounts, &leftover.gpus);
             context.changed(Object::Allocation(report.assignment.allocation));
             context.bump(id, node);
         }
     }
 
-    /// Moves a share on. Returns false if the step is not legal: the report is late or doubled.
-    fn step_share(&mut self, id: AllocationId, share: usize, to: AssignmentState) -> bool {
+    /// Moves a share to another state. Returns false if the transition is invalid, because the
+    /// report is late or a duplicate.
+    fn transition_share(&mut self, id: AllocationId, share: usize, to: AssignmentState) -> bool {
         let state = &mut self.allocations[id].shares[share].state;
-        let legal = state.may_become(to);
-        if legal {
+        let is_valid = state.may_become(to);
+        if is_valid {
             *state = to;
         }
-        legal
+        is_valid
     }
 
-    /// A node is prepared: when the whole gang is, it starts.
+    /// Marks a share as ready, and starts the gang once all of its shares are.
     fn share_ready(&mut self, context: &mut Context, id: AllocationId, share: usize) {
-        if !self.step_share(id, share, AssignmentState::Ready) {
+        if !self.transition_share(id, share, AssignmentState::Ready) {
             return;
         }
         let allocation = &mut self.allocations[id];
-        let ready = allocation.shares.iter().all(|s| s.state == AssignmentState::Ready);
-        // What was called back meanwhile begins nowhere.
-        if ready && allocation.keep > 0 && allocation.state == AttemptState::Preparing {
+        let all_ready = allocation.shares.iter().all(|other| other.state == AssignmentState::Ready);
+        // A gang that was recalled in the meantime starts on no node.
+        if all_ready && allocation.keep > 0 && allocation.state == AttemptState::Preparing {
             allocation.state = AttemptState::Running;
             self.push_desired(context, id);
         }
     }
 
-    /// Ranks have started.
+    /// Handles the report that a share's ranks have started.
     fn share_started(
         &mut self,
         context: &mut Context,
@@ -120,7 +124,8 @@ impl State {
         let allocation = &self.allocations[id];
         let alone = allocation.shares.len() == 1;
         if allocation.state == AttemptState::Preparing {
-            // No start was given: it would end the wait for the rest of the gang for good.
+            // No start was ordered. Accepting one would permanently cancel the deadline for the
+            // rest of the gang.
             return;
         }
         let from = if alone { allocation.started } else { 0 };
@@ -128,11 +133,11 @@ impl State {
             return;
         }
         let state = allocation.shares[share].state;
-        let goes_on = alone && state == AssignmentState::Running;
-        if !goes_on && !self.step_share(id, share, AssignmentState::Running) {
+        let continues_chain = alone && state == AssignmentState::Running;
+        if !continues_chain && !self.transition_share(id, share, AssignmentState::Running) {
             return;
         }
-        let is_turn = self.allocations[id].started == self.allocations[id].ended;
+        let starts_current_task = self.allocations[id].started == self.allocations[id].ended;
         self.note_started(id, from + chain.len());
         let job = self.allocations[id].job;
         for link in &chain.0 {
@@ -140,17 +145,18 @@ impl State {
             self.move_tasks(context, job, link.tasks, preparing, Phase::Running(id), None);
         }
         self.set_time_limit(context.now_ms, id);
-        if is_turn {
+        if starts_current_task {
             self.begin_turn(context.now_ms, id);
         }
     }
 
-    /// So many positions of a chain have started. One that began while it was called back stays.
+    /// Records that the first `count` tasks of a chain have started. A task that started while it
+    /// was being recalled stays in the allocation.
     fn note_started(&mut self, id: AllocationId, count: u32) {
-        let is_first = self.feature_level < feature::NODE_FAULTS;
+        let keeps_started = self.feature_level >= feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         allocation.started = allocation.started.max(count);
-        if !is_first {
+        if keeps_started {
             allocation.keep = allocation.keep.max(allocation.started);
         }
     }
@@ -161,7 +167,7 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             return;
         }
-        // A limit that comes later counts from the start all the same.
+        // A limit that is set later also counts from the start.
         allocation.limit_from_ms = (self.feature_level >= feature::NODE_FAULTS).then_some(now_ms);
         let limit_ms = self.jobs[allocation.job].plan.time_limit_ms;
         let old = allocation.deadline_ms;
@@ -175,7 +181,7 @@ impl State {
         }
     }
 
-    /// Ranks have ended: of tasks of a chain in turn, or of a gang's share.
+    /// Handles the exits of successive tasks of a chain, or the exit of a gang's share.
     fn share_exited(
         &mut self,
         context: &mut Context,
@@ -200,14 +206,13 @@ impl State {
             return;
         }
         let before_ms = self.allocations[id].silent_since_ms();
-        let is_cause = match is_of_machine(exit.cause) {
-            true => {
-                let node = self.allocations[id].shares[share].node;
-                self.blame_machine(context, id, node, exit.cause)
-            }
-            false => self.allocations[id].cause.is_none(),
+        let is_cause = if is_node_failure(exit.cause) {
+            let node = self.allocations[id].shares[share].node;
+            self.blame_machine(context, id, node, exit.cause)
+        } else {
+            self.allocations[id].cause.is_none()
         };
-        self.step_share(id, share, AssignmentState::Exited);
+        self.transition_share(id, share, AssignmentState::Exited);
         self.allocations[id].shares[share].silent_ms = None;
         if mutant!("gang_released_partly") && !exit.cause.is_success() {
             let node = self.allocations[id].shares[share].node;
@@ -215,26 +220,28 @@ impl State {
         }
         let allocation = &mut self.allocations[id];
         allocation.shares[share].exit = Some(exit.cause);
-        let (node, job) = (allocation.shares[share].node, allocation.job);
+        let node = allocation.shares[share].node;
+        let job = allocation.job;
         let decides = allocation.first_rank_decides && share == 0;
         let cause = if is_cause { exit.cause } else { ExitCause::StoppedWithGang };
         if decides || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // Under a stop the cause is the stop's. Ranks that left well may have done their part of
-        // the checkpoint; without one that failed, or the one that decides, none will come.
+        // During a stop, `cause` is that of the stop, so check the exit status. Ranks that exited
+        // successfully may have saved their part of the checkpoint, but no checkpoint can follow
+        // once a rank has failed or the deciding rank has exited.
         if decides || !exit.status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
         if self.allocations[id].state != AttemptState::Stopping {
-            // Those that are left may all be silent.
+            // The remaining shares may all be stalled.
             self.settle_silence(context, id, before_ms);
         }
         self.note_end(context, node, job, &exit.link, cause);
         self.end_if_over(context, id);
     }
 
-    /// Tasks of a chain have ended.
+    /// Handles the exit of the next tasks of a chain.
     fn chain_exited(&mut self, context: &mut Context, id: AllocationId, exit: &Exit) {
         let allocation = &mut self.allocations[id];
         let job = allocation.job;
@@ -247,7 +254,7 @@ impl State {
         self.forget_silence(id);
         self.end_turns(context.now_ms, id, exit.link.tasks.len);
         let node = self.allocations[id].shares[0].node;
-        if is_of_machine(exit.cause) {
+        if is_node_failure(exit.cause) {
             self.blame_machine(context, id, node, exit.cause);
         }
         let allocation = &mut self.allocations[id];
@@ -275,28 +282,28 @@ impl State {
         cause: ExitCause,
     ) {
         let preparing = |phase| phase == Phase::Preparing(id);
-        let never = matches!(
+        let never_started = matches!(
             exit.cause,
             ExitCause::PrepareFailed(_) | ExitCause::StartFailed(_) | ExitCause::InputMissing(_)
         );
-        let started = !matches!(cause.fault(), Fault::Request) && !never;
+        let started = !matches!(cause.fault(), Fault::Request) && !never_started;
         if started {
             self.move_tasks(context, job, part, preparing, Phase::Running(id), None);
         }
-        self.conclude(context, job, part, exit.link.attempt, cause, id);
+        self.conclude_attempts(context, job, part, exit.link.attempt, cause, id);
     }
 
     /// Ends a chain of which no task is left. Returns whether it did.
     fn end_if_chain_is_over(&mut self, context: &mut Context, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
         if allocation.ended == allocation.len {
-            self.step_share(id, 0, AssignmentState::Exited);
+            self.transition_share(id, 0, AssignmentState::Exited);
             self.end_allocation(context, id);
             return true;
         }
         if let Some(cause) = allocation.cause {
-            // The task that was to be stopped is gone; what was told to stop is the next one, if
-            // the node started it before it heard of the stop.
+            // The task that was to be stopped has ended. The stop now applies to the next one, if
+            // the node started it before it received the stop.
             let current = allocation.left().tasks().next();
             let job = allocation.job;
             if let Some((index, _)) = current
@@ -311,7 +318,7 @@ impl State {
         false
     }
 
-    /// Tasks never started and never will.
+    /// Handles a node's confirmation that the tasks in `tail` never started and never will.
     fn share_recalled(
         &mut self,
         context: &mut Context,
@@ -323,30 +330,32 @@ impl State {
         if allocation.shares[share].is_over() {
             return;
         }
-        let (len, count) = (allocation.len, tail.len());
+        let len = allocation.len;
+        let count = tail.len();
         let keep = len.saturating_sub(count);
         if count == 0 || keep < allocation.started || allocation.chain.slice(keep, len) != *tail {
             return;
         }
         if !allocation.ends_in_turn() {
-            // The rank of this share never started: it was stopped before.
-            self.step_share(id, share, AssignmentState::Exited);
+            // The share was stopped before its ranks started.
+            self.transition_share(id, share, AssignmentState::Exited);
             self.allocations[id].shares[share].silent_ms = None;
             self.end_if_over(context, id);
             return;
         }
-        // An attempt that was stopped before its start has ended for the cause of the stop, unless
-        // the cluster took its resources back: then it is as if it had not been placed.
-        let stopped = allocation.cause.filter(|cause| cause.fault() != Fault::Reclaim);
+        // An attempt that was stopped before its start ends with the cause of the stop. But if the
+        // cluster reclaimed its resources, it counts as never placed.
+        let stop_cause = allocation.cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
-        // What had been called back before was not to start, and ended for nothing.
-        let is_first = self.feature_level < feature::NODE_FAULTS;
-        let stopped =
-            stopped.filter(|_| keep == allocation.ended && (is_first || keep < allocation.keep));
-        let ended = u32::from(stopped.is_some());
-        if let (Some(cause), Some((index, attempt))) = (stopped, tail.tasks().next()) {
+        // A task that had already been recalled was not going to start, so the stop does not end
+        // it.
+        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        let stop_cause = stop_cause
+            .filter(|_| keep == allocation.ended && (is_legacy || keep < allocation.keep));
+        let ended = u32::from(stop_cause.is_some());
+        if let (Some(cause), Some((index, attempt))) = (stop_cause, tail.tasks().next()) {
             let cause = self.allocations[id].cause_of(index, cause);
-            self.conclude(context, job, TaskRange::one(index), attempt, cause, id);
+            self.conclude_attempts(context, job, TaskRange::one(index), attempt, cause, id);
         }
         self.give_back_tasks(context, id, &tail.slice(ended, count), true);
         let allocation = &mut self.allocations[id];
@@ -359,9 +368,9 @@ impl State {
         }
     }
 
-    /// No process of a share is left.
+    /// Handles the report that all processes of a share have been reaped.
     fn share_reaped(&mut self, context: &mut Context, id: AllocationId, share: usize) {
-        if self.step_share(id, share, AssignmentState::Reaped) {
+        if self.transition_share(id, share, AssignmentState::Reaped) {
             self.allocations[id].shares[share].silent_ms = None;
             let node = self.allocations[id].shares[share].node;
             self.bump(context, node);
@@ -370,15 +379,15 @@ impl State {
     }
 }
 
-/// Splits tasks that ended alike by whether they were cancelled.
+/// Pairs each task with its cause: `Cancelled` if it was cancelled, and otherwise `cause`.
 fn split_cancelled(
     tasks: TaskRange,
     cancelled: &[TaskRange],
     cause: ExitCause,
 ) -> Vec<(TaskRange, ExitCause)> {
-    let of = |index| {
+    let cause_for = |index| {
         let is_cancelled = cancelled.iter().any(|range| range.contains(index));
         if is_cancelled { ExitCause::Cancelled } else { cause }
     };
-    tasks.indices().map(|index| (TaskRange::one(index), of(index))).collect()
+    tasks.indices().map(|index| (TaskRange::one(index), cause_for(index))).collect()
 }

@@ -1,8 +1,8 @@
-//! Rollback of commands that would break a rule of the state: they are refused, and change nothing
-//! (docs/adr/0026).
+//! Rollback of commands that would break an invariant of the state: they are refused, and change
+//! nothing (docs/adr/0026).
 //!
-//! Whether a rule breaks follows from the state and the command alone, as any other decision does,
-//! so that all members refuse the same.
+//! Whether an invariant breaks depends only on the state and the command, like any other decision,
+//! so all coordinators refuse the same commands.
 
 use super::{Context, audited, hash_of};
 use crate::command::{Command, Envelope, Rejection};
@@ -12,60 +12,66 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use yard_common::id::LogIndex;
 
-/// How long that is put off which is due and would break a rule, in milliseconds.
-const PUT_OFF_MS: u64 = 60_000;
+/// How long due timers are postponed when they may be what breaks an invariant.
+const POSTPONE_MS: u64 = 60_000;
 
 impl State {
-    /// Applies a command as [`State::apply`] does, unless that breaks a rule: then the rule is told
-    /// as well. Costs a copy of whatever the command changes.
+    /// Applies a command like [`State::apply`], but catches a broken invariant and returns its
+    /// message too. The command is then retried with due timers postponed, and refused if it fails
+    /// again. Costs a copy of the data that the command changes.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,
         envelope: &Envelope,
         command: &Command,
     ) -> (Applied, Option<String>) {
-        let broken = match self.attempt(|state| state.apply(index, envelope, command)) {
+        let broken = match self.try_change(|state| state.apply(index, envelope, command)) {
             Ok(applied) => return (applied, None),
             Err(broken) => broken,
         };
-        // What is due comes with every command, and would have all that follow refused.
-        let applied = self.attempt(|state| {
-            state.put_off(envelope.stamp.cluster_ms);
+        // Due timers fire with every command, so a faulty one would cause all later commands to be
+        // refused.
+        let applied = self.try_change(|state| {
+            state.postpone_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
         let applied = applied.unwrap_or_else(|_| self.refuse(index, envelope, command));
         (applied, Some(broken))
     }
 
-    /// Changes the state, or nothing of it if that breaks a rule.
-    fn attempt(&mut self, change: impl FnOnce(&mut State) -> Applied) -> Result<Applied, String> {
+    /// Runs `change` on a copy, and keeps the copy unless `change` panics.
+    fn try_change(
+        &mut self,
+        change: impl FnOnce(&mut State) -> Applied,
+    ) -> Result<Applied, String> {
         let mut next = self.clone();
         let changed = catch_unwind(AssertUnwindSafe(|| change(&mut next)));
-        let applied = changed.map_err(|panic| rule_of(&*panic))?;
+        let applied = changed.map_err(|panic| panic_message(&*panic))?;
         *self = next;
         Ok(applied)
     }
 
-    /// Puts off what is due, and passes over what is to be hashed next.
-    fn put_off(&mut self, now_ms: u64) {
+    /// Postpones the due timers, and skips the table that the digest would hash next.
+    fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
         let due: Vec<_> = std::iter::from_fn(|| self.timers.pop(now_ms)).collect();
         for timer in due {
-            self.timers.set(now_ms.saturating_add(PUT_OFF_MS), timer);
+            self.timers.set(now_ms.saturating_add(POSTPONE_MS), timer);
         }
         self.digest = self.digest.at_next_table();
     }
 
     fn refuse(&mut self, index: LogIndex, envelope: &Envelope, command: &Command) -> Applied {
-        let (reply, context) = (Err(Rejection::BreaksRule), Context::new(index, envelope));
+        let reply = Err(Rejection::BreaksRule);
+        let context = Context::new(index, envelope);
         self.applied = index;
         self.history_hash = hash_of(self.history_hash, index, &reply, &context);
         audited(context, envelope, command, reply)
     }
 }
 
-/// The rule, as a panic tells of it.
-fn rule_of(panic: &(dyn Any + Send)) -> String {
+/// The message of a panic, which names the broken invariant.
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref().copied()).unwrap_or("a panic without a message").into()
 }

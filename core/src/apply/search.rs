@@ -28,12 +28,12 @@ impl State {
         if let Some(id) = policy.extends {
             let earlier = self.jobs.get(id).filter(|job| job.workspace == workspace);
             let earlier = earlier.ok_or(Rejection::NotFound(Object::Job(id)))?;
-            let same = earlier.plan.search.as_ref().filter(|other| {
+            let compatible = earlier.plan.search.as_ref().filter(|other| {
                 earlier.state.is_terminal()
                     && (&other.names, &other.objective) == (&policy.names, &policy.objective)
             });
             let invalid = || Rejection::invalid("search.extends", detail::search_differs(id));
-            policy.bytes = policy.bytes.saturating_add(same.ok_or_else(invalid)?.bytes);
+            policy.bytes = policy.bytes.saturating_add(compatible.ok_or_else(invalid)?.bytes);
             array.tasks.first = earlier.tasks.range().end();
         }
         between("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
@@ -61,8 +61,11 @@ impl State {
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
         }
-        let (wanted, mut count) = (job.trials_to_draw(), 0);
-        for draw in draws.iter().filter(|it| wanted.contains(&it.task) || mutant!("drawn_twice")) {
+        let wanted = job.trials_to_draw();
+        let mut count = 0;
+        for draw in
+            draws.iter().filter(|draw| wanted.contains(&draw.task) || mutant!("drawn_twice"))
+        {
             if let Some(search) = &mut self.jobs[id].search {
                 search.trials.insert(draw.task, Trial::new(id, draw.values.clone()));
             }
@@ -103,14 +106,17 @@ impl State {
     /// Pauses, stops or continues the tasks of trials, as their status says.
     fn apply_decisions(&mut self, context: &mut Context, id: JobId, trials: Vec<TaskIndex>) {
         for task in trials {
-            let (job, range) = (&self.jobs[id], TaskRange::one(task));
+            let job = &self.jobs[id];
+            let range = TaskRange::one(task);
             let status = job.trial(task).map(|trial| trial.status);
             if status == Some(TrialStatus::Paused) {
                 self.stop_tasks(context, id, range, ExitCause::Suspended);
             } else if status == Some(TrialStatus::Stopped) {
                 self.stop_tasks(context, id, range, ExitCause::Cancelled);
-            } else if let Some(held) = job.tasks.get(task).and_then(|it| it.phase.allocation()) {
-                self.push_desired(context, held);
+            } else if let Some(allocation) =
+                job.tasks.get(task).and_then(|task_status| task_status.phase.allocation())
+            {
+                self.push_desired(context, allocation);
             } else {
                 self.queue_trials(context, id, range);
             }
@@ -125,13 +131,18 @@ impl State {
         self.apply_decisions(context, id, promoted);
         let job = &self.jobs[id];
         let Some(search) = &job.search else { return };
-        let (abort, range) = (self.abort_due(job, context.now_ms), job.tasks.range());
+        let abort = self.abort_due(job, context.now_ms);
+        let range = job.tasks.range();
         // Only the report of another trial could promote a paused one.
-        let (paused, counts) = (search.count(TrialStatus::Paused), job.tasks.counts());
+        let paused = search.count(TrialStatus::Paused);
+        let counts = job.tasks.counts();
         let is_exhausted =
             paused > 0 && counts.active() == 0 && paused + counts.ended() == range.len;
         if abort.is_some() || is_exhausted {
-            self.jobs[id].search.iter_mut().for_each(|it| it.abort = it.abort.or(abort));
+            self.jobs[id]
+                .search
+                .iter_mut()
+                .for_each(|search| search.abort = search.abort.or(abort));
             self.stop_tasks(context, id, range, ExitCause::Cancelled);
         }
     }
@@ -141,7 +152,8 @@ impl Job {
     /// Updates the trial of a task that holds no resources.
     pub(super) fn update_trial(&mut self, task: TaskIndex, state: TaskState) {
         let has_checkpoint = self.checkpoint_of(task).is_some();
-        let Some(trial) = self.search.as_mut().and_then(|it| it.trials.get_mut(&task)) else {
+        let Some(trial) = self.search.as_mut().and_then(|search| search.trials.get_mut(&task))
+        else {
             return;
         };
         match state {

@@ -1,6 +1,6 @@
-//! Spare nodes: taken with a gang or later, paid for while they are held, and given up when they
-//! are of no use any more. An elastic gang grows by way of them: more spares than it asks for end
-//! its attempt, and the repair makes them nodes of the next one (docs/adr/0048).
+//! Spare nodes: allocated with a gang or later, billed while they are held, and released when they
+//! become unusable. An elastic gang grows through spares: holding more than it requested ends its
+//! attempt, and the repair makes them nodes of the next attempt (docs/adr/0048).
 
 use super::Context;
 use crate::command::{MoreNodes, Object, Rejection};
@@ -15,8 +15,8 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
-/// Takes the spares out of the shares of a placement: the last ones of their group. A repair uses
-/// them up before its gang gets smaller.
+/// Splits the spares off a placement's shares: they are the last ones of their group. A repair uses
+/// up the spares before its gang shrinks.
 pub(super) fn split_spares(
     plan: &JobPlan,
     repair: Option<&Repair>,
@@ -29,30 +29,36 @@ pub(super) fn split_spares(
     let first = shares.partition_point(|share| share.group < sizing.group);
     let end = shares.partition_point(|share| share.group <= sizing.group);
     let size = (end - first).saturating_sub(sizing.spares as usize);
-    let least = *plan.running_nodes(sizing.group.into()).start();
-    let size = size.max(repair.map_or(least, |repair| repair.size) as usize);
+    let size_min = *plan.running_nodes(sizing.group.into()).start();
+    let size = size.max(repair.map_or(size_min, |repair| repair.size) as usize);
     shares.drain((first + size).min(end)..end).collect()
 }
 
 impl State {
-    /// A new allocation gets the spares that were placed with it.
-    pub(super) fn begin_spares(&mut self, context: &mut Context, id: AllocationId, all: &[Share]) {
+    /// Gives a new allocation the spares that were placed with it.
+    pub(super) fn begin_spares(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        spares: &[Share],
+    ) {
         let Some(sizing) = self.jobs[self.allocations[id].job].plan.sizing else { return };
         self.flexible.insert(id, ());
-        if !all.is_empty() {
-            self.take_spares(context, id, all);
-            let nodes = all.iter().map(|share| share.node).collect();
+        if !spares.is_empty() {
+            self.take_spares(context, id, spares);
+            let nodes = spares.iter().map(|share| share.node).collect();
             context.events.push(Event::Spares { allocation: id, group: sizing.group, nodes });
         }
     }
 
-    /// An attempt gets more nodes, if it still wants them and they are still free.
+    /// Adds nodes to an attempt, if it still wants them and they are still free.
     pub(super) fn add_nodes(
         &mut self,
         context: &mut Context,
-        more: &MoreNodes,
+        addition: &MoreNodes,
     ) -> Result<(), Rejection> {
-        let (id, choices) = (more.allocation, &more.shares);
+        let id = addition.allocation;
+        let choices = &addition.shares;
         let allocation = self.allocations.get(id).filter(|_| self.flexible.contains(&id));
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
@@ -71,29 +77,30 @@ impl State {
         self.take_spares(context, id, &shares);
         if self.allocations[id].spares().len() > sizing.spares as usize {
             self.begin_stop(context, id, ExitCause::Resized);
-            // It has one that is seconds old.
+            // Growth follows a checkpoint, so the attempt has one that is only seconds old.
             self.end_checkpoint_wait(context, id);
         }
         Ok(())
     }
 
-    /// An attempt has saved its work: if it is to grow, now is the time. One that has just begun is
-    /// not, or nodes that come free one by one would start it anew at every checkpoint.
+    /// Opens a window in which an attempt that has just saved a checkpoint may grow. An attempt
+    /// that started recently is excluded, or nodes that become free one by one would restart it at
+    /// every checkpoint.
     pub(super) fn offer_growth(&mut self, now_ms: u64, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let plan = &self.jobs[allocation.job].plan;
         let Some(sizing) = plan.sizing else { return };
-        let most = *plan.running_nodes(sizing.group.into()).end();
+        let size_max = *plan.running_nodes(sizing.group.into()).end();
         let is_settled = allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
-        // A node that takes nothing new would be missing from the next attempt.
-        let stays = |share: &Share| {
+        // A node that accepts no new work would be missing from the next attempt.
+        let stays_available = |share: &Share| {
             let open = fit::open(&self.nodes[share.node], now_ms, plan.time_limit_ms);
             matches!(open, Ok(()) | Err(Unfit::Full))
         };
-        let may_grow = allocation.size_of(sizing.group) < most && allocation.cause.is_none();
+        let may_grow = allocation.size_of(sizing.group) < size_max && allocation.cause.is_none();
         if may_grow
             && (is_settled || mutant!("grows_at_once"))
-            && allocation.shares.iter().all(stays)
+            && allocation.shares.iter().all(stays_available)
         {
             self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
         }
@@ -113,7 +120,7 @@ impl State {
         context.changed(Object::Job(job));
     }
 
-    /// An allocation is about to end: its spares are free.
+    /// Releases the spares of an allocation that is about to end.
     pub(super) fn end_spares(&mut self, context: &mut Context, id: AllocationId) {
         if self.flexible.remove(&id).is_some() {
             for spare in self.allocations[id].spares().to_vec() {
@@ -122,7 +129,7 @@ impl State {
         }
     }
 
-    /// A node is a spare of nobody any more.
+    /// Releases all spares on a node.
     pub(super) fn drop_spares_on(&mut self, context: &mut Context, node: NodeId) {
         let spares: Vec<_> = self.spares_on(node).map(|(id, spare)| (id, *spare)).collect();
         for (id, spare) in spares {
@@ -130,8 +137,8 @@ impl State {
         }
     }
 
-    /// Gives up spares on nodes that changed so that no attempt could start there. The scheduler
-    /// looks for others.
+    /// Releases the spares on changed nodes where no attempt could start now. The scheduler finds
+    /// replacements.
     pub(super) fn review_spares(&mut self, context: &mut Context) {
         if self.flexible.is_empty() {
             return;
@@ -142,34 +149,39 @@ impl State {
         });
         for node in changed.collect::<Vec<NodeId>>() {
             let spares = self.spares_on(node).map(|(id, spare)| (id, *spare));
-            let useless = spares.filter(|(id, spare)| !self.is_of_use(context.now_ms, *id, spare));
+            let useless =
+                spares.filter(|(id, spare)| !self.is_spare_usable(context.now_ms, *id, spare));
             for (id, spare) in useless.collect::<Vec<_>>() {
                 self.drop_spare(context, id, spare);
             }
         }
     }
 
-    fn is_of_use(&self, now_ms: u64, id: AllocationId, spare: &Spare) -> bool {
-        let (node, plan) = (&self.nodes[spare.node], &self.jobs[self.allocations[id].job].plan);
+    fn is_spare_usable(&self, now_ms: u64, id: AllocationId, spare: &Spare) -> bool {
+        let node = &self.nodes[spare.node];
+        let plan = &self.jobs[self.allocations[id].job].plan;
         let is_open = match fit::open(node, now_ms, plan.time_limit_ms) {
-            // What passes by itself.
+            // These conditions are temporary.
             Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
             Err(why) => why == Unfit::NotUp && node.state == NodeState::Suspect,
         };
-        let is_well = |at| node.facts.devices.get(at).is_some_and(|device| node.may_grant(device));
-        is_open && spare.gpus.devices.positions().all(is_well)
+        let is_healthy = |position| {
+            node.facts.devices.get(position).is_some_and(|device| node.may_grant(device))
+        };
+        is_open && spare.gpus.devices.positions().all(is_healthy)
     }
 
     fn drop_spare(&mut self, context: &mut Context, id: AllocationId, spare: Spare) {
         let allocation = &mut self.allocations[id];
         remove(&mut allocation.spares, |other| other.node == spare.node);
-        let (job_id, job) = (allocation.job, &self.jobs[allocation.job]);
+        let job_id = allocation.job;
+        let job = &self.jobs[allocation.job];
         let node = &mut self.nodes[spare.node];
-        remove(&mut node.spare_of, |of| *of == id);
+        remove(&mut node.spare_of, |holder| *holder == id);
         node.give_back(&spare.amounts, &spare.gpus);
         let holding = holding_of(&spare);
         let payers = State::payers(job);
-        // Nobody else could use it.
+        // Bill the spare: no other job could use it.
         let model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
         let key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model };
         let held = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
@@ -184,9 +196,9 @@ fn holding_of(spare: &Spare) -> Holding {
     Holding { amounts: spare.amounts, gpu_parts: spare.gpus.total_parts(), ..Holding::default() }
 }
 
-/// Takes entries out of a list that is not stored while it is empty.
-fn remove<T>(list: &mut Option<Vec<T>>, goes: impl Fn(&T) -> bool) {
-    let mut left = list.take().unwrap_or_default();
-    left.retain(|one| !goes(one));
-    *list = Some(left).filter(|left| !left.is_empty());
+/// Removes the matching entries from a list that is `None` while it is empty.
+fn remove<T>(list: &mut Option<Vec<T>>, should_remove: impl Fn(&T) -> bool) {
+    let mut remaining = list.take().unwrap_or_default();
+    remaining.retain(|entry| !should_remove(entry));
+    *list = Some(remaining).filter(|remaining| !remaining.is_empty());
 }

@@ -24,8 +24,8 @@ impl State {
     /// Whether a user is linked to an account of another issuer than the connected portal's.
     #[must_use]
     pub fn has_other_issuer(&self, user: &Principal) -> bool {
-        let both = user.sso_subject().zip(self.sso_issuer());
-        both.is_some_and(|(subject, issuer)| split_subject(subject).0 != issuer)
+        let subject_and_issuer = user.sso_subject().zip(self.sso_issuer());
+        subject_and_issuer.is_some_and(|(subject, issuer)| split_subject(subject).0 != issuer)
     }
 
     /// The user who is linked to an issuer and subject.
@@ -152,7 +152,7 @@ impl State {
         Err(Rejection::WrongState(Object::User(other), state))
     }
 
-    /// Withdraws a user's unused link: only an admin's latest decision counts.
+    /// Revokes a user's unused link tokens: only an admin's latest decision counts.
     pub(super) fn drop_sso_tokens(&mut self, context: &mut Context, user: PrincipalId) {
         self.drop_tokens(context, |token| token.scope.is_sso_link_of(user));
     }
@@ -165,7 +165,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let user = self.user(id)?;
         let is_mapped = user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
-        if is_mapped && self.legal_grants(grants)? != user.grants {
+        if is_mapped && self.validated_grants(grants)? != user.grants {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name)));
         }
         Ok(())

@@ -1,7 +1,8 @@
-//! Stalled attempts: which shares are silent, when a whole attempt is, and its end for it.
+//! Detects stalled attempts, and stops those that stall for too long.
 //!
-//! An attempt is silent when all of its shares that run are, since the last of them fell silent. A
-//! node tells of its own share only; what it did not tell is not silent.
+//! A share is **silent** while its node reports it as inactive. An attempt is stalled while all of
+//! its running shares are silent, counted from when the last of them became so. A node reports only
+//! on its own share, and a share without such a report is not silent.
 
 use super::Context;
 use crate::event::Event;
@@ -12,7 +13,7 @@ use yard_common::id::AllocationId;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
 impl State {
-    /// A share has been silent for so long, or is no longer.
+    /// Records that a share has been silent for `for_ms`, or is active again if that is `None`.
     pub(super) fn share_silent(
         &mut self,
         context: &mut Context,
@@ -27,14 +28,15 @@ impl State {
         }
         let before_ms = allocation.silent_since_ms();
         let since_ms = for_ms.map(|for_ms| context.now_ms.saturating_sub(for_ms));
-        // Nothing of it was there before it was granted.
+        // A share cannot have been silent before its allocation was granted.
         let since_ms = since_ms.map(|since_ms| since_ms.max(allocation.granted_ms));
         allocation.shares[share].silent_ms = since_ms;
         self.settle_silence(context, id, before_ms);
     }
 
-    /// Draws the consequences, after shares of an attempt changed that was silent since
-    /// `before_ms`.
+    /// Updates an attempt's stall timer after its shares have changed, and emits an event if it
+    /// became stalled or active. `before_ms` is the time since which it was stalled before the
+    /// change.
     pub(super) fn settle_silence(
         &mut self,
         context: &mut Context,
@@ -42,24 +44,25 @@ impl State {
         before_ms: Option<u64>,
     ) {
         let allocation = &self.allocations[id];
-        let now_ms = allocation.silent_since_ms();
-        if now_ms == before_ms {
+        let since_ms = allocation.silent_since_ms();
+        if since_ms == before_ms {
             return;
         }
         let kill_ms = self.jobs[allocation.job].plan.stall_kill_ms;
-        let at_ms = now_ms.zip(kill_ms).map(|(since_ms, kill_ms)| since_ms.saturating_add(kill_ms));
+        let at_ms =
+            since_ms.zip(kill_ms).map(|(start_ms, kill_ms)| start_ms.saturating_add(kill_ms));
         self.set_stall_timer(id, at_ms);
-        if now_ms.is_some() == before_ms.is_some() {
+        if since_ms.is_some() == before_ms.is_some() {
             return;
         }
         let allocation = &self.allocations[id];
         if let Some((task, attempt)) = allocation.left().tasks().next() {
-            let (job, since_ms) = (allocation.job, now_ms);
+            let job = allocation.job;
             context.events.push(Event::Silence { job, task, attempt, since_ms });
         }
     }
 
-    /// Nothing of an attempt is silent any more: it stops, or the next task of its chain begins.
+    /// Clears an attempt's stall state, when it stops or the next task of its chain begins.
     pub(super) fn forget_silence(&mut self, id: AllocationId) {
         for share in &mut self.allocations[id].shares {
             share.silent_ms = None;
@@ -77,19 +80,20 @@ impl State {
         }
     }
 
-    /// An attempt has been silent for longer than its job allows, as far as its nodes told.
-    pub(super) fn pass_stall(&mut self, context: &mut Context, id: AllocationId) {
+    /// Stops an attempt that, according to its nodes' reports, has stalled for longer than its job
+    /// allows.
+    pub(super) fn on_stall_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         if allocation.stall_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
         }
-        // A node that is out of touch, or whose agent is away, could not tell that it is over.
-        let may_tell = |share: &Share| {
+        // A node that is unreachable or in maintenance could not report that the stall is over.
+        let can_report = |share: &Share| {
             let node = self.nodes.get(share.node);
             node.is_some_and(|node| node.state == NodeState::Up && !node.is_away(context.now_ms))
         };
         let mut running = allocation.shares.iter().filter(|share| !share.is_over());
-        if !running.all(may_tell) {
+        if !running.all(can_report) {
             self.set_stall_timer(id, Some(context.now_ms.saturating_add(STALL_DEFER_MS)));
             return;
         }

@@ -1,7 +1,7 @@
-//! New jobs, and new versions of jobs of which nothing has started.
+//! Submission of jobs, and replacement of jobs that have not started.
 
 use super::Context;
-use super::validation::{between, legal_name, reached};
+use super::validation::{between, check_name, limit_reached};
 use crate::batch::WorkQueue;
 use crate::command::{Actor, Object, Rejection, Reply, Submit};
 use crate::detail;
@@ -19,7 +19,7 @@ use yard_common::id::{
 use yard_common::state::{JobState, TaskState};
 
 impl State {
-    /// Takes a new job in.
+    /// Validates and adds a new job.
     pub(super) fn submit(
         &mut self,
         context: &mut Context,
@@ -29,15 +29,15 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let id = self.jobs.next_id();
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
-            return Err(reached(detail::too_many_jobs(), limits::JOBS_MAX));
+            return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
         let plan = self.check_submit(id, submit)?;
         let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
         let bytes = self.bytes_of(submit);
-        let one = Holding { jobs: 1, job_bytes: bytes.unwrap_or(0), ..Holding::default() };
-        self.check_quota(None, &payers, &one)?;
+        let holding = Holding { jobs: 1, job_bytes: bytes.unwrap_or(0), ..Holding::default() };
+        self.check_quota(None, &payers, &holding)?;
         let experiment = self.join_experiment(context, submit)?;
-        self.holdings.add(&payers, &one);
+        self.holdings.add(&payers, &holding);
         self.workspaces[submit.workspace].jobs += 1;
         self.queues[submit.queue].jobs += 1;
         let shape = self.shapes.acquire(&plan.shape);
@@ -78,7 +78,8 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// Arrays that wait for this one index by index were checked against its indices.
+    /// Refuses to change the indices of a job on which other arrays depend per index: they were
+    /// validated against the current indices.
     fn check_indices_kept(&self, id: JobId, tasks: TaskRange) -> Result<(), Rejection> {
         if tasks == self.jobs[id].tasks.range() {
             return Ok(());
@@ -93,7 +94,7 @@ impl State {
         }
     }
 
-    /// Replaces a job of which nothing has started.
+    /// Replaces a job of which no task has started.
     pub(super) fn replace(
         &mut self,
         context: &mut Context,
@@ -117,15 +118,19 @@ impl State {
         }
         let plan = self.check_submit(id, new)?;
         self.check_indices_kept(id, plan.tasks())?;
-        let (job, bytes) = (&self.jobs[id], self.bytes_of(new));
-        let (old, before) = (State::payers(job), job.holding());
+        let job = &self.jobs[id];
+        let bytes = self.bytes_of(new);
+        let old = State::payers(job);
+        let before = job.holding();
         let payers = Payers { queue: new.queue, ..old };
         let after = Holding { job_bytes: bytes.unwrap_or(0), ..before };
         self.check_quota(Some(job), &payers, &after)?;
         let experiment = self.join_experiment(context, new)?;
         self.forget_waiting(id);
         let job = &self.jobs[id];
-        let (old_place, old_shape, old_experiment) = (job.place(id), job.shape, job.experiment);
+        let old_place = job.place(id);
+        let old_shape = job.shape;
+        let old_experiment = job.experiment;
         self.pending.remove(&old_place);
         self.holdings.take_off(&old, &before);
         self.holdings.add(&payers, &after);
@@ -141,9 +146,13 @@ impl State {
         let job = &mut self.jobs[id];
         job.batch = plan.batch_size.map(|size| Box::new(WorkQueue::new(size)));
         job.tasks = Tasks::new(plan.tasks(), phase);
-        (job.queue, job.experiment, job.shape, job.waits) = (new.queue, experiment, shape, waits);
-        (job.plan, job.spec) = (Shared::from(plan), Shared::from(new.spec.clone()));
-        // An attempt that was taken back before its start may have found one.
+        job.queue = new.queue;
+        job.experiment = experiment;
+        job.shape = shape;
+        job.waits = waits;
+        job.plan = Shared::from(plan);
+        job.spec = Shared::from(new.spec.clone());
+        // An attempt that was recalled before its start may have pinned a digest.
         job.image = None;
         job.bytes = bytes;
         job.revision += 1;
@@ -157,44 +166,48 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// What keeps a job with this plan from being started. Changes nothing.
+    /// The conditions that block a job with this plan from starting.
     fn waits_of(&self, context: &Context, id: JobId, plan: &JobPlan) -> Waits {
-        let open = plan.after.whole().filter(|(other, _)| *other != id && !self.has_ended(*other));
+        let unfinished =
+            plan.after.whole().filter(|(other, _)| *other != id && !self.has_ended(*other));
         let until_ms = context.date_ms(plan.not_before_wall_ms);
         Waits {
             held: plan.hold.then(|| detail::HELD_AT_SUBMIT.into()),
             suspended: None,
             until_ms: if until_ms > context.now_ms { until_ms } else { 0 },
-            jobs: u32::try_from(open.count()).unwrap_or(u32::MAX),
+            jobs: u32::try_from(unfinished.count()).unwrap_or(u32::MAX),
         }
     }
 
-    /// Enters what a job waits for into the books, and looks at what has ended already.
+    /// Registers a job's start time and dependencies, and resolves the dependencies that have
+    /// already finished.
     fn begin_waiting(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
-        let (until_ms, range) = (job.waits.until_ms, job.tasks.range());
-        let others: Vec<_> = job.plan.after.all().collect();
+        let until_ms = job.waits.until_ms;
+        let range = job.tasks.range();
+        let dependencies: Vec<_> = job.plan.after.all().collect();
         if until_ms > 0 {
             self.timers.set(until_ms, Timer::NotBefore(id));
         }
-        for other in &others {
-            self.dependents.insert((*other, id), ());
-            self.list_past(*other);
+        for dependency in &dependencies {
+            self.dependents.insert((*dependency, id), ());
+            self.update_evictable(*dependency);
         }
-        if !others.is_empty() {
+        if !dependencies.is_empty() {
             self.resolve_dependencies(context, id);
             self.unblock_tasks(context, id, range);
         }
     }
 
-    /// Takes what a job waits for out of the books.
+    /// Unregisters a job's start time and dependencies.
     fn forget_waiting(&mut self, id: JobId) {
         let job = &self.jobs[id];
-        let (until_ms, others) = (job.waits.until_ms, job.plan.after.clone());
+        let until_ms = job.waits.until_ms;
+        let dependencies = job.plan.after.clone();
         self.timers.unset(until_ms, Timer::NotBefore(id));
-        for other in others.all() {
-            self.dependents.remove(&(other, id));
-            self.list_past(other);
+        for dependency in dependencies.all() {
+            self.dependents.remove(&(dependency, id));
+            self.update_evictable(dependency);
         }
     }
 
@@ -203,7 +216,7 @@ impl State {
         self.jobs.get(id).is_none_or(|job| job.state.is_terminal())
     }
 
-    /// Whether the end of a job is the one that was asked for; none while it has not ended.
+    /// Whether a job finished with the required outcome. `None` if it is unfinished or unknown.
     pub(super) fn satisfies(&self, id: JobId, wanted: RequiredOutcome) -> Option<bool> {
         let state = self.jobs.get(id)?.state;
         state.is_terminal().then(|| match wanted {
@@ -214,7 +227,7 @@ impl State {
         })
     }
 
-    /// The experiment of a new job, made on first use.
+    /// Adds a job to its experiment, which is created on first use.
     fn join_experiment(
         &mut self,
         context: &mut Context,
@@ -227,7 +240,10 @@ impl State {
             return Ok(Some(id));
         }
         if self.experiments.len() >= limits::EXPERIMENTS_MAX {
-            return Err(reached(detail::too_many_experiments(), limits::EXPERIMENTS_MAX as u64));
+            return Err(limit_reached(
+                detail::too_many_experiments(),
+                limits::EXPERIMENTS_MAX as u64,
+            ));
         }
         let (workspace, name) = key.clone();
         let id = self.experiments.push(Experiment { workspace, name, jobs: 1 });
@@ -237,13 +253,14 @@ impl State {
         Ok(Some(id))
     }
 
-    /// A job leaves its experiment; the last one takes it along.
+    /// Removes a job from its experiment, and removes the experiment with its last job.
     pub(super) fn leave_experiment(&mut self, context: &mut Context, id: Option<ExperimentId>) {
         let Some(id) = id else { return };
         let experiment = &mut self.experiments[id];
         experiment.jobs -= 1;
         if experiment.jobs == 0 {
-            let (workspace, name) = (experiment.workspace, experiment.name.clone());
+            let workspace = experiment.workspace;
+            let name = experiment.name.clone();
             self.experiments.remove(id);
             self.experiment_names.remove(&(workspace, name));
             self.workspaces[workspace].holds -= 1;
@@ -251,7 +268,7 @@ impl State {
         }
     }
 
-    /// Checks a job whole, and fills in what its queue decides.
+    /// Validates a submission, and returns its plan with the queue's defaults filled in.
     fn check_submit(&self, id: JobId, submit: &Submit) -> Result<JobPlan, Rejection> {
         let object = Object::Workspace(submit.workspace);
         self.workspaces.get(submit.workspace).ok_or(Rejection::NotFound(object))?;
@@ -264,7 +281,7 @@ impl State {
         plan.time_limit_ms = plan.time_limit_ms.or(queue.set.time_limit_default_ms);
         self.check_priority(submit.queue, plan.priority)?;
         self.check_time_limit(submit.queue, plan.time_limit_ms)?;
-        check_texts(self.feature_level, submit)?;
+        check_field_limits(self.feature_level, submit)?;
         check_durations(&plan)?;
         self.check_search(submit.workspace, &mut plan)?;
         for shape in std::iter::once(&plan.shape).chain(&plan.any_of) {
@@ -274,7 +291,7 @@ impl State {
         Ok(plan)
     }
 
-    /// Whether a queue allows a priority.
+    /// Checks that a queue allows a priority.
     pub(super) fn check_priority(
         &self,
         queue: yard_common::id::QueueId,
@@ -288,7 +305,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether a queue allows a time limit.
+    /// Checks that a queue allows a time limit.
     pub(super) fn check_time_limit(
         &self,
         queue: yard_common::id::QueueId,
@@ -332,35 +349,38 @@ impl State {
         shape.groups.iter().try_for_each(|group| check_group(level, group))
     }
 
-    /// Checks what a job waits for. All of it is older, so no circle can arise.
+    /// Validates a job's dependencies. All of them must be older jobs, so no cycle can form.
     fn check_after(
         &self,
         id: JobId,
         workspace: WorkspaceId,
         plan: &JobPlan,
     ) -> Result<(), Rejection> {
-        let mut all: Vec<_> = plan.after.all().collect();
-        between("after", all.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
-        all.sort_unstable();
-        if all.windows(2).any(|pair| pair[0] == pair[1]) {
+        let mut dependencies: Vec<_> = plan.after.all().collect();
+        between("after", dependencies.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
+        dependencies.sort_unstable();
+        if dependencies.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(Rejection::invalid("after", detail::duplicate_dependency()));
         }
-        for other in all {
-            let found = self.jobs.get(other).filter(|job| job.workspace == workspace);
-            let found =
-                found.filter(|_| other < id).ok_or(Rejection::NotFound(Object::Job(other)))?;
-            let waiting = self.waiters_of(other).len() as u64;
-            if waiting >= limits::DEPENDENTS_MAX as u64 {
-                return Err(reached(detail::too_many_dependents(), limits::DEPENDENTS_MAX as u64));
+        for other in dependencies {
+            let dependency = self.jobs.get(other).filter(|job| job.workspace == workspace);
+            let dependency =
+                dependency.filter(|_| other < id).ok_or(Rejection::NotFound(Object::Job(other)))?;
+            let dependent_count = self.waiters_of(other).len() as u64;
+            if dependent_count >= limits::DEPENDENTS_MAX as u64 {
+                return Err(limit_reached(
+                    detail::too_many_dependents(),
+                    limits::DEPENDENTS_MAX as u64,
+                ));
             }
             if plan.after.each.contains(&other) {
-                if found.tasks.range() != plan.tasks() {
+                if dependency.tasks.range() != plan.tasks() {
                     let problem = detail::indices_differ(other);
                     return Err(Rejection::invalid("after.each", problem));
                 }
-                if waiting >= limits::EACH_DEPENDENTS_MAX as u64 {
+                if dependent_count >= limits::EACH_DEPENDENTS_MAX as u64 {
                     let limit = limits::EACH_DEPENDENTS_MAX as u64;
-                    return Err(reached(detail::too_many_index_dependents(), limit));
+                    return Err(limit_reached(detail::too_many_index_dependents(), limit));
                 }
             }
         }
@@ -369,7 +389,7 @@ impl State {
 }
 
 impl Context {
-    /// The user who asks.
+    /// The user who issued the command. Fails for any other actor.
     pub(super) fn user(&self) -> Result<PrincipalId, Rejection> {
         match self.actor {
             Actor::User(user) => Ok(user),
@@ -380,9 +400,9 @@ impl Context {
     }
 }
 
-fn check_texts(level: FeatureLevel, submit: &Submit) -> Result<(), Rejection> {
-    legal_name(level, "name", &submit.plan.name)?;
-    submit.experiment.as_deref().map_or(Ok(()), |name| legal_name(level, "experiment", name))?;
+fn check_field_limits(level: FeatureLevel, submit: &Submit) -> Result<(), Rejection> {
+    check_name(level, "name", &submit.plan.name)?;
+    submit.experiment.as_deref().map_or(Ok(()), |name| check_name(level, "experiment", name))?;
     between("spec", submit.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
     let plan = &submit.plan;
     between("any_of", plan.any_of.len() as u64, 0, limits::GROUPS_MAX as u64)?;
@@ -416,10 +436,10 @@ fn check_durations(plan: &JobPlan) -> Result<(), Rejection> {
 }
 
 fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
-    legal_name(level, "roles.name", &group.name)?;
+    check_name(level, "roles.name", &group.name)?;
     between("nodes", group.nodes_min, 1, limits::GANG_NODES_MAX)?;
-    let most = limits::GANG_NODES_MAX;
-    between("nodes", group.nodes_max, group.nodes_min, most)?;
+    let nodes_max = limits::GANG_NODES_MAX;
+    between("nodes", group.nodes_max, group.nodes_min, nodes_max)?;
     let ranks_max = limits::RANKS_PER_NODE_MAX;
     between("ranks_per_node", group.ranks_per_node, 1, ranks_max)?;
     let models = group.gpus.models.len() as u64;

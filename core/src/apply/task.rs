@@ -1,5 +1,5 @@
-//! Tasks that move, and what follows for their jobs: place in the queue, state, end, and the
-//! arrays that wait for them index by index.
+//! Task transitions, and their effects on a job's queue position, state and completion, and on
+//! arrays that depend on it per index.
 
 use super::Context;
 use crate::event::Event;
@@ -8,19 +8,19 @@ use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
 
-/// What the tasks of other arrays say about a run of tasks that wait for them index by index.
+/// The status of the per-index dependencies (`after.each`) of a range of tasks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Each {
-    /// All of them succeeded.
+enum IndexDependencies {
+    /// All dependencies succeeded.
     Satisfied,
-    /// Some have not ended.
+    /// Some dependencies have not finished.
     Open,
-    /// One of them ended without success.
+    /// A dependency failed or was cancelled.
     Impossible,
 }
 
 impl State {
-    /// Gives a run of tasks, which are alike now, a new status, and tells watchers.
+    /// Sets the status of a range of tasks that currently share one, and notifies watchers.
     pub(super) fn set_tasks(
         &mut self,
         context: &mut Context,
@@ -47,20 +47,22 @@ impl State {
         context.touch(id);
     }
 
-    /// Gives every run within a range that has one of the wanted phases a new phase.
+    /// Moves the tasks in `range` whose phase satisfies `should_move` to `phase`. Returns their
+    /// number.
     pub(super) fn move_tasks(
         &mut self,
         context: &mut Context,
         id: JobId,
         range: TaskRange,
-        wanted: impl Fn(Phase) -> bool,
+        should_move: impl Fn(Phase) -> bool,
         phase: Phase,
         cause: Option<ExitCause>,
     ) -> u32 {
-        let (mut from, mut moved) = (range.first, 0);
+        let mut from = range.first;
+        let mut moved = 0;
         while let Some((run, status)) = self.jobs[id].tasks.next_run(from, range.end()) {
             from = run.end();
-            if wanted(status.phase) {
+            if should_move(status.phase) {
                 let cause = cause.or(status.cause);
                 self.set_tasks(context, id, run, TaskStatus { phase, cause, ..status });
                 moved += run.len;
@@ -69,14 +71,15 @@ impl State {
         moved
     }
 
-    /// Keeps the tasks that wait from being started.
+    /// Blocks a job's tasks that are queued or in back-off. Returns their number.
     pub(super) fn block_tasks(&mut self, context: &mut Context, id: JobId) -> u32 {
         let range = self.jobs[id].tasks.range();
         let waiting = |phase| matches!(phase, Phase::Queued | Phase::Backoff(_));
         self.move_tasks(context, id, range, waiting, Phase::Blocked, None)
     }
 
-    /// Queues the blocked tasks of a range, unless something still keeps them back.
+    /// Queues the blocked tasks of a range, unless they still have a reason to wait. Fails those
+    /// whose per-index dependency has failed. Returns the number of tasks moved.
     pub(super) fn unblock_tasks(
         &mut self,
         context: &mut Context,
@@ -87,54 +90,60 @@ impl State {
         if job.search.is_some() {
             return self.queue_trials(context, id, range);
         }
-        let free = !job.waits.any();
+        let may_start = !job.waits.any();
         if job.plan.after.each.is_empty() {
             let blocked = |phase| phase == Phase::Blocked;
-            return if free {
+            return if may_start {
                 self.move_tasks(context, id, range, blocked, Phase::Queued, None)
             } else {
                 0
             };
         }
         let mut moved = 0;
-        for (part, each) in self.each_of(job, range) {
+        for (part, status) in self.split_by_dependencies(job, range) {
             let blocked = |phase| phase == Phase::Blocked;
-            moved += match each {
-                Each::Satisfied if free => {
+            moved += match status {
+                IndexDependencies::Satisfied if may_start => {
                     self.move_tasks(context, id, part, blocked, Phase::Queued, None)
                 }
-                Each::Impossible => {
+                IndexDependencies::Impossible => {
                     let cause = Some(ExitCause::DependencyFailed);
                     self.move_tasks(context, id, part, blocked, Phase::Failed, cause)
                 }
-                Each::Satisfied | Each::Open => 0,
+                IndexDependencies::Satisfied | IndexDependencies::Open => 0,
             };
         }
         moved
     }
 
-    /// Splits a range by what the arrays say that are waited for index by index.
-    fn each_of(&self, job: &Job, range: TaskRange) -> Vec<(TaskRange, Each)> {
-        let mut parts = vec![(range, Each::Satisfied)];
+    /// Splits a range by the status of its per-index dependencies.
+    fn split_by_dependencies(
+        &self,
+        job: &Job,
+        range: TaskRange,
+    ) -> Vec<(TaskRange, IndexDependencies)> {
+        let mut parts = vec![(range, IndexDependencies::Satisfied)];
         for other in &job.plan.after.each {
             let Some(other) = self.jobs.get(*other) else { continue };
             let mut next = Vec::with_capacity(parts.len());
             for (part, so_far) in parts {
                 for (run, status) in other.tasks.within(part) {
-                    let says = match status.phase.state() {
+                    let combined = match status.phase.state() {
                         TaskState::Succeeded => so_far,
-                        TaskState::Failed | TaskState::Cancelled => Each::Impossible,
+                        TaskState::Failed | TaskState::Cancelled => IndexDependencies::Impossible,
                         TaskState::Blocked
                         | TaskState::Queued
                         | TaskState::Backoff
                         | TaskState::Preparing
                         | TaskState::Running
                         | TaskState::Stopping => match so_far {
-                            Each::Impossible => Each::Impossible,
-                            Each::Satisfied | Each::Open => Each::Open,
+                            IndexDependencies::Impossible => IndexDependencies::Impossible,
+                            IndexDependencies::Satisfied | IndexDependencies::Open => {
+                                IndexDependencies::Open
+                            }
                         },
                     };
-                    next.push((run, says));
+                    next.push((run, combined));
                 }
             }
             parts = next;
@@ -142,14 +151,14 @@ impl State {
         parts
     }
 
-    /// Draws the consequences of all tasks that moved.
+    /// Propagates all task transitions of this command to their jobs and dependents.
     pub(super) fn settle_jobs(&mut self, context: &mut Context) {
         loop {
             if let Some((id, range)) = context.ended.pop() {
                 for waiter in self.waiters_of(id) {
-                    let each =
-                        self.jobs.get(waiter).is_some_and(|w| w.plan.after.each.contains(&id));
-                    if each {
+                    let depends_per_index =
+                        self.jobs.get(waiter).is_some_and(|job| job.plan.after.each.contains(&id));
+                    if depends_per_index {
                         self.unblock_tasks(context, waiter, range);
                     }
                 }
@@ -167,7 +176,7 @@ impl State {
         self.dependents.range(range).map(|((_, waiter), ())| *waiter).collect()
     }
 
-    /// Brings place in the queue and state of a job up to date with its tasks.
+    /// Updates a job's queue position and state from its tasks.
     fn settle_job(&mut self, context: &mut Context, id: JobId) {
         if self.jobs.get(id).is_some_and(|job| job.plan.reports_progress()) {
             self.settle_search(context, id);
@@ -181,7 +190,8 @@ impl State {
         } else if !self.pending.contains(&place) {
             self.pending.insert(place, ());
         }
-        let (old, new) = (job.state, job.derived_state());
+        let old = job.state;
+        let new = job.derived_state();
         if old != new {
             assert!(old.may_become(new), "job {id}: {old} may not become {new}");
             self.jobs[id].state = new;
@@ -194,14 +204,14 @@ impl State {
         self.end_array_that_failed(context, id);
     }
 
-    /// Lets no more tasks of an array start of which too many failed. Those that run go on.
+    /// Cancels the unstarted tasks of an array with too many failures. Running tasks continue.
     fn end_array_that_failed(&mut self, context: &mut Context, id: JobId) {
         if self.jobs[id].has_failed_too_often() {
             self.cancel_waiting(context, id);
         }
     }
 
-    /// A job has ended: it counts no more, and others may wait for it no longer.
+    /// Releases a finished job's quota and dependencies, and wakes the jobs that wait for it.
     fn end_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
         let stamp = self.clock;
@@ -209,34 +219,35 @@ impl State {
         job.ended = Some(stamp);
         job.failures = None;
         let until_ms = std::mem::take(&mut job.waits).until_ms;
-        let (payers, held) = (State::payers(job), job.holding());
+        let payers = State::payers(job);
+        let held = job.holding();
         let waited_for = job.plan.after.clone();
         if until_ms > 0 {
             self.timers.unset(until_ms, Timer::NotBefore(id));
         }
         self.holdings.take_off(&payers, &held);
         self.ended.insert((now_ms, id), ());
-        self.list_past(id);
+        self.update_evictable(id);
         for other in waited_for.all() {
             self.dependents.remove(&(other, id));
-            self.list_past(other);
+            self.update_evictable(other);
         }
         for waiter in self.waiters_of(id) {
             self.timers.set(now_ms, Timer::Dependency(waiter));
         }
     }
 
-    /// Forgets promises that name a node that goes.
+    /// Drops the promises that include a node which is being removed.
     pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
         let promises = self.reservations.iter();
-        let names_it = promises.filter(|(_, promise)| promise.nodes.contains(&node));
-        let keys: Vec<_> = names_it.map(|(key, _)| *key).collect();
+        let on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
+        let keys: Vec<_> = on_node.map(|(key, _)| *key).collect();
         for key in keys {
             self.reservations.remove(&key);
         }
     }
 
-    /// Forgets what was promised to tasks that no longer wait.
+    /// Drops the promises to tasks that no longer wait.
     pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
         if self.reservations.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Timers that are due.
+//! Fires due timers, and keeps wall-clock dates aligned with the cluster's time.
 
 use super::Context;
 use crate::command::Stamp;
@@ -11,48 +11,49 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
 
-/// How far the calendar may move against the cluster's time until dates are looked at anew, in
-/// milliseconds: a leader's clocks are read one after the other.
-const CALENDAR_STEP_MS: u64 = 500;
+/// The shift of the wall clock against the cluster's time at which dates are recomputed. Smaller
+/// shifts are noise, since a leader reads its two clocks one after the other.
+const CLOCK_SHIFT_MIN_MS: u64 = 500;
 
 impl State {
-    /// Lets due timers fire, up to a bound; the next command goes on.
+    /// Fires up to `TIMERS_PER_APPLY_MAX` due timers. The next command fires the rest.
     pub(super) fn fire_timers(&mut self, context: &mut Context) {
         for _ in 0..TIMERS_PER_APPLY_MAX {
             let Some(timer) = self.timers.pop(context.now_ms) else { return };
             match timer {
-                Timer::NotBefore(job) => self.begin_job(context, job),
+                Timer::NotBefore(job) => self.on_not_before_timer(context, job),
                 Timer::Backoff(job, first) => self.end_backoff(context, job, first),
-                Timer::Deadline(allocation) => self.pass_deadline(context, allocation),
-                Timer::Drain(node) => self.pass_drain(context, node),
-                Timer::Notice(node) => self.pass_notice(context, node),
+                Timer::Deadline(allocation) => self.on_deadline_timer(context, allocation),
+                Timer::Drain(node) => self.on_drain_timer(context, node),
+                Timer::Notice(node) => self.on_notice_timer(context, node),
                 Timer::Maintenance(node) => self.end_maintenance(context, node),
                 Timer::Token(token) => self.expire_token(token),
                 Timer::Dependency(job) => self.resolve_dependencies(context, job),
                 Timer::Tolerance(node) => self.end_tolerance(context, node),
-                Timer::Check(node) => self.ask_check(context, node),
-                Timer::Stall(allocation) => self.pass_stall(context, allocation),
-                Timer::Turn(allocation) => self.pass_turn(context, allocation),
-                Timer::Repair(task) => self.pass_repair(context, task),
+                Timer::Check(node) => self.check_cordoned_node(context, node),
+                Timer::Stall(allocation) => self.on_stall_timer(context, allocation),
+                Timer::Turn(allocation) => self.on_turn_timer(context, allocation),
+                Timer::Repair(task) => self.on_repair_timer(context, task),
                 Timer::Machine(machine) => self.announce_draining(context, machine),
                 Timer::Shapes(pool) => self.forget_measurements(context, pool, false),
                 Timer::Sharing => self.review_reservations(context),
                 Timer::Spending => self.review_spending(context),
-                Timer::Missing => self.end_missing(context),
-                Timer::Checkpoint(allocation) => self.pass_checkpoint_wait(context, allocation),
+                Timer::Missing => self.expire_missing_paths(context),
+                Timer::Checkpoint(allocation) => self.on_checkpoint_timer(context, allocation),
             }
             self.settle_jobs(context);
         }
     }
 
-    /// The calendar and the cluster's time run apart when nobody led for a while, when another
-    /// leader has another clock, and when a clock is set. Whoever waits for a date gets it anew.
-    pub(super) fn follow_calendar(&mut self, context: &Context, before: Stamp) {
-        let passed = |now: u64, then: u64| i128::from(now) - i128::from(then);
-        let by_calendar = passed(self.clock.wall_ms, before.wall_ms);
-        let apart_ms = by_calendar - passed(self.clock.cluster_ms, before.cluster_ms);
+    /// Recomputes the timers of dates if the wall clock has shifted against the cluster's time.
+    /// That happens after a period without a leader, under a leader with a different clock, and
+    /// when a clock is set.
+    pub(super) fn follow_wall_clock(&mut self, context: &Context, before: Stamp) {
+        let elapsed = |now: u64, then: u64| i128::from(now) - i128::from(then);
+        let wall_elapsed_ms = elapsed(self.clock.wall_ms, before.wall_ms);
+        let shift_ms = wall_elapsed_ms - elapsed(self.clock.cluster_ms, before.cluster_ms);
         if self.feature_level < feature::NODE_FAULTS
-            || apart_ms.unsigned_abs() < u128::from(CALENDAR_STEP_MS)
+            || shift_ms.unsigned_abs() < u128::from(CLOCK_SHIFT_MIN_MS)
             || mutant!("calendar_ignored")
         {
             return;
@@ -82,7 +83,7 @@ impl State {
         for (at_ms, id) in waiting.collect::<Vec<_>>() {
             self.timers.unset(at_ms, Timer::NotBefore(id));
             if let Some(job) = self.jobs.get_mut(id).filter(|job| job.waits.until_ms > 0) {
-                // One that is due fires within this command.
+                // A timer that is already due fires within this command.
                 let until_ms = context.date_ms(job.plan.not_before_wall_ms).max(1);
                 job.waits.until_ms = until_ms;
                 self.timers.set(until_ms, Timer::NotBefore(id));
@@ -90,11 +91,11 @@ impl State {
         }
     }
 
-    /// A job's `not_before` has come.
-    fn begin_job(&mut self, context: &mut Context, id: JobId) {
+    /// Unblocks a job whose `not_before` time has come.
+    fn on_not_before_timer(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get_mut(id) else { return };
         if self.feature_level >= feature::NODE_FAULTS {
-            // The calendar may be slower than the cluster's time by less than what is followed.
+            // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`.
             let until_ms = context.date_ms(job.plan.not_before_wall_ms);
             if job.waits.until_ms > 0 && until_ms > context.now_ms {
                 job.waits.until_ms = until_ms;
@@ -106,8 +107,8 @@ impl State {
         self.unblock_tasks(context, id, range);
     }
 
-    /// An allocation has not become ready in time, or an attempt has run for as long as it may.
-    fn pass_deadline(&mut self, context: &mut Context, id: AllocationId) {
+    /// Stops an attempt that did not become ready in time, or has reached its time limit.
+    fn on_deadline_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get_mut(id) else { return };
         if allocation.deadline_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
@@ -115,13 +116,14 @@ impl State {
         allocation.deadline_ms = None;
         let allocation = &self.allocations[id];
         if allocation.shares.iter().all(Share::is_over) && self.saves(allocation) {
-            // Its ranks have ended in time, and what they left is being saved.
+            // The ranks exited in time, and their results are being saved.
             return;
         }
         let started = allocation.started > allocation.ended;
         // From this level on, a task's time limit does not apply to the next task of its chain.
         if !started && allocation.ended > 0 && self.feature_level >= feature::CAPABILITIES {
-            // The limit of the task before. The start of the next has not been heard of yet.
+            // This is the previous task's deadline. The next task's start has not been reported
+            // yet.
             return;
         }
         let barrier = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -129,7 +131,7 @@ impl State {
         self.begin_stop(context, id, cause);
     }
 
-    /// Moves the deadline of an attempt that runs under a new time limit.
+    /// Moves a running attempt's deadline after its time limit has changed.
     pub(super) fn shift_time_limit(
         &mut self,
         id: AllocationId,
@@ -154,8 +156,9 @@ impl State {
         }
     }
 
-    /// The deadline of a drain: what still runs is stopped.
-    fn pass_drain(&mut self, context: &mut Context, id: NodeId) {
+    /// Recalls a node's unstarted tasks when its drain begins, and stops its attempts at the
+    /// drain's deadline.
+    fn on_drain_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get(id) else { return };
         let deadline_ms = node.drain.as_ref().and_then(|drain| drain.deadline_ms);
         let has_begun = node.drain.as_ref().is_some_and(|drain| drain.at_ms <= context.now_ms);
@@ -173,16 +176,17 @@ impl State {
     fn end_maintenance(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get_mut(id) else { return };
         if node.maintenance_until_ms <= context.now_ms {
-            (node.maintenance_until_ms, node.back) = (0, false);
+            node.maintenance_until_ms = 0;
+            node.back = false;
             context.changed(crate::command::Object::Node(id));
         }
     }
 
-    /// A lost node has been silent for longer than even tolerant jobs wait.
+    /// Abandons the shares of `tolerant` jobs on a node that has stayed `Lost` for too long.
     fn end_tolerance(&mut self, context: &mut Context, id: NodeId) {
         let lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
         if lost {
-            self.give_up_shares(context, id, |_, _| true);
+            self.abandon_shares(context, id, |_, _| true);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Quotas of users on the memory that all members share: jobs that have not ended are refused
-//! beyond a bound, and those that have ended make room for others of the same owner first.
+//! Per-user quotas on coordinator memory. Unfinished jobs are rejected beyond a limit, and finished
+//! jobs are evicted first from the owner who has the most.
 
 use super::Context;
-use super::validation::reached;
+use super::validation::limit_reached;
 use crate::command::{LimitScope, Object, Rejection, Reply, Submit};
 use crate::detail;
 use crate::feature;
@@ -12,38 +12,39 @@ use yard_common::amount::Bytes;
 use yard_common::id::{JobId, PrincipalId};
 
 impl State {
-    /// Begins to count what there is by owner.
+    /// Starts the per-owner accounting when the feature level is raised.
     pub(super) fn begin_user_quotas(&mut self) {
         self.dedup.begin_owners();
         let ended: Vec<JobId> = self.ended.iter().map(|((_, id), ())| *id).collect();
         for id in ended {
-            self.list_past(id);
+            self.update_evictable(id);
         }
     }
 
-    /// What a new job counts for its owner, in bytes: its file, and those of the jobs that it waits
-    /// for, since they stay as long as it does.
+    /// The bytes that a new job counts toward its owner's quota: its job file and trials, and the
+    /// jobs that it depends on, which stay in the state as long as it does.
     pub(super) fn bytes_of(&self, submit: &Submit) -> Option<u64> {
         let waits_for = submit.plan.after.all().filter_map(|other| self.jobs.get(other));
-        let extended = submit.plan.search.as_ref().and_then(|it| self.jobs.get(it.extends?));
+        let extended =
+            submit.plan.search.as_ref().and_then(|search| self.jobs.get(search.extends?));
         let trial_bytes =
-            submit.plan.trial_bytes() + extended.map_or(0, |it| it.plan.trial_bytes());
+            submit.plan.trial_bytes() + extended.map_or(0, |job| job.plan.trial_bytes());
         let bytes = weight_of(&submit.spec) + trial_bytes + waits_for.map(Job::weight).sum::<u64>();
         (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
     }
 
-    /// Whether there is room for a new job. Asked before its text goes into the log, too.
+    /// Checks the quotas for a new job. Also called before the job file is written to the log.
     ///
     /// # Errors
-    /// The bound that it would pass.
+    /// If the job would exceed a quota.
     pub fn check_room_for(&self, owner: PrincipalId, submit: &Submit) -> Result<(), Rejection> {
         let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
         let job_bytes = self.bytes_of(submit).unwrap_or(0);
         self.check_quota(None, &payers, &Holding { jobs: 1, job_bytes, ..Holding::default() })
     }
 
-    /// Whether there is room for a job, or for one in another form: what it holds already is no
-    /// more than before.
+    /// Checks the quotas for a new job, or for a replacement of the job `before`. Where that job
+    /// already counts, only its growth is checked.
     pub(super) fn check_quota(
         &self,
         before: Option<&Job>,
@@ -52,45 +53,48 @@ impl State {
     ) -> Result<(), Rejection> {
         if self.feature_level < feature::USER_QUOTAS {
             let excess = self.holdings.excess(payers, after).filter(|_| before.is_none());
-            let told = |excess: Excess| Err(reached(detail::unfinished_jobs(), excess.limit));
-            return excess.map_or(Ok(()), told);
+            let reject =
+                |excess: Excess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
+            return excess.map_or(Ok(()), reject);
         }
-        let paid = before.map(|job| State::payers(job).keys());
-        // One of before that level counts nothing yet, and takes its room all the same.
+        let charged_keys = before.map(|job| State::payers(job).keys());
+        // A job from before `USER_QUOTAS` has no recorded size, but still uses memory.
         let held = before.map_or(0, |job| job.bytes.unwrap_or_else(|| job.weight()));
         let job_bytes = after.job_bytes.saturating_sub(held);
         let grown = Holding { job_bytes, ..Holding::default() };
-        let more = |known: bool| if known { &grown } else { after };
+        let increase = |is_charged: bool| if is_charged { &grown } else { after };
         let mut keys = payers.keys().into_iter();
         let excess = keys.find_map(|key| {
-            let known = paid.as_ref().is_some_and(|paid| paid.contains(&key));
-            self.holdings.excess_of(key, more(known))
+            let is_charged =
+                charged_keys.as_ref().is_some_and(|charged_keys| charged_keys.contains(&key));
+            self.holdings.excess_of(key, increase(is_charged))
         });
-        let by_default = || self.holdings.excess_by_default(payers.owner, more(before.is_some()));
+        let by_default =
+            || self.holdings.excess_by_default(payers.owner, increase(before.is_some()));
         match excess.or_else(by_default) {
-            Some(excess) => Err(self.passed(&excess)),
+            Some(excess) => Err(self.quota_rejection(&excess)),
             None => Ok(()),
         }
     }
 
-    /// A bound that jobs would pass, with who may raise it, and how.
-    fn passed(&self, excess: &Excess) -> Rejection {
-        let (object, each) = match excess.scope {
+    /// The rejection for an exceeded quota, which says who can raise it and how.
+    fn quota_rejection(&self, excess: &Excess) -> Rejection {
+        let (object, is_per_user) = match excess.scope {
             LimitScope::Queue(id) => (Object::Queue(id), false),
             LimitScope::EachOwner(id) => (Object::Queue(id), true),
             LimitScope::Workspace(id) => (Object::Workspace(id), false),
             LimitScope::Owner(id) => (Object::User(id), false),
         };
-        let whose = self.key_of(object);
-        let (kind, name) = whose.split_once(' ').unwrap_or(("", &whose));
+        let scope_key = self.key_of(object);
+        let (kind, name) = scope_key.split_once(' ').unwrap_or(("", &scope_key));
         let size = Bytes(excess.limit);
-        let what = match (excess.what, each) {
+        let what = match (excess.what, is_per_user) {
             ("job_bytes", false) => detail::job_bytes_quota(kind, name, size),
             ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, size),
             (_, false) => detail::job_quota(kind, name),
             (_, true) => detail::job_quota_per_user(kind, name),
         };
-        reached(what, excess.limit)
+        limit_reached(what, excess.limit)
     }
 
     /// Whether a job waits for this one.
@@ -98,13 +102,15 @@ impl State {
         self.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
     }
 
-    /// Brings the list of jobs that may be forgotten up to date with one, which may have ended.
-    pub(super) fn list_past(&mut self, id: JobId) {
+    /// Updates a finished job's entry in the list of evictable jobs. Does nothing for an unfinished
+    /// one.
+    pub(super) fn update_evictable(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
         else {
             return;
         };
-        let (owner, weight) = (job.owner, job.weight_once_ended());
+        let owner = job.owner;
+        let weight = job.weight_once_ended();
         let Some(ended) = job.ended else { return };
         if self.is_awaited(id) {
             self.past.remove(owner, ended.cluster_ms, id);
@@ -113,13 +119,14 @@ impl State {
         }
     }
 
-    /// Forgets jobs that ended long ago, or too many: history has them. Jobs that others still
-    /// look at stay.
+    /// Evicts finished jobs that are too old or exceed the limits; the history database keeps them.
+    /// Jobs on which others still depend stay.
     pub(super) fn forget_ended_jobs(&mut self, context: &mut Context) {
-        let too_many = match self.feature_level < feature::USER_QUOTAS {
-            true => self.ended.len().saturating_sub(ENDED_JOBS_MAX),
-            // Whoever has most makes room, which need not be whose job ended first.
-            false => 0,
+        let too_many = if self.feature_level < feature::USER_QUOTAS {
+            self.ended.len().saturating_sub(ENDED_JOBS_MAX)
+        } else {
+            // The loop below evicts from the owner who has the most, not the oldest job.
+            0
         };
         let old: Vec<_> = self
             .ended
@@ -145,23 +152,23 @@ impl State {
         }
     }
 
-    /// Whether a job may be forgotten now, and when it ended, in the cluster's time. Asked before
-    /// its output is removed, too.
+    /// Checks that a job can be removed now, and returns when it finished, in the cluster's time.
+    /// Also called before its output is removed.
     ///
     /// # Errors
-    /// Why it stays.
+    /// If the job is unknown or unfinished, or another job depends on it.
     pub fn check_removal(&self, id: JobId) -> Result<u64, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         let Some(ended) = job.ended else {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_unfinished(job.state)));
         };
-        match self.is_awaited(id) {
-            true => Err(Rejection::InUse(Object::Job(id), detail::job_has_dependents())),
-            false => Ok(ended.cluster_ms),
+        if self.is_awaited(id) {
+            return Err(Rejection::InUse(Object::Job(id), detail::job_has_dependents()));
         }
+        Ok(ended.cluster_ms)
     }
 
-    /// Forgets a job because its owner wants no more of it.
+    /// Removes a finished job from the state on request.
     pub(super) fn remove(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         let ended_ms = self.check_removal(id)?;
         self.forget_job(context, ended_ms, id);

@@ -1,4 +1,4 @@
-//! Validation of what a command carries: bounds, as rejections that say what would be right.
+//! Validation of command fields. Each rejection states the valid range or form.
 
 use crate::command::Rejection;
 use crate::detail::{self, Detail};
@@ -7,20 +7,24 @@ use yard_common::id::FeatureLevel;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::{is_name, is_plain_name};
 
-/// Whether there is room for one more.
-pub(super) fn room(what: fn() -> Detail, count: usize, limit: usize) -> Result<(), Rejection> {
+/// Checks that one more item fits within `limit`.
+pub(super) fn check_capacity(
+    what: fn() -> Detail,
+    count: usize,
+    limit: usize,
+) -> Result<(), Rejection> {
     if count < limit {
         return Ok(());
     }
-    Err(reached(what(), limit as u64))
+    Err(limit_reached(what(), limit as u64))
 }
 
-/// A limit that would be passed.
-pub(super) fn reached(what: Detail, limit: u64) -> Rejection {
+/// The rejection for a limit that would be exceeded.
+pub(super) fn limit_reached(what: Detail, limit: u64) -> Rejection {
     Rejection::LimitReached { what, limit }
 }
 
-/// Whether a number lies within its bounds.
+/// Checks that `min <= value <= max`.
 pub(super) fn between<T: Ord + detail::KeyPart>(
     field: &str,
     value: T,
@@ -33,7 +37,7 @@ pub(super) fn between<T: Ord + detail::KeyPart>(
     Err(Rejection::invalid(field, detail::out_of_range(value, min, max)))
 }
 
-/// Whether a text is short enough.
+/// Checks that a text has at most `max` bytes.
 pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), Rejection> {
     if text.len() <= max {
         return Ok(());
@@ -41,11 +45,11 @@ pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), 
     Err(Rejection::invalid(field, detail::too_long(text.len(), max)))
 }
 
-/// Whether a name is legal at a feature level. An illegal one is not repeated in the answer: it may
-/// hold anything.
-pub(super) fn legal_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
+/// Checks that a name is valid at a feature level. The rejection does not quote an invalid name,
+/// which may contain anything.
+pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
     if level < feature::NODE_FAULTS {
-        return legal_plain_name(field, name);
+        return check_plain_name(field, name);
     }
     if is_name(name) {
         return Ok(());
@@ -54,8 +58,8 @@ pub(super) fn legal_name(level: FeatureLevel, field: &str, name: &str) -> Result
     Err(Rejection::invalid(field, problem))
 }
 
-/// What a legal name was at first.
-pub(super) fn legal_plain_name(field: &str, name: &str) -> Result<(), Rejection> {
+/// The rule for names below `NODE_FAULTS`.
+pub(super) fn check_plain_name(field: &str, name: &str) -> Result<(), Rejection> {
     if is_plain_name(name) {
         return Ok(());
     }

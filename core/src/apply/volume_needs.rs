@@ -21,14 +21,14 @@ impl State {
         let mount = &self.mounts[id];
         let Some(volume) = stored_volume(mount.workspace, &mount.definition) else { return };
         let kind = capability::of_mount(&volume.kind);
-        let users = self.jobs.iter().filter(|(_, job)| {
+        let mounting_jobs = self.jobs.iter().filter(|(_, job)| {
             job.workspace == mount.workspace
                 && !job.state.is_terminal()
                 && job.mounts_volume(&mount.name)
         });
-        let users: Vec<JobId> = users.map(|(id, _)| id).collect();
+        let mounting_jobs: Vec<JobId> = mounting_jobs.map(|(id, _)| id).collect();
         let mut changed = BTreeSet::new();
-        for id in users {
+        for id in mounting_jobs {
             let mut plan = (*self.jobs[id].plan).clone();
             let has_new_kind = plan.require(&kind);
             let has_new_options =
@@ -43,9 +43,10 @@ impl State {
             }
         }
         // An allocation always has the shape of its job.
-        let held = self.allocations.iter().filter(|(_, held)| changed.contains(&held.job));
-        let held: Vec<AllocationId> = held.map(|(id, _)| id).collect();
-        for id in held {
+        let affected =
+            self.allocations.iter().filter(|(_, allocation)| changed.contains(&allocation.job));
+        let affected: Vec<AllocationId> = affected.map(|(id, _)| id).collect();
+        for id in affected {
             let allocation = &mut self.allocations[id];
             let shape = self.jobs[allocation.job].shape;
             self.shapes.share(shape);

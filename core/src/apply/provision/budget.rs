@@ -1,8 +1,8 @@
-//! Sets budgets, judges them against the costs, and stops the work that an exhausted one forbids.
+//! Sets budgets, compares them with the costs, and stops the work that an exhausted budget forbids.
 
 use crate::apply::Context;
 use crate::apply::reclaim::Unstarted;
-use crate::apply::validation::{at_most_bytes, between, legal_name};
+use crate::apply::validation::{at_most_bytes, between, check_name};
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
 use crate::event::Event;
@@ -27,7 +27,7 @@ impl State {
         if let Some(settings) = settings {
             between("warn_percent", settings.warn_percent, 1, 100)?;
             if let Some(webhook) = &settings.webhook {
-                legal_name(self.feature_level, "webhook", webhook)?;
+                check_name(self.feature_level, "webhook", webhook)?;
             }
             let level = old_level.unwrap_or(BudgetLevel::Ok);
             let budget = Budget { settings: settings.clone(), level, delivery_failure: None };
@@ -49,7 +49,7 @@ impl State {
         }
     }
 
-    /// The portal has sent an alert, or has stopped trying.
+    /// Removes an alert that the portal has delivered, or has failed to deliver with `failure`.
     pub(super) fn acknowledge_alert(
         &mut self,
         number: u64,
@@ -106,8 +106,8 @@ impl State {
             return;
         }
         let alerts = &mut self.spending.alerts;
-        let own = alerts.iter().filter(|(_, alert)| alert.change.key == key);
-        for number in own.map(|(number, _)| *number).collect::<Vec<_>>() {
+        let budget_alerts = alerts.iter().filter(|(_, alert)| alert.change.key == key);
+        for number in budget_alerts.map(|(number, _)| *number).collect::<Vec<_>>() {
             alerts.remove(&number);
         }
     }
@@ -129,7 +129,8 @@ impl State {
         }
     }
 
-    /// Recalls the array tasks that wait on paid machines, and stops the jobs if that is set.
+    /// Enforces an exhausted budget: stops its attempts if `stops_jobs`, and otherwise recalls the
+    /// array tasks that wait on paid machines.
     fn enforce(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
         for id in self.allocations_under(scope) {
             if stops_jobs {
@@ -151,7 +152,10 @@ impl State {
                 BudgetScope::Pool(id) => pool == id,
                 BudgetScope::Workspace(id) => {
                     self.jobs[allocation.job].workspace == id
-                        && self.managed_pools.get(&pool).is_some_and(|one| one.settings.is_priced())
+                        && self
+                            .managed_pools
+                            .get(&pool)
+                            .is_some_and(|managed| managed.settings.is_priced())
                 }
             }
         });

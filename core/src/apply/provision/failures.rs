@@ -13,7 +13,7 @@ use crate::provision::{
 use crate::state::State;
 use yard_common::id::MachineId;
 
-/// Machines whose boot logs are kept for one kind of error of one offering.
+/// The number of machines whose boot logs are kept per offering and kind of error.
 const BOOT_LOGS_PER_ERROR: usize = 3;
 
 impl State {
@@ -36,22 +36,30 @@ impl State {
         }
     }
 
-    /// A machine is about to be deleted: if it failed, its pool orders more carefully.
-    pub(super) fn note_failed_machine(&mut self, context: &Context, id: MachineId, why: &Reason) {
-        let (machine, now_ms) = (&self.machines[id], context.now_ms);
-        let Reason::CreateFailed(error) = why else {
+    /// Updates a pool's back-offs and circuit breaker for a machine that is about to be deleted.
+    pub(super) fn note_failed_machine(
+        &mut self,
+        context: &Context,
+        id: MachineId,
+        reason: &Reason,
+    ) {
+        let machine = &self.machines[id];
+        let now_ms = context.now_ms;
+        let Reason::CreateFailed(error) = reason else {
             // A machine that worked until it was switched off says nothing about the next one.
-            let was_switched_off = *why == Reason::Stopped && machine.ready_ms.is_some();
+            let was_switched_off = *reason == Reason::Stopped && machine.ready_ms.is_some();
             let is_one_bad_vm = self.feature_level >= feature::BUDGETS
                 && machine.ready_ms.is_none()
                 && self.has_ready_peers(machine);
-            if why.is_fault() && !was_switched_off && !is_one_bad_vm {
-                self.pool_of(id).count_failure(why, now_ms);
+            if reason.is_fault() && !was_switched_off && !is_one_bad_vm {
+                self.pool_of(id).count_failure(reason, now_ms);
             }
             return;
         };
-        let (offering, order) = (machine.offering.clone(), machine.order);
-        let (is_initial, newest) = (machine.is_initial, OrderId(MachineId(self.machine_last)));
+        let offering = machine.offering.clone();
+        let order = machine.order;
+        let is_initial = machine.is_initial;
+        let newest = OrderId(MachineId(self.machine_last));
         let pool = self.pool_of(id);
         pool.initial = (pool.initial + u32::from(is_initial)).min(pool.settings.max);
         let is_affected = |other: &Offering| match error.kind {
@@ -63,24 +71,26 @@ impl State {
             | ErrorKind::Throttled
             | ErrorKind::Transient => *other == offering,
         };
-        let mut is_news = false;
+        let mut is_new_failure = false;
         for offering in pool.settings.offerings().filter(is_affected).collect::<Vec<_>>() {
             if pool.is_after_backoff(&offering, order) {
                 pool.back_off(offering, error, newest, now_ms);
-                is_news = true;
+                is_new_failure = true;
             }
         }
-        if is_news && !matches!(error.kind, ErrorKind::Capacity | ErrorKind::Quota) {
-            pool.count_failure(why, now_ms);
+        if is_new_failure && !matches!(error.kind, ErrorKind::Capacity | ErrorKind::Quota) {
+            pool.count_failure(reason, now_ms);
         }
     }
 
-    /// A machine has joined. If it was ordered after a back-off, its offering is available again.
+    /// Ends the back-off of a joined machine's offering, if the machine was ordered after it began.
     pub(super) fn note_available(&mut self, id: MachineId) {
         let machine = &self.machines[id];
-        let is_over = |one: &Backoff| one.offering == machine.offering && one.order < machine.order;
-        if let Some(at) = self.managed_pools[machine.pool].backoffs.iter().position(is_over) {
-            self.pool_of(id).backoffs.remove(at);
+        let is_over = |backoff: &Backoff| {
+            backoff.offering == machine.offering && backoff.order < machine.order
+        };
+        if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_over) {
+            self.pool_of(id).backoffs.remove(index);
         }
     }
 }
@@ -96,11 +106,13 @@ impl ManagedPool {
                 }
         };
         let alike: Vec<usize> =
-            (0..self.errors.len()).filter(|at| is_alike(&self.errors[*at])).collect();
+            (0..self.errors.len()).filter(|index| is_alike(&self.errors[*index])).collect();
         let kept = if new.reason.is_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
-        if let Some(&at) = alike.iter().find(|at| self.errors[**at].machine == new.machine) {
-            let old = self.errors.remove(at);
-            (new.count, new.boot_log) = (old.count, old.boot_log);
+        if let Some(&index) = alike.iter().find(|index| self.errors[**index].machine == new.machine)
+        {
+            let old = self.errors.remove(index);
+            new.count = old.count;
+            new.boot_log = old.boot_log;
         } else if alike.len() >= kept {
             new.count = self.errors.remove(alike[0]).count.saturating_add(new.count);
         } else if self.errors.len() >= POOL_ERRORS_MAX {
@@ -112,28 +124,30 @@ impl ManagedPool {
 
     /// Whether an order was placed after the last back-off of an offering began.
     fn is_after_backoff(&self, offering: &Offering, order: OrderId) -> bool {
-        !self.backoffs.iter().any(|one| one.offering == *offering && one.order >= order)
+        !self.backoffs.iter().any(|backoff| backoff.offering == *offering && backoff.order >= order)
     }
 
     fn back_off(&mut self, offering: Offering, error: &ProviderError, order: OrderId, now_ms: u64) {
-        let old = self.backoffs.extract_if(.., |one| one.offering == offering).next();
+        let old = self.backoffs.extract_if(.., |backoff| backoff.offering == offering).next();
         // A shortage long ago says nothing about this one.
         let recent = old.filter(|old| now_ms < old.until_ms + OFFERING_BACKOFF_MS_MAX);
-        let before = recent.map_or(0, |old| old.failures);
+        let previous_failures = recent.map_or(0, |old| old.failures);
         // The fallback is reached only if all back-offs overlap, and a cloud takes minutes to fail.
         let head_start = if self.settings.fallback == offering.fallback { 0 } else { 4 };
         let until_ms = now_ms
             + doubled(
                 OFFERING_BACKOFF_MS,
-                before.saturating_add(head_start),
+                previous_failures.saturating_add(head_start),
                 OFFERING_BACKOFF_MS_MAX,
             );
-        let at = self.backoffs.partition_point(|one| one.offering < offering);
-        let (error, failures) = (error.clone(), before.saturating_add(1));
-        self.backoffs.insert(at, Backoff { offering, error, failures, until_ms, order });
+        let index = self.backoffs.partition_point(|backoff| backoff.offering < offering);
+        let error = error.clone();
+        let failures = previous_failures.saturating_add(1);
+        self.backoffs.insert(index, Backoff { offering, error, failures, until_ms, order });
     }
 
-    /// Machines that fail while the breaker is open were ordered before, and do not prolong it.
+    /// Counts a failure, and opens the circuit breaker after enough of them. Machines that fail
+    /// while it is open were ordered earlier, and do not extend the pause.
     fn count_failure(&mut self, reason: &Reason, now_ms: u64) {
         if self.paused_until_ms > now_ms {
             return;
@@ -150,8 +164,8 @@ impl ManagedPool {
         }
     }
 
-    /// A new machine is ready, so machines do not fail in a row. If the circuit breaker is open for
-    /// another cause, it stays open.
+    /// Resets the count of consecutive failures, since a new machine is ready. If the circuit
+    /// breaker is open for another cause, it stays open.
     pub(super) fn reset_failures(&mut self) {
         self.failures = 0;
         if let Some(waste) = &mut self.waste {
@@ -171,6 +185,7 @@ impl ManagedPool {
     }
 }
 
+/// Exponential back-off: `first_ms` doubled `times` times, at most `max_ms`.
 pub(super) fn doubled(first_ms: u64, times: u32, max_ms: u64) -> u64 {
     (first_ms << times.min(16)).min(max_ms)
 }

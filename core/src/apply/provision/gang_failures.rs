@@ -13,14 +13,20 @@ use crate::state::State;
 use yard_common::id::{JobId, MachineId, PoolId};
 
 impl State {
-    /// A machine is about to be drained or deleted. Records it if its gang was waiting for it.
-    pub(super) fn note_gang_failure(&mut self, context: &mut Context, id: MachineId, why: &Reason) {
+    /// Records the failure of a machine that is about to be drained or deleted, if a gang was
+    /// waiting for it.
+    pub(super) fn note_gang_failure(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+        reason: &Reason,
+    ) {
         let machine = &self.machines[id];
         let Some(job) = self.waiting_gang(machine).filter(|_| machine.is_unused()) else { return };
-        if *why == Reason::OrderIncomplete {
+        if *reason == Reason::OrderIncomplete {
             self.note_release(context, id, job);
-        } else if why.is_failure() {
-            self.note_failed_member(id, job, why);
+        } else if reason.is_failure() {
+            self.note_failed_member(id, job, reason);
         }
     }
 
@@ -33,8 +39,8 @@ impl State {
         })
     }
 
-    /// A machine is gone. If it had done work, a gang that hit the cloud's quota may fit now.
-    /// That extra try does not count toward the gang's stop.
+    /// Ends the pause of gangs that hit the cloud's quota, if a deleted machine had done work: they
+    /// may fit now. This extra try does not count toward the gang's limit of pauses.
     pub(super) fn note_freed_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_worked) {
             return;
@@ -85,6 +91,7 @@ impl State {
         }
     }
 
+    /// Counts the release of a gang's incomplete order, and pauses its orders after too many.
     fn note_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         let newest = OrderId(MachineId(self.machine_last));

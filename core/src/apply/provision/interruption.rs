@@ -1,4 +1,4 @@
-//! What an attempt costs its job when a machine is taken away: scale-in and reclaims cost no retry.
+//! Retry accounting when a machine is taken away: scale-in and reclaims cost no retry.
 //!
 //! A spot node is usually marked `Lost` before its provider reports the reclaim, and its tasks are
 //! queued again by then. So they are **excused** at first. If the machine turns out to have failed
@@ -33,15 +33,18 @@ impl State {
             machine.phase >= MachinePhase::Draining
                 && machine.running == Some(RunningJobs::Terminate)
         };
-        let found = self.machines_under(allocation).find(|(_, machine, _)| terminates(machine));
-        let Some(reason) = found.map(|(_, machine, _)| detail::terminated(&machine.name)) else {
+        let terminating =
+            self.machines_under(allocation).find(|(_, machine, _)| terminates(machine));
+        let Some(reason) = terminating.map(|(_, machine, _)| detail::terminated(&machine.name))
+        else {
             return cause;
         };
         self.jobs[job].note_cancel(Cancel { tasks, by: Actor::Leader, reason });
         ExitCause::Cancelled
     }
 
-    /// Whether tasks run again without using a retry. Records it if that is provisional.
+    /// Whether tasks run again without using a retry. A provisional excuse is recorded on the
+    /// machine.
     pub(in crate::apply) fn excuse(
         &mut self,
         allocation: AllocationId,
@@ -56,8 +59,8 @@ impl State {
         }
         let mut undecided = None;
         for (id, machine, node) in self.machines_under(allocation) {
-            let (is_spot, is_lost) =
-                (machine.capacity == Capacity::Spot, node.state == NodeState::Lost);
+            let is_spot = machine.capacity == Capacity::Spot;
+            let is_lost = node.state == NodeState::Lost;
             let is_reclaimed =
                 machine.reason == Some(Reason::Reclaimed) || node.taken_ms().is_some();
             let is_free = if cause == ExitCause::Drained {
@@ -80,7 +83,8 @@ impl State {
         true
     }
 
-    /// It is known now why a machine was lost. With `charge`, it was its own failure.
+    /// Resolves a lost machine's provisional excuses. With `charge`, the machine itself failed, and
+    /// each excused task is charged a retry.
     pub(super) fn settle_excuses(&mut self, context: &mut Context, id: MachineId, charge: bool) {
         if self.machines[id].excused.is_empty() {
             return;
@@ -90,14 +94,15 @@ impl State {
             for index in tasks.indices() {
                 let Some(record) = self.jobs.get(job) else { break };
                 let status = record.tasks.get(index).copied();
-                let Some(status) = status.filter(|it| !it.phase.state().is_terminal()) else {
+                let Some(status) = status.filter(|status| !status.phase.state().is_terminal())
+                else {
                     continue;
                 };
                 let policy = &record.plan.retry;
                 let tries =
                     match decide(self.feature_level, ExitCause::NodeLost, policy, status.tries) {
                         Verdict::Retry { tries, .. } => tries,
-                        // It may be running again. Its next loss ends it.
+                        // The task may be running again. Its next loss fails it.
                         Verdict::End(_) => {
                             Tries { infra: policy.infra.saturating_add(1), ..status.tries }
                         }
@@ -112,7 +117,7 @@ impl State {
         &self,
         allocation: AllocationId,
     ) -> impl Iterator<Item = (MachineId, &Machine, &Node)> {
-        let shares = self.allocations.get(allocation).into_iter().flat_map(|it| &it.shares);
+        let shares = self.allocations.get(allocation).into_iter().flat_map(|record| &record.shares);
         shares.filter_map(|share| {
             let node = self.nodes.get(share.node)?;
             Some((node.machine?, self.machine_of(node)?, node))

@@ -11,7 +11,7 @@ use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
-/// Drain numbers that a restore skips at least.
+/// The minimum by which a restore advances a machine's drain number.
 const RESTORE_DRAINS_LEAST: u32 = 1 << 16;
 
 impl State {
@@ -46,7 +46,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Closes the node of a machine to new jobs. Unless they are to finish, its jobs are stopped.
+    /// Closes a machine's node to new jobs, and stops its running jobs unless `running` is `Wait`.
     fn empty_node(
         &mut self,
         context: &mut Context,
@@ -73,7 +73,8 @@ impl State {
         let unsaved = answer.and_then(|answer| answer.unsaved.clone());
         let is_kept = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
-        (machine.reason, machine.unsaved) = (None, unsaved);
+        machine.reason = None;
+        machine.unsaved = unsaved;
         machine.kept_since_ms = is_kept.then(|| machine.kept_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
         self.forget_drain(node);
@@ -103,7 +104,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// From now on the provider deletes the machine, and its token admits nothing.
+    /// Marks a machine for deletion by its provider. Its join token is no longer accepted.
     pub(in crate::apply) fn begin_deletion(
         &mut self,
         context: &mut Context,
@@ -118,7 +119,8 @@ impl State {
         }
         self.settle_excuses(context, id, reason.is_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
-        (machine.reason, machine.unsaved) = (Some(reason), None);
+        machine.reason = Some(reason);
+        machine.unsaved = None;
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
         let is_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
@@ -131,13 +133,14 @@ impl State {
         self.empty_node(context, id, node, running);
     }
 
-    /// An operator states that a VM is gone which its provider cannot delete.
+    /// Records an operator's confirmation that a VM is gone, when its provider cannot delete it.
     pub(super) fn forget_machine(
         &mut self,
         context: &mut Context,
         id: MachineId,
     ) -> Result<Reply, Rejection> {
-        let (machine, object) = (self.machine(id)?, Object::Machine(id));
+        let machine = self.machine(id)?;
+        let object = Object::Machine(id);
         if machine.phase < MachinePhase::Deleting {
             return Err(Rejection::WrongState(object, detail::machine_not_deleting(&machine.name)));
         }
@@ -150,7 +153,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The VM is gone. Its node is removed once no gang has a share there any more.
+    /// Records that a VM was deleted. Its node is removed once no gang has a share there.
     pub(super) fn finish_deletion(&mut self, context: &mut Context, id: MachineId) {
         self.power_off(context, id);
         self.enter_phase(context, id, MachinePhase::Deleted);
@@ -158,7 +161,9 @@ impl State {
         self.note_wasted_cost(context, id);
         self.note_freed_quota(context, id);
         let machine = &mut self.machines[id];
-        let (time, pool, node) = (machine.time(context.now_ms), machine.pool, machine.node);
+        let time = machine.time(context.now_ms);
+        let pool = machine.pool;
+        let node = machine.node;
         machine.bootstrap.servers = Vec::new();
         self.managed_pools[pool].past = self.managed_pools[pool].past.plus(time);
         self.machine_index.live.remove(&(pool, id));
@@ -168,7 +173,7 @@ impl State {
         }
     }
 
-    /// The VM does not run, so nothing on its node has to be waited for.
+    /// Declares the node of a stopped VM dead, so that no attempt waits for it.
     pub(super) fn power_off(&mut self, context: &mut Context, id: MachineId) {
         if let Some(node) = self.machines[id].node {
             self.declare_dead(context, node);
@@ -201,7 +206,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The agent of a machine has joined as this node.
+    /// Links a machine to the node as which its agent has joined.
     pub(in crate::apply) fn link_machine(
         &mut self,
         context: &mut Context,
@@ -216,7 +221,8 @@ impl State {
         machine.reboots_done = machine.reboots;
     }
 
-    /// Fails if the node of a machine must keep its drain. `shortens`: the change only hastens it.
+    /// Fails if a machine's node must keep its drain. `shortens` means that the change only makes
+    /// the drain earlier.
     pub(in crate::apply) fn check_drain_change(
         &self,
         node: NodeId,
@@ -250,17 +256,20 @@ impl State {
         phase: MachinePhase,
     ) -> &mut Machine {
         let machine = self.change_machine(context, id);
-        (machine.phase, machine.phase_ms, machine.retrying) = (phase, context.now_ms, None);
+        machine.phase = phase;
+        machine.phase_ms = context.now_ms;
+        machine.retrying = None;
         machine
     }
 
-    /// A machine no longer counts toward its pool's size, so a replacement may be ordered next.
+    /// Records why a machine stops counting toward its pool's size, before a replacement is
+    /// ordered.
     fn note_departure(&mut self, context: &mut Context, id: MachineId, reason: &Reason) {
         self.note_early_loss(context, id, reason);
         self.note_gang_failure(context, id, reason);
     }
 
-    /// Counts the leader's action against the pool's rate of repairs, if it is one.
+    /// Counts an action toward the pool's repair rate limit, if the leader takes it for a fault.
     fn note_repair(&mut self, context: &Context, id: MachineId, reason: &Reason) {
         if context.actor == Actor::Leader && reason.is_fault() {
             self.pool_of(id).note_repair(context.now_ms);

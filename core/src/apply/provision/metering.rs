@@ -14,7 +14,7 @@ use yard_common::id::{MachineId, PoolId, WorkspaceId};
 
 /// The clocks of two leaders may differ by this much without it being taken for an outage.
 const CLOCK_SKEW_MS: u64 = 1_000;
-/// The least interval between reviews for each live machine. It limits their share of the CPU.
+/// The minimum interval between reviews, per live machine. Limits the CPU time of reviews.
 const REVIEW_MS_PER_MACHINE: u64 = 5;
 
 impl State {
@@ -71,7 +71,7 @@ impl State {
         meter.deleted_wall_ms = deleted_wall_ms;
     }
 
-    /// Reads all meters, and then judges budgets and waste.
+    /// Reads all meters, and then checks budgets and waste.
     pub(in crate::apply) fn review_spending(&mut self, context: &mut Context) {
         let is_running = self.spending.next_review_ms.is_some();
         let last_ms = if is_running { self.spending.reviewed.cluster_ms } else { context.now_ms };
@@ -104,15 +104,15 @@ impl State {
         self.spending.reviewed = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
     }
 
-    /// A new leader has started. The cluster's time stands still while no coordinator runs, but
-    /// VMs are billed, so the time that only the calendar has seen is added to their meters.
+    /// Charges for an outage when a new leader starts. The cluster's time stands still while no
+    /// coordinator runs, but VMs are billed, so the extra wall-clock time is added to their meters.
     pub(in crate::apply) fn charge_outage(&mut self, context: &mut Context) {
         if self.spending.next_review_ms.is_none() {
             return;
         }
         let reviewed = self.spending.reviewed;
-        let calendar_ms = context.wall_ms.saturating_sub(reviewed.wall_ms);
-        let outage_ms = calendar_ms.saturating_sub(context.now_ms - reviewed.cluster_ms);
+        let wall_elapsed_ms = context.wall_ms.saturating_sub(reviewed.wall_ms);
+        let outage_ms = wall_elapsed_ms.saturating_sub(context.now_ms - reviewed.cluster_ms);
         if outage_ms < CLOCK_SKEW_MS {
             return;
         }
@@ -149,8 +149,8 @@ impl State {
         self.machines[id].meter = Some(meter);
     }
 
-    /// Who pays for a machine: the workspaces that use it, or else those that caused it to exist.
-    /// They ordered it, or used it last, and pay until the pool's idle time is over.
+    /// The workspaces that pay for a machine: those that use it, or else those that ordered it or
+    /// used it last. The latter pay until the pool's idle time is over.
     fn payers_of(&self, machine: &Machine, meter: &Meter, now_ms: u64) -> Vec<Payer> {
         let node = machine.node.and_then(|id| self.nodes.get(id));
         let users = node.map(|node| self.users_of(node, machine)).unwrap_or_default();
@@ -173,7 +173,7 @@ impl State {
             let permille: u64 = shares.map(|share| node.permille_of(share)).sum();
             *weights.entry(self.jobs[allocation.job].workspace).or_default() += permille.max(1);
         }
-        // The weight of an only payer does not matter, and must not cause a reading per task.
+        // The weight of a sole payer does not matter, and must not cause a meter reading per task.
         let is_shared = weights.len() > 1;
         let payer =
             |(workspace, weight)| Payer { workspace, weight: if is_shared { weight } else { 1 } };

@@ -78,7 +78,7 @@ impl State {
         self.machines.get(&id).ok_or(Rejection::NotFound(Object::Machine(id)))
     }
 
-    /// The record of a machine that exists, to change it. Watchers get an event.
+    /// Returns an existing machine for modification, and notifies watchers.
     fn change_machine(&mut self, context: &mut Context, id: MachineId) -> &mut Machine {
         let event = crate::event::Event::Changed(Object::Machine(id));
         if context.events.last() != Some(&event) {
@@ -87,7 +87,7 @@ impl State {
         &mut self.machines[id]
     }
 
-    /// The pool of a live machine, which cannot be removed.
+    /// The pool of a live machine. It exists, since a pool with live machines cannot be removed.
     fn pool_of(&mut self, id: MachineId) -> &mut ManagedPool {
         let pool: PoolId = self.machines[id].pool;
         &mut self.managed_pools[pool]

@@ -1,5 +1,5 @@
 //! Observations of providers. They arrive late, repeatedly and from several instances, so each
-//! takes effect only in the phases in which it is news.
+//! takes effect only in the phases in which it adds information.
 
 use super::validation::{check_resources, clipped_error, head, tail};
 use crate::apply::Context;
@@ -21,12 +21,12 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let service = context.user()?;
         between("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
-        // Names without a record, and deleted machines, are left out.
+        // Unknown names and deleted machines are ignored.
         let subject = |state: &State, observation: &Observation| {
             let found = state.machine_named(observation.machine()?);
             found.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
         };
-        let mut subjects = observations.iter().filter_map(|one| subject(self, one));
+        let mut subjects = observations.iter().filter_map(|observation| subject(self, observation));
         if let Some(id) = subjects.find(|id| self.machines[*id].provider != service) {
             let need = detail::needs_provider_of(&self.machines[id].name);
             return Err(Rejection::NotAllowed(need));
@@ -56,7 +56,8 @@ impl State {
                 self.begin_deletion(context, id, Reason::CreateFailed(clipped_error(error)));
             }
             Observation::Stopped { reclaimed, .. } => {
-                // Jobs end below, and their retries depend on the reason.
+                // Record the reason first: `power_off` ends the jobs, and their retries depend on
+                // it.
                 if phase < MachinePhase::Deleting {
                     let reason = if *reclaimed { Reason::Reclaimed } else { Reason::Stopped };
                     self.begin_deletion(context, id, reason);
@@ -67,7 +68,8 @@ impl State {
                 if machine.reboots_done < *number && *number <= machine.reboots =>
             {
                 let machine = self.change_machine(context, id);
-                (machine.reboots_done, machine.retrying) = (*number, None);
+                machine.reboots_done = *number;
+                machine.retrying = None;
             }
             Observation::BootLog(name, log) if !log.is_empty() => {
                 let errors = &mut self.pool_of(id).errors;
@@ -101,9 +103,10 @@ impl State {
         shape: &str,
         result: &Result<Resources, ProviderError>,
     ) {
-        let invalid = |why: Rejection| ProviderError {
+        let invalid = |rejection: Rejection| ProviderError {
             kind: ErrorKind::Invalid,
-            message: format!("the provider's description is not valid: {}", field_of(&why)).into(),
+            message: format!("the provider's description is not valid: {}", field_of(&rejection))
+                .into(),
         };
         let result = match result {
             Ok(resources) => {
@@ -113,11 +116,12 @@ impl State {
         };
         for id in self.pools_of_provider(service).collect::<Vec<_>>() {
             let pool = &self.managed_pools[id];
-            let Some(at) = pool.shape_position(shape) else { continue };
-            // An error says nothing against an earlier description.
-            let is_news = |old: &Result<_, _>| *old != result && (result.is_ok() || old.is_err());
-            if pool.shapes[at].described.as_ref().is_none_or(is_news) {
-                self.managed_pools[id].shapes[at].described = Some(result.clone());
+            let Some(index) = pool.shape_position(shape) else { continue };
+            // An error does not replace an earlier valid description.
+            let should_replace =
+                |old: &Result<_, _>| *old != result && (result.is_ok() || old.is_err());
+            if pool.shapes[index].described.as_ref().is_none_or(should_replace) {
+                self.managed_pools[id].shapes[index].described = Some(result.clone());
                 self.measure_pool(id);
                 context.changed(Object::Pool(id));
             }
@@ -125,7 +129,7 @@ impl State {
     }
 
     fn observe_unknown(&mut self, context: &mut Context, service: PrincipalId, names: &[Box<str>]) {
-        // A list can be newer than the work that its instance had.
+        // The instance may have listed a VM before it received that machine's intent.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
             names.map(|name| head(name, OFFERING_BYTES_MAX).into()).collect();

@@ -2,7 +2,7 @@
 
 use super::validation::{check_order, check_settings};
 use crate::apply::Context;
-use crate::apply::validation::reached;
+use crate::apply::validation::limit_reached;
 use crate::command::{Object, PoolChange, Rejection, Reply, Scope};
 use crate::detail;
 use crate::feature;
@@ -28,13 +28,13 @@ impl State {
         if provider.is_none_or(|service| service.kind != ServiceKind::Provider) {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
-        let found = self.pools.find(name);
+        let existing = self.pools.find(name);
         // A change that lowers `max` repeats the number that is still pending.
-        let pending = found.and_then(|id| self.managed_pools.get(&id)).map(|old| old.initial);
+        let pending = existing.and_then(|id| self.managed_pools.get(&id)).map(|old| old.initial);
         if initial > settings.max && pending != Some(initial) {
             return Err(Rejection::invalid("initial", detail::above_max(initial, settings.max)));
         }
-        let (id, reply) = match (create, found) {
+        let (id, reply) = match (create, existing) {
             (Some(set), _) => (self.pools.next_id(), self.add_pool(context, name, set)?),
             (None, Some(id)) => {
                 self.check_reconfiguration(id, settings)?;
@@ -47,7 +47,8 @@ impl State {
             }
         };
         let old = self.managed_pools.get(&id);
-        let facts = |choice| old.map(|old| carried_over(old, settings, choice)).unwrap_or_default();
+        let facts =
+            |choice| old.map(|old| retained_shape_facts(old, settings, choice)).unwrap_or_default();
         let pool = ManagedPool {
             settings: settings.clone(),
             shapes: settings.shapes.iter().map(facts).collect(),
@@ -75,7 +76,7 @@ impl State {
         self.forget_measurements(context, id, true);
     }
 
-    /// Whether a pool that exists can take these settings.
+    /// Checks that an existing pool can take these settings.
     fn check_reconfiguration(&self, id: PoolId, new: &Provisioning) -> Result<(), Rejection> {
         let Some(old) = self.managed_pools.get(&id) else {
             return match self.pools[id].nodes {
@@ -118,7 +119,7 @@ impl State {
         }
         if order.machines.len() > self.order_room(order.pool) as usize {
             let what = detail::too_many_machines(&self.pools[order.pool].name);
-            return Err(reached(what, pool.settings.max.into()));
+            return Err(limit_reached(what, pool.settings.max.into()));
         }
         for NewMachine { name, .. } in &order.machines {
             let machine = self.machine_named(name).map(|(id, _)| Object::Machine(id));
@@ -129,7 +130,7 @@ impl State {
         let first = MachineId(self.machine_last + 1);
         for new in &order.machines {
             let pool = &mut self.managed_pools[order.pool];
-            let machine = requested(pool, order, OrderId(first), new, context);
+            let machine = new_machine(pool, order, OrderId(first), new, context);
             pool.initial = pool.initial.saturating_sub(1);
             self.machine_last += 1;
             let id = MachineId(self.machine_last);
@@ -146,16 +147,16 @@ impl State {
     }
 }
 
-/// What is still known about a shape under new settings. A measurement stays, so that resizing a
-/// pool does not change `auto` amounts, unless there is a reason to doubt it.
-fn carried_over(old: &ManagedPool, new: &Provisioning, choice: &ShapeChoice) -> ShapeFacts {
-    let at = old.shape_position(&choice.name).filter(|_| old.settings.provider == new.provider);
-    let Some(at) = at else { return ShapeFacts::default() };
-    let facts = &old.shapes[at];
+/// The facts about a shape that remain valid under new settings. A measurement is kept unless there
+/// is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
+fn retained_shape_facts(old: &ManagedPool, new: &Provisioning, choice: &ShapeChoice) -> ShapeFacts {
+    let index = old.shape_position(&choice.name).filter(|_| old.settings.provider == new.provider);
+    let Some(index) = index else { return ShapeFacts::default() };
+    let facts = &old.shapes[index];
     let still_holds = facts.unconfirmed.is_none()
         && old.failures < BREAKER_FAILURES
         && old.settings.vm_image == new.vm_image
-        && old.settings.shapes[at].resources == choice.resources;
+        && old.settings.shapes[index].resources == choice.resources;
     ShapeFacts {
         described: facts.described.clone().filter(Result::is_ok),
         measured: facts.measured.clone().filter(|_| still_holds),
@@ -165,7 +166,7 @@ fn carried_over(old: &ManagedPool, new: &Provisioning, choice: &ShapeChoice) -> 
 }
 
 /// The record of a machine that was just ordered.
-fn requested(
+fn new_machine(
     pool: &ManagedPool,
     order: &Order,
     id: OrderId,
@@ -193,9 +194,9 @@ fn requested(
         gang: order.gang,
         offering: order.offering.clone(),
         capacity: settings.capacity_of(&order.offering),
-        price_micros: shape.and_then(|at| match order.offering.fallback {
-            None => settings.shapes[at].price_micros,
-            Some(_) => settings.shapes[at].fallback_price_micros,
+        price_micros: shape.and_then(|index| match order.offering.fallback {
+            None => settings.shapes[index].price_micros,
+            Some(_) => settings.shapes[index].fallback_price_micros,
         }),
         // The settings may have changed since the leader read them.
         bootstrap: Bootstrap {

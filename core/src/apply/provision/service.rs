@@ -2,7 +2,7 @@
 
 use super::validation::check_instance;
 use crate::apply::Context;
-use crate::apply::validation::{legal_name, room};
+use crate::apply::validation::{check_capacity, check_name};
 use crate::command::{Actor, LimitScope, Object, Rejection, Reply, Scope};
 use crate::detail;
 use crate::limits::SERVICES_MAX;
@@ -17,12 +17,12 @@ impl State {
         name: &str,
         kind: ServiceKind,
     ) -> Result<Reply, Rejection> {
-        legal_name(self.feature_level, "name", name)?;
+        check_name(self.feature_level, "name", name)?;
         let portal = self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
         if let Some(taken) = self.service_named(name).or(portal) {
             return Err(Rejection::AlreadyExists(Object::Service(taken)));
         }
-        room(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
+        check_capacity(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
         let id = self.add_principal(name, None, Vec::new())?;
         let service = Service {
             kind,
@@ -38,7 +38,7 @@ impl State {
         Ok(Reply::Made(Object::Service(id)))
     }
 
-    /// Frees the name. Certificates name the id, which is never used again.
+    /// Removes a service, and frees its name. Certificates refer to its id, which is never reused.
     pub(super) fn remove_service(
         &mut self,
         context: &mut Context,
@@ -51,7 +51,7 @@ impl State {
             let what = detail::service_used_by_pool(&self.pools[pool].name);
             return Err(Rejection::InUse(object, what));
         }
-        if self.services.remove(&id).is_some_and(|it| it.kind == ServiceKind::Portal) {
+        if self.services.remove(&id).is_some_and(|service| service.kind == ServiceKind::Portal) {
             self.outbox.webhooks = Default::default();
         }
         let name = self.principals[id].name.clone();
@@ -78,7 +78,7 @@ impl State {
                 detail::no_unknown_vm(detail::quote(name, 80)),
             ));
         }
-        // Anybody with access to the cloud account can copy the cluster's tag to another VM.
+        // Any user of the cloud account can copy the cluster's tag to another VM.
         if !is_generated_name(name) {
             return Err(Rejection::invalid("machine", detail::foreign_vm(detail::quote(name, 80))));
         }
@@ -111,7 +111,7 @@ impl State {
                 let state = detail::account_differs(old, &new.account);
                 return Err(Rejection::WrongState(object, state));
             }
-            // The same name may be another machine type there.
+            // In another account, the same shape name may be a different machine type.
             for pool in pools {
                 self.managed_pools[pool].shapes.fill_with(Default::default);
                 self.measure_pool(pool);
@@ -133,7 +133,8 @@ impl State {
     fn activate(&mut self, context: &mut Context, id: PrincipalId, instance: Option<&Instance>) {
         let service = &mut self.services[id];
         service.active = instance.cloned();
-        (service.changed_ms, service.changed_wall_ms) = (context.now_ms, context.wall_ms);
+        service.changed_ms = context.now_ms;
+        service.changed_wall_ms = context.wall_ms;
         if let Some(instance) = instance {
             service.account = Some(instance.account.clone());
         }

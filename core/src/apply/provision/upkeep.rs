@@ -1,4 +1,4 @@
-//! How a machine's record, and what is known about its shape, follow its node.
+//! Keeps a machine's record, and the facts about its shape, in sync with its node.
 
 use crate::apply::Context;
 use crate::command::Object;
@@ -19,7 +19,7 @@ impl State {
         if self.machines.is_empty() {
             return;
         }
-        // Whatever a node gains or frees gives it a new desired set.
+        // Every change of a node's allocations produces a `Desired` event.
         let changed = context.events.iter().filter_map(|event| {
             let (Event::Changed(Object::Node(node))
             | Event::Node { node, .. }
@@ -34,8 +34,8 @@ impl State {
         changed.dedup();
         for (id, node) in changed {
             if self.machines[id].is_live() {
-                self.follow_health(context, id, node);
-                self.follow_load(context, id, node);
+                self.sync_machine_health(context, id, node);
+                self.sync_machine_load(context, id, node);
                 self.update_meter(context, id);
             } else if self.nodes[node].is_idle() {
                 self.drop_node(context, node);
@@ -47,12 +47,13 @@ impl State {
         self.prune_machines(context.now_ms);
     }
 
-    fn follow_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
+    fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
-            // It was not reclaimed after all.
+            // The machine was not reclaimed after all.
             self.settle_excuses(context, id, true);
         }
-        let (machine, node) = (&self.machines[id], &self.nodes[node]);
+        let machine = &self.machines[id];
+        let node = &self.nodes[node];
         let is_new = machine.ready_ms.is_none();
         if is_new && !(node.has_connected() && node.takes_work(context.now_ms)) {
             return;
@@ -77,7 +78,7 @@ impl State {
     /// Whether a node is reachable, takes jobs unless it is drained, and has all of its GPUs.
     fn is_healthy(&self, id: MachineId, node: &Node) -> bool {
         let shapes = &self.managed_pools[self.machines[id].pool].shapes;
-        let measured = self.shape_of(id).and_then(|at| shapes[at].measured.as_ref());
+        let measured = self.shape_of(id).and_then(|index| shapes[index].measured.as_ref());
         let devices = &node.facts.devices;
         node.state == NodeState::Up
             && !(node.cordoned || node.unwell || node.setup_due)
@@ -92,8 +93,9 @@ impl State {
         pool.shape_position(&machine.offering.shape).filter(|_| pool.is_representative(id, machine))
     }
 
-    fn follow_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
-        let (machine, now_ms) = (&self.machines[id], context.now_ms);
+    fn sync_machine_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
+        let machine = &self.machines[id];
+        let now_ms = context.now_ms;
         let is_busy = !self.nodes[node].is_idle();
         let is_idle = !is_busy && machine.ready_ms.is_some();
         if is_busy == machine.busy_since_ms.is_some() && is_idle == machine.idle_since_ms.is_some()
@@ -114,20 +116,23 @@ impl State {
     /// with fewer GPUs than an earlier one is not healthy, so it never shrinks the shape.
     pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
-        let (Some(node), Some(_), true) = (machine.node, machine.ready_ms, machine.is_live())
-        else {
+        let Some(node) = machine.node else { return };
+        if machine.ready_ms.is_none() || !machine.is_live() {
             return;
-        };
+        }
         let node = &self.nodes[node];
-        let at = self.shape_of(id).filter(|_| self.is_healthy(id, node));
-        let Some(at) = at else { return };
-        let (pool_id, pool) = (machine.pool, &self.managed_pools[machine.pool]);
-        let (old, new) = (&pool.shapes[at], Resources::of(&node.facts));
-        let expected = pool.estimate(&machine.offering.shape).map_or(0, |one| one.gpus);
+        let index = self.shape_of(id).filter(|_| self.is_healthy(id, node));
+        let Some(index) = index else { return };
+        let pool_id = machine.pool;
+        let pool = &self.managed_pools[machine.pool];
+        let old = &pool.shapes[index];
+        let new = Resources::of(&node.facts);
+        let expected = pool.estimate(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
         let is_same_count = old.measured.as_ref().is_some_and(|old| old.gpus == new.gpus);
-        let unconfirmed = match is_same_count {
-            true => old.unconfirmed.filter(|(by, _)| *by == id),
-            false => (new.gpus < expected).then(|| (id, context.in_ms(UNCONFIRMED_SHAPE_MS))),
+        let unconfirmed = if is_same_count {
+            old.unconfirmed.filter(|(reporter, _)| *reporter == id)
+        } else {
+            (new.gpus < expected).then(|| (id, context.in_ms(UNCONFIRMED_SHAPE_MS)))
         };
         let is_known = old.measured.as_ref() == Some(&new);
         let source =
@@ -143,7 +148,7 @@ impl State {
         if let Some((_, until_ms)) = unconfirmed {
             self.timers.set(until_ms, Timer::Shapes(pool_id));
         }
-        self.managed_pools[pool_id].shapes[at] = facts;
+        self.managed_pools[pool_id].shapes[index] = facts;
         // Measuring takes time for each node of the pool, and every new machine becomes the source.
         if !is_known || self.feature_level < feature::BUDGETS {
             self.measure_pool(pool_id);
@@ -159,11 +164,13 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PoolId,
-        all: bool,
+        forget_all: bool,
     ) {
         let Some(pool) = self.managed_pools.get_mut(&id) else { return };
         for facts in &mut pool.shapes {
-            if all || facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms) {
+            if forget_all
+                || facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
+            {
                 *facts = ShapeFacts { described: facts.described.take(), ..ShapeFacts::default() };
             }
         }
@@ -173,7 +180,7 @@ impl State {
 
     /// Reports that a draining machine may have become deletable without a change of its record.
     pub(in crate::apply) fn announce_draining(&self, context: &mut Context, id: MachineId) {
-        if self.machines.get(&id).is_some_and(|one| one.phase == MachinePhase::Draining) {
+        if self.machines.get(&id).is_some_and(|machine| machine.phase == MachinePhase::Draining) {
             context.changed(Object::Machine(id));
         }
     }
@@ -196,7 +203,8 @@ impl State {
 /// Records that a machine's node was measured.
 fn measurement(id: MachineId, node: &Node, wall_ms: u64) -> Measurement {
     let capabilities = node.facts.capabilities.iter().flatten();
-    let lacks = capabilities.filter_map(|one| Some((one.name.clone(), one.lacks.clone()?)));
+    let lacks = capabilities
+        .filter_map(|capability| Some((capability.name.clone(), capability.lacks.clone()?)));
     Measurement {
         id,
         name: node.name.clone(),

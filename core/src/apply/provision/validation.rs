@@ -1,5 +1,5 @@
-//! Limits of the fields of provisioning commands. What people send is refused beyond its limit;
-//! a provider's text is cut, so that the observation around it still counts.
+//! Limits on the fields of provisioning commands. User input beyond a limit is rejected; a
+//! provider's text is truncated, so that its observation still takes effect.
 
 use crate::apply::validation::{at_most_bytes, between};
 use crate::command::Rejection;
@@ -14,9 +14,9 @@ use crate::provision::{
     Instance, Order, ProviderError, Provisioning, Reason, Resources, is_machine_name,
 };
 
-/// Bytes of each field of an instance. An account may be a path.
+/// The maximum length of each field of an instance. An account may be a path.
 const INSTANCE_BYTES_MAX: usize = 4_608;
-/// Capabilities in the description of a shape.
+/// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
 
 pub(super) fn check_settings(settings: &Provisioning) -> Result<(), Rejection> {
@@ -43,16 +43,17 @@ fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
     if names.len() > POOL_CHOICES_MAX {
         return Err(Rejection::invalid(field, detail::too_many(names.len(), POOL_CHOICES_MAX)));
     }
-    for (at, name) in names.iter().enumerate() {
+    for (index, name) in names.iter().enumerate() {
         check_identifier(field, name, OFFERING_BYTES_MAX)?;
-        if names[..at].contains(name) {
+        if names[..index].contains(name) {
             return Err(Rejection::invalid(field, detail::listed_twice(name)));
         }
     }
     Ok(())
 }
 
-/// Checks a name in a provider's terms. Providers pass it to programs, so it cannot be an option.
+/// Checks a provider-specific name. Providers pass it to programs, so it must not look like a
+/// command-line option.
 fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rejection> {
     at_most_bytes(field, text.as_bytes(), bytes_max)?;
     let is_plain = !text.starts_with(['-', ' ']) && !text.ends_with(' ');
@@ -95,8 +96,8 @@ pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
         return Err(Rejection::invalid("name", problem));
     }
     names.sort_unstable();
-    let twice = names.windows(2).find(|pair| pair[0] == pair[1]);
-    twice.map_or(Ok(()), |pair| Err(Rejection::invalid("name", detail::listed_twice(pair[0]))))
+    let duplicate = names.windows(2).find(|pair| pair[0] == pair[1]);
+    duplicate.map_or(Ok(()), |pair| Err(Rejection::invalid("name", detail::listed_twice(pair[0]))))
 }
 
 pub(super) fn check_instance(instance: &Instance) -> Result<(), Rejection> {

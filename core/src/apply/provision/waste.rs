@@ -24,11 +24,11 @@ use yard_common::state::{AssignmentState, NodeState};
 /// shapes and zones. Otherwise its circuit breaker would open first.
 const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
-/// What a pool's machines are doing at a review.
+/// The activity of a pool's machines at a review.
 #[derive(Default)]
 struct Survey {
     runs_jobs: bool,
-    /// Whether one of them has been running jobs for the length of a probation.
+    /// Whether any machine has been running jobs for the length of a probation.
     runs_long_job: bool,
     /// The healthy machines that wait for jobs.
     idle: Vec<MachineId>,
@@ -41,12 +41,12 @@ struct Survey {
 }
 
 impl State {
-    /// An attempt has finished or saved a checkpoint, so its machines have done work.
+    /// Records that an attempt's machines have done work: it has finished or saved a checkpoint.
     pub(in crate::apply) fn note_work(&mut self, context: &mut Context, id: AllocationId) {
         if self.machine_index.live.is_empty() {
             return;
         }
-        let nodes = self.allocations.get(id).into_iter().flat_map(|one| one.nodes());
+        let nodes = self.allocations.get(id).into_iter().flat_map(|allocation| allocation.nodes());
         let machines = nodes.filter_map(|node| self.nodes.get(node)?.machine);
         for machine in machines.collect::<Vec<_>>() {
             // A machine that is already lost would clear the loss that it has just caused.
@@ -57,14 +57,19 @@ impl State {
         }
     }
 
-    /// A machine is about to be drained or deleted. If it is lost soon after its boot, the pool
+    /// Called before a machine is drained or deleted. If it was lost soon after its boot, the pool
     /// prefers other offerings, and repeated losses open the circuit breaker.
-    pub(super) fn note_early_loss(&mut self, context: &mut Context, id: MachineId, why: &Reason) {
-        if *why == Reason::Idle {
+    pub(super) fn note_early_loss(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+        reason: &Reason,
+    ) {
+        if *reason == Reason::Idle {
             self.note_survivor(context, id);
         }
         let machine = &self.machines[id];
-        if !is_early_loss(machine, why, context.now_ms) || mutant!("waste_ignored") {
+        if !is_early_loss(machine, reason, context.now_ms) || mutant!("waste_ignored") {
             return;
         }
         let pool_id = machine.pool;
@@ -74,7 +79,7 @@ impl State {
         let pool = self.pool_of(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
-        // Machines that the cloud takes together say no more about it than one.
+        // Machines that the cloud reclaims together count as one loss.
         let is_new = waste.counted.is_none_or(|counted| counted < order);
         if is_new {
             if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
@@ -85,20 +90,21 @@ impl State {
         }
         let losses = waste.early_losses;
         if is_new && losses >= losses_max {
-            pool.open_breaker(WasteCause::EarlyLosses(why.clone()), context.now_ms);
+            pool.open_breaker(WasteCause::EarlyLosses(reason.clone()), context.now_ms);
             context.changed(Object::Pool(pool_id));
         }
         let from_ms = pool.paused_until_ms.max(context.now_ms);
         pool.avoid(&offering, from_ms);
         if losses >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback.is_some() {
-            let primary = pool.settings.offerings().filter(|one| one.fallback.is_none());
+            let primary =
+                pool.settings.offerings().filter(|candidate| candidate.fallback.is_none());
             for offering in primary.collect::<Vec<_>>() {
                 pool.avoid(&offering, from_ms);
             }
         }
     }
 
-    /// A machine is gone. If it never did work, its cost was wasted.
+    /// Counts a deleted machine's cost as waste, if the machine never did work.
     pub(super) fn note_wasted_cost(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
         let is_paid = machine.created_ms.is_some();
@@ -132,7 +138,8 @@ impl State {
             if survey.runs_long_job {
                 self.note_running_job(context, id);
             }
-            // What the minimum keeps of a failed gang order must not clear that failure.
+            // Machines of a failed gang order that stay for the pool's minimum must not clear that
+            // failure.
             let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
             let serving = survey.idle.iter().filter(|machine| {
                 is_within_min && !has_failed_gang && survey.mature.contains(machine)
@@ -195,8 +202,10 @@ impl State {
     /// holds them while it waits for an unreachable node.
     fn runs_job(&self, id: NodeId) -> bool {
         let node = &self.nodes[id];
-        let mut shares =
-            node.allocations.iter().flat_map(|(one, ())| &self.allocations[*one].shares);
+        let mut shares = node
+            .allocations
+            .iter()
+            .flat_map(|(allocation, ())| &self.allocations[*allocation].shares);
         let is_active = |share: &Share| {
             share.node == id
                 && matches!(share.state, AssignmentState::Preparing | AssignmentState::Running)
@@ -229,7 +238,7 @@ impl State {
         }
     }
 
-    /// A pool runs a job, which refutes an alarm that it runs none.
+    /// Records that a pool runs a job, which clears a `NoJobs` alarm.
     fn note_running_job(&mut self, context: &mut Context, id: PoolId) {
         let Some(waste) = &self.managed_pools[id].waste else { return };
         if waste.alarm == Some(WasteCause::NoJobs) {
@@ -257,8 +266,8 @@ impl State {
         }
     }
 
-    /// A machine was not lost early. If it has done work, and was ordered after the last early
-    /// loss, those losses are over.
+    /// Clears a pool's early losses, if this surviving machine has done work and was ordered after
+    /// the last of them.
     fn note_survivor(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
         let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_worked);
@@ -292,7 +301,7 @@ impl ManagedPool {
 
     /// Prefers other offerings for a while after `from_ms`, as well as those already avoided.
     pub(super) fn avoid(&mut self, offering: &Offering, from_ms: u64) {
-        let is_offered = self.settings.offerings().any(|one| one == *offering);
+        let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
         if !waste.avoided.contains(offering) {
             waste.avoided.push(offering.clone());

@@ -42,12 +42,13 @@ impl State {
         match command {
             SharingCommand::Configure(settings) => self.configure_scheduler(context, settings)?,
             SharingCommand::Entitle(workspace, entitlement) => {
-                self.existing_workspace(*workspace)?;
+                self.check_workspace_exists(*workspace)?;
                 between("weight", entitlement.weight, 1, WEIGHT_MAX)?;
-                match *entitlement == Entitlement::default() {
-                    true => self.sharing.entitlements.remove(workspace),
-                    false => self.sharing.entitlements.insert(*workspace, *entitlement),
-                };
+                if *entitlement == Entitlement::default() {
+                    self.sharing.entitlements.remove(workspace);
+                } else {
+                    self.sharing.entitlements.insert(*workspace, *entitlement);
+                }
                 context.changed(Object::Workspace(*workspace));
             }
             SharingCommand::Reserve(request) => self.reserve(context, request)?,
@@ -82,10 +83,13 @@ impl State {
         Ok(())
     }
 
-    /// The job is held, since its next attempt would be just as idle.
+    /// Stops an attempt whose GPUs are idle. Also holds its job, since the next attempt would be
+    /// just as idle.
     fn stop_idle(&mut self, context: &mut Context, id: AllocationId) -> Result<(), Rejection> {
-        let running = self.allocations.get(id).filter(|one| one.cause.is_none());
-        if let Some(job) = running.and_then(|one| one.idle_since_ms.and(Some(one.job))) {
+        let running = self.allocations.get(id).filter(|allocation| allocation.cause.is_none());
+        if let Some(job) =
+            running.and_then(|allocation| allocation.idle_since_ms.and(Some(allocation.job)))
+        {
             self.hold(context, job, IDLE_REASON)?;
             self.begin_stop(context, id, ExitCause::Suspended);
         }
@@ -93,18 +97,18 @@ impl State {
     }
 
     /// Counts resources toward quotas and fair share.
-    pub(super) fn count_running(&mut self, payers: &Payers, more: &Holding) {
-        self.holdings.add(payers, more);
+    pub(super) fn count_running(&mut self, payers: &Payers, added: &Holding) {
+        self.holdings.add(payers, added);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_add(cost(more)));
+            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_add(cost(added)));
         }
     }
 
     /// The reverse of [`State::count_running`].
-    pub(super) fn count_released(&mut self, payers: &Payers, less: &Holding) {
-        self.holdings.take_off(payers, less);
+    pub(super) fn count_released(&mut self, payers: &Payers, released: &Holding) {
+        self.holdings.take_off(payers, released);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_sub(cost(less)));
+            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_sub(cost(released)));
         }
     }
 
@@ -112,7 +116,8 @@ impl State {
     pub(super) fn begin_fair_share(&mut self) {
         let now_ms = self.now_ms();
         for (_, allocation) in self.allocations.iter() {
-            let (payers, held) = (State::payers(&self.jobs[allocation.job]), allocation.holding());
+            let payers = State::payers(&self.jobs[allocation.job]);
+            let held = allocation.holding();
             self.sharing.charge(&payers, now_ms, |sum| sum.wrapping_add(cost(&held)));
         }
     }
@@ -121,14 +126,17 @@ impl State {
     pub(super) fn close_accounts(&mut self, workspace: WorkspaceId) {
         self.sharing.entitlements.remove(&workspace);
         let accounts = self.sharing.accounts.clone();
-        for (key, _) in accounts.range((workspace, None)..).take_while(|(k, _)| k.0 == workspace) {
+        for (key, _) in
+            accounts.range((workspace, None)..).take_while(|(key, _)| key.0 == workspace)
+        {
             self.sharing.accounts.remove(key);
         }
     }
 
     /// Restarts the aging period of a job's owner.
     pub(super) fn note_promotion(&mut self, id: JobId) {
-        let (job, now_ms) = (&self.jobs[id], self.now_ms());
+        let job = &self.jobs[id];
+        let now_ms = self.now_ms();
         let account = self.sharing.accounts.get_mut(&(job.workspace, Some(job.owner)));
         if let Some(Account { promoted_ms, .. }) = account.filter(|_| !mutant!("always_promoted")) {
             *promoted_ms = now_ms;
@@ -148,7 +156,7 @@ impl State {
             && self.preemptions_for(id).next().is_none()
     }
 
-    /// A copy in which jobs have switched their shapes.
+    /// A copy of the state in which jobs have switched to the chosen shapes.
     #[must_use]
     pub fn with_alternatives(&self, choices: &[(JobId, u8)]) -> State {
         let mut copy = self.clone();
@@ -159,7 +167,8 @@ impl State {
     pub(super) fn switch_shape(&mut self, id: JobId, position: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
         let Some(plan) = job.and_then(|job| job.plan.with_alternative(position)) else { return };
-        let (shape, job) = (self.shapes.acquire(&plan.shape), &mut self.jobs[id]);
+        let shape = self.shapes.acquire(&plan.shape);
+        let job = &mut self.jobs[id];
         job.plan = plan.into();
         job.revision += 1;
         self.shapes.release(std::mem::replace(&mut job.shape, shape));

@@ -1,4 +1,4 @@
-//! Stops victims, and holds what they free until the job starts.
+//! Preemption: stops victims, and holds the freed resources until the preempting job starts.
 
 use crate::apply::Context;
 use crate::command::{Object, Placement};
@@ -36,19 +36,22 @@ impl State {
         }
     }
 
-    /// Nothing, unless the rules still allow stopping every victim.
+    /// Returns `Some` if the preemption rules still allow stopping every victim.
     pub(in crate::apply) fn check_preemption(
         &self,
         now_ms: u64,
         preemption: &Preemption,
     ) -> Option<()> {
         let job = self.jobs.get(preemption.job)?;
-        let (shape, standing) = (&job.plan.shape, job.standing());
+        let shape = &job.plan.shape;
+        let standing = job.standing();
         let mut total = self.holdings.get(HoldingKey::Workspace(job.workspace));
         for share in &preemption.shares {
-            let (node, group) = (self.nodes.get(share.node)?, usize::from(share.group));
+            let node = self.nodes.get(share.node)?;
+            let group = usize::from(share.group);
             let demand = Demand::of(shape, shape.groups.get(group)?, &self.pools[node.pool]);
-            let (amounts, gpu_parts) = (demand.amounts_on(node), share.gpus.total_parts());
+            let amounts = demand.amounts_on(node);
+            let gpu_parts = share.gpus.total_parts();
             total = total.plus(&Holding { amounts, gpu_parts, ..Holding::default() });
         }
         let is_guaranteed =
@@ -82,7 +85,7 @@ impl State {
         self.begin_stop(context, id, ExitCause::Preempted);
     }
 
-    /// A task has started, and uses up one of its job's holds: the one that it is most like.
+    /// Consumes the hold of a job that best matches the placement of its newly started task.
     pub(in crate::apply) fn use_preemption(&mut self, placement: &Placement) {
         let distance = |held: &&Preemption| {
             let is_elsewhere = |share| !held.shares.contains(share);
@@ -99,7 +102,8 @@ impl State {
         if self.sharing.preemptions.is_empty() {
             return;
         }
-        let (mut last_job, mut nth) = (None, 0);
+        let mut last_job = None;
+        let mut nth = 0;
         for (key, held) in self.sharing.preemptions.clone().iter() {
             nth = if last_job.replace(held.job) == Some(held.job) { nth + 1 } else { 0 };
             let has_expired = held.until_ms.is_some_and(|until_ms| until_ms <= context.now_ms);

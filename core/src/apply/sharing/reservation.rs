@@ -1,7 +1,7 @@
 //! Creates, starts and expires reservations.
 
 use crate::apply::Context;
-use crate::apply::validation::{between, legal_name, room};
+use crate::apply::validation::{between, check_capacity, check_name};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
 use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
@@ -17,8 +17,8 @@ impl State {
         context: &mut Context,
         request: &NewReservation,
     ) -> Result<(), Rejection> {
-        legal_name(self.feature_level, "name", &request.name)?;
-        self.existing_workspace(request.workspace)?;
+        check_name(self.feature_level, "name", &request.name)?;
+        self.check_workspace_exists(request.workspace)?;
         self.pools.get(request.pool).ok_or(Rejection::NotFound(Object::Pool(request.pool)))?;
         between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
         between("labels", request.labels.len(), 0, LABELS_MAX)?;
@@ -30,12 +30,17 @@ impl State {
         if self.sharing.reservations.contains(&request.name) {
             return Err(Rejection::invalid("name", detail::reservation_exists(&request.name)));
         }
-        room(detail::too_many_reservations, self.sharing.reservations.len(), RESERVATIONS_MAX)?;
+        check_capacity(
+            detail::too_many_reservations,
+            self.sharing.reservations.len(),
+            RESERVATIONS_MAX,
+        )?;
         let request = NewReservation { from_wall_ms, ..request.clone() };
         let window = window_of(context, &request);
         let mut reservation = Reservation { request, window, nodes: Vec::new() };
-        self.fill(&mut reservation);
-        let (wanted, found) = (reservation.request.nodes, reservation.nodes.len());
+        self.fill_reservation(&mut reservation);
+        let wanted = reservation.request.nodes;
+        let found = reservation.nodes.len();
         if found < wanted as usize {
             return Err(Rejection::invalid("nodes", detail::too_few_to_reserve(wanted, found)));
         }
@@ -55,10 +60,12 @@ impl State {
 
     /// Rejects the removal of a pool or workspace that has a reservation.
     pub(in crate::apply) fn check_unreserved(&self, object: Object) -> Result<(), Rejection> {
-        let found = self.sharing.reservations.iter().find(|(_, Reservation { request, .. })| {
-            [Object::Pool(request.pool), Object::Workspace(request.workspace)].contains(&object)
-        });
-        found.map_or(Ok(()), |(name, _)| Err(Rejection::InUse(object, detail::reserved(name))))
+        let reservation =
+            self.sharing.reservations.iter().find(|(_, Reservation { request, .. })| {
+                [Object::Pool(request.pool), Object::Workspace(request.workspace)].contains(&object)
+            });
+        reservation
+            .map_or(Ok(()), |(name, _)| Err(Rejection::InUse(object, detail::reserved(name))))
     }
 
     /// The attempts of other workspaces on a node that may still run when a window starts.
@@ -73,8 +80,9 @@ impl State {
         })
     }
 
-    /// Replaces unusable nodes, and adds those that are missing: the ones with the least to stop.
-    fn fill(&self, reservation: &mut Reservation) {
+    /// Replaces a reservation's unusable nodes, and adds missing ones. Prefers the nodes on which
+    /// the fewest jobs would have to stop.
+    fn fill_reservation(&self, reservation: &mut Reservation) {
         let Reservation { request, window, nodes } = reservation;
         let is_usable = |node: &Node| {
             node.pool == request.pool
@@ -104,7 +112,8 @@ impl State {
         nodes.sort_unstable();
     }
 
-    /// Keeps reservations at their dates after the calendar has moved against the cluster's time.
+    /// Recomputes the reservation windows after the wall clock has shifted against the cluster's
+    /// time.
     pub(in crate::apply) fn redate_reservations(&mut self, context: &Context) {
         for (name, old) in self.sharing.reservations.clone().iter() {
             let window = window_of(context, &old.request);
@@ -133,10 +142,13 @@ impl State {
                 continue;
             }
             let mut reservation = reservation.clone();
-            self.fill(&mut reservation);
+            self.fill_reservation(&mut reservation);
             let is_active = window.from_ms <= context.now_ms;
             if is_active && !mutant!("reservation_not_cleared") {
-                reservation.nodes.iter().for_each(|id| self.clear(context, &reservation, *id));
+                reservation
+                    .nodes
+                    .iter()
+                    .for_each(|id| self.evict_other_workspaces(context, &reservation, *id));
             }
             let next_ms = if is_active { window.until_ms } else { window.from_ms };
             self.timers.set(next_ms, Timer::Sharing);
@@ -144,7 +156,12 @@ impl State {
         }
     }
 
-    fn clear(&mut self, context: &mut Context, reservation: &Reservation, node: NodeId) {
+    fn evict_other_workspaces(
+        &mut self,
+        context: &mut Context,
+        reservation: &Reservation,
+        node: NodeId,
+    ) {
         let is_foreign = |state: &State, id: AllocationId| {
             state.jobs[state.allocations[id].job].workspace != reservation.window.workspace
         };
@@ -160,7 +177,7 @@ impl State {
 }
 
 fn window_of(context: &Context, request: &NewReservation) -> Window {
-    let at = |wall_ms: u64| context.in_ms(wall_ms.saturating_sub(context.wall_ms));
-    let until_ms = at(request.from_wall_ms.saturating_add(request.for_ms));
-    Window { workspace: request.workspace, from_ms: at(request.from_wall_ms), until_ms }
+    let to_cluster_ms = |wall_ms: u64| context.in_ms(wall_ms.saturating_sub(context.wall_ms));
+    let until_ms = to_cluster_ms(request.from_wall_ms.saturating_add(request.for_ms));
+    Window { workspace: request.workspace, from_ms: to_cluster_ms(request.from_wall_ms), until_ms }
 }
