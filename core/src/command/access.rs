@@ -13,10 +13,10 @@ pub enum Access {
         /// Unique name.
         #[n(0)]
         name: String,
-        /// Login that its ranks run as; resolved on each node.
+        /// The Unix login that the user's ranks run as; resolved on each node.
         #[n(1)]
         unix: Option<String>,
-        /// What it may do.
+        /// The user's roles.
         #[n(2)]
         grants: Vec<Grant>,
     },
@@ -27,10 +27,10 @@ pub enum Access {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// Login that its ranks run as.
+        /// The Unix login that the user's ranks run as.
         #[n(1)]
         unix: Option<String>,
-        /// What it may do.
+        /// The user's roles.
         #[n(2)]
         grants: Vec<Grant>,
     },
@@ -41,11 +41,11 @@ pub enum Access {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// Whether it is disabled.
+        /// Whether the user is disabled.
         #[n(1)]
         disabled: bool,
     },
-    /// Makes a single-use token for a machine that joins, or for a user that logs in.
+    /// Creates a single-use token, for example for a node to join or for a user to log in.
     #[n(3)]
     AddToken {
         /// Public part of the token.
@@ -54,18 +54,18 @@ pub enum Access {
         /// SHA-256 of the secret part.
         #[n(1)]
         secret_sha256: [u8; 32],
-        /// What it is for.
+        /// The purpose of the token.
         #[n(2)]
         scope: Scope,
-        /// Life in milliseconds, at most `TOKEN_LIFE_MS_MAX`.
+        /// Lifetime in milliseconds, at most `TOKEN_LIFE_MS_MAX`.
         #[n(3)]
         life_ms: u64,
     },
-    /// Takes an unused token back.
+    /// Revokes an unused token.
     #[n(4)]
     DropToken(#[n(0)] TokenId),
-    /// Uses a login token up. Join tokens are used by `NodeCommand::Join`, those of members by
-    /// `JoinMember`.
+    /// Redeems a login token. `NodeCommand::Join` redeems the join tokens of nodes, and
+    /// `JoinMember` those of coordinators.
     #[n(5)]
     RedeemLogin {
         /// Public part of the token.
@@ -75,16 +75,17 @@ pub enum Access {
         #[n(1)]
         secret_sha256: [u8; 32],
     },
-    /// Refuses a certificate from now on, by its serial number.
+    /// Revokes a certificate by its serial number.
     #[n(6)]
     Revoke {
         /// Serial number of the certificate.
         #[n(0)]
         serial: Vec<u8>,
-        /// Why, for people.
+        /// A human-readable reason.
         #[n(1)]
         reason: String,
-        /// When the certificate ends by itself, in milliseconds UTC since 1970; forgotten then.
+        /// When the certificate expires, in milliseconds UTC since 1970. The revocation is dropped
+        /// then.
         #[n(2)]
         expires_wall_ms: u64,
     },
@@ -97,15 +98,17 @@ pub enum Access {
         /// Name within the workspace.
         #[n(1)]
         name: String,
-        /// Sealed with the workspace's name, the secret's name and version as associated data.
+        /// Encrypted with the workspace's name and the secret's name and version as associated
+        /// data.
         #[n(2)]
         ciphertext: Vec<u8>,
-        /// The version that was sealed in: one more than the present one, 1 for a new secret.
-        /// Refused if the secret changed since, as nobody could open it.
+        /// The version in the associated data: the current version plus one, or 1 for a new secret.
+        /// The command is rejected if the secret has changed since, because the ciphertext could
+        /// not be decrypted.
         #[n(3)]
         version: u32,
     },
-    /// Removes a secret, all versions.
+    /// Removes all versions of a secret.
     #[n(8)]
     DropSecret {
         /// Its workspace.
@@ -115,8 +118,8 @@ pub enum Access {
         #[n(1)]
         name: String,
     },
-    /// A machine joins as a member of the coordinator, with a token: it gets a number that nobody
-    /// ever had. Asked again for the same key, while the token would be good, it gets the same.
+    /// Redeems the join token of a coordinator, which gets an id that was never used before. A
+    /// retry with the same key returns the same id until the token would have expired.
     #[n(9)]
     JoinMember {
         /// Public part of the token.
@@ -125,13 +128,13 @@ pub enum Access {
         /// SHA-256 of the secret that was presented.
         #[n(1)]
         secret_sha256: [u8; 32],
-        /// SHA-256 of the machine's public key.
+        /// SHA-256 of the coordinator's public key.
         #[n(2)]
         key_sha256: [u8; 32],
-        /// Host and port by which everybody is to reach it.
+        /// The host and port at which the coordinator is reachable.
         #[n(3)]
         address: String,
-        /// The highest feature level that its program understands.
+        /// The highest feature level that the coordinator supports.
         #[n(4)]
         level_max: FeatureLevel,
     },
@@ -141,23 +144,23 @@ pub enum Access {
         /// The registry.
         #[n(0)]
         host: String,
-        /// The login, sealed.
+        /// The encrypted credentials.
         #[n(1)]
         ciphertext: Vec<u8>,
-        /// The version that was sealed in.
+        /// The version in the associated data.
         #[n(2)]
         version: u32,
     },
     /// Removes the cluster's login for a registry.
     #[n(12)]
     DropRegistryLogin(#[n(0)] String),
-    /// Refuses all certificates that a user has, from now on. The user may log in anew.
+    /// Revokes all current certificates of a user. The user may log in again.
     #[n(10)]
     RevokeUser(#[n(0)] PrincipalId),
 }
 
 impl std::fmt::Debug for Access {
-    /// Names what is asked, and shows neither hashes nor ciphertext.
+    /// Omits hashes and ciphertext.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Access::AddUser { name, unix, grants } => {
@@ -190,19 +193,19 @@ impl std::fmt::Debug for Access {
     }
 }
 
-/// What a token is good for.
+/// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Scope {
-    /// One machine joins this pool.
+    /// One node joins this pool.
     #[n(0)]
     Join(#[n(0)] PoolId),
     /// This user logs in once.
     #[n(1)]
     Login(#[n(0)] PrincipalId),
-    /// One machine joins as a member of the coordinator.
+    /// One coordinator joins the cluster.
     #[n(2)]
     Member,
-    /// The machine that had this node id renews a certificate that has run out.
+    /// This node renews its expired certificate.
     #[n(3)]
     Renew(#[n(0)] NodeId),
     /// This user gets one certificate that cannot be renewed.
@@ -230,28 +233,28 @@ pub enum Scope {
 /// A role in a workspace, or in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Grant {
-    /// Where; `None`: everywhere.
+    /// The workspace in which the role applies; `None` for the whole cluster.
     #[n(0)]
     pub workspace: Option<WorkspaceId>,
-    /// What.
+    /// The granted role.
     #[n(1)]
     pub role: Role,
 }
 
-/// What a user may do. Each role contains those before it.
+/// What a user may do. Each role includes the permissions of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
-    /// Sees jobs and nodes.
+    /// May view jobs and nodes.
     #[n(0)]
     Viewer,
-    /// Submits jobs, and changes its own.
+    /// May submit jobs and change their own jobs.
     #[n(1)]
     User,
-    /// Changes every job, nodes, queues and pools.
+    /// May change any job, node, queue or pool.
     #[n(2)]
     Operator,
-    /// Everything: users, tokens, secrets, settings.
+    /// May do everything, including managing users, tokens, secrets and settings.
     #[n(3)]
     Admin,
 }

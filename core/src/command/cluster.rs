@@ -4,11 +4,11 @@ use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
 
-/// Life of the cluster itself.
+/// Cluster lifecycle and coordinator membership.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Cluster {
-    /// The first command of a log: names the cluster and its first administrator, and makes the
-    /// workspace, pool and queue `default`.
+    /// The first command of a log: sets the cluster's id and its first administrator, and creates
+    /// the workspace, pool and queue `default`.
     #[n(0)]
     Initialise {
         /// The new cluster.
@@ -17,33 +17,34 @@ pub enum Cluster {
         /// Name of the first administrator.
         #[n(1)]
         admin: String,
-        /// Its unix login.
+        /// The administrator's Unix login.
         #[n(2)]
         unix: Option<String>,
     },
-    /// The leader of the envelope begins; commands under earlier ones are refused from here on.
+    /// The leader named in the envelope takes over. Commands of earlier leaders are rejected from
+    /// here on.
     #[n(1)]
     LeaderStarted,
-    /// Lets due timers fire. Proposed when the next one is due.
+    /// Fires the timers that are due. The leader proposes it when the next timer is due.
     #[n(2)]
     Tick,
-    /// The cluster was restored from a backup: a new life, in which every old fence, assignment
-    /// and lease is void.
+    /// The cluster was restored from a backup. This starts a new incarnation, in which all earlier
+    /// fences, assignments and leases are invalid.
     #[n(3)]
     Restored {
-        /// The life, which no restore ever gave before.
+        /// The new incarnation, which no earlier restore has used.
         #[n(0)]
         incarnation: Incarnation,
-        /// Time since the backup, in milliseconds by clocks on the wall. So many more ids are left
-        /// out.
+        /// Wall-clock time since the backup, in milliseconds. The older the backup, the more ids
+        /// are skipped.
         #[n(1)]
         after_ms: u64,
     },
-    /// Every member understands a level now; never goes back.
+    /// Raises the feature level to one that all coordinators support. The level is never lowered.
     #[n(4)]
     RaiseFeatureLevel(#[n(0)] Raise),
-    /// The voting members from this position of the log on. Proposed by nobody: every member
-    /// derives it from the membership entry of the log.
+    /// Sets the voting coordinators from this log position on. Never proposed: each coordinator
+    /// derives it from a Raft membership entry.
     #[n(5)]
     Members {
         /// The voters; during a change, the old ones.
@@ -53,34 +54,36 @@ pub enum Cluster {
         #[n(1)]
         joint: Option<BTreeSet<MemberId>>,
     },
-    /// A member that has joined is to vote, also if that makes the number of voters even.
+    /// Makes a coordinator that has joined a voter, even if the number of voters becomes even.
     #[n(6)]
     AddMember(#[n(0)] MemberId),
-    /// A member is to leave for good. The leader takes it out; the last voter stays.
+    /// Marks a coordinator for permanent removal, which the leader carries out. The last voter
+    /// cannot be removed.
     #[n(7)]
     RemoveMember(#[n(0)] MemberId),
-    /// A member that was to leave is in the membership of the log no more.
+    /// A coordinator that was marked for removal has left the Raft membership.
     #[n(8)]
     MemberLeft(#[n(0)] MemberId),
-    /// The nodes that there are now become the roll of arbiters.
+    /// Makes the current nodes the new roll (the arbiter set).
     #[n(9)]
     CallRoll {
-        /// The number of the roll that all nodes have written down; refused if it is another one.
+        /// The number of the roll that all nodes have persisted. The command is rejected if that is
+        /// not the current roll.
         #[n(0)]
         after: u64,
     },
 }
 
-/// A higher feature level, and what it rests on.
+/// A request to raise the feature level, with the coordinators that support the new level.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Raise {
     /// The level.
     #[n(0)]
     pub level: FeatureLevel,
-    /// The version of the program that asked for it: what a member of an older one is told.
+    /// The program version that requested the level. Shown to a coordinator that is too old for it.
     #[n(1)]
     pub version: String,
-    /// Those that said just before that they understand the level.
+    /// The coordinators that have just confirmed that they support the level.
     #[n(2)]
     pub understood_by: BTreeSet<MemberId>,
 }

@@ -1,4 +1,4 @@
-//! Commands about what holds jobs and nodes: workspaces, pools, queues, limits, settings, mounts.
+//! Commands that configure workspaces, pools, queues, quotas, settings and volumes.
 
 use super::Setup;
 use crate::job::IsolationClass;
@@ -8,25 +8,26 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{MountId, PoolId, PrincipalId, QueueId, WorkspaceId};
 
-/// Workspaces, pools, queues, limits, settings, mounts.
+/// Changes to the objects that hold jobs and nodes (workspaces, pools and queues), and to quotas,
+/// settings and volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Holder {
-    /// Makes a workspace.
+    /// Creates a workspace.
     #[n(0)]
     AddWorkspace(#[n(0)] String),
-    /// Removes a workspace that holds nothing.
+    /// Removes an empty workspace.
     #[n(1)]
     RemoveWorkspace(#[n(0)] WorkspaceId),
-    /// Makes a pool.
+    /// Creates a pool.
     #[n(2)]
     AddPool(#[n(0)] String, #[n(1)] PoolChange),
     /// Changes a pool.
     #[n(3)]
     SetPool(#[n(0)] PoolId, #[n(1)] PoolChange),
-    /// Removes a pool without nodes that no queue names.
+    /// Removes a pool that has no nodes and that no queue refers to.
     #[n(4)]
     RemovePool(#[n(0)] PoolId),
-    /// Makes a queue.
+    /// Creates a queue.
     #[n(5)]
     AddQueue(#[n(0)] String, #[n(1)] QueueChange),
     /// Changes a queue.
@@ -35,14 +36,14 @@ pub enum Holder {
     /// Removes a queue without jobs.
     #[n(7)]
     RemoveQueue(#[n(0)] QueueId),
-    /// Sets or, with none, removes the limit of a scope.
+    /// Sets the quota of a scope; `None` removes it.
     #[n(8)]
     SetLimit(#[n(0)] LimitScope, #[n(1)] Option<HolderLimit>),
-    /// Sets or, with none, removes a cluster-wide setting.
+    /// Sets a cluster-wide setting; `None` removes it.
     #[n(9)]
     SetSetting(#[n(0)] String, #[n(1)] Option<String>),
-    /// Defines a volume of a workspace. The definition is checked where it came in, and holds no
-    /// secret.
+    /// Defines a volume in a workspace. The API has already validated the definition, which
+    /// contains no secret.
     #[n(10)]
     AddMount {
         /// Its workspace.
@@ -51,7 +52,7 @@ pub enum Holder {
         /// Name within the workspace.
         #[n(1)]
         name: String,
-        /// Canonical text.
+        /// The definition, as canonical text.
         #[n(2)]
         definition: String,
     },
@@ -61,44 +62,46 @@ pub enum Holder {
     /// Removes a volume.
     #[n(12)]
     RemoveMount(#[n(0)] MountId),
-    /// Sets or, with none, removes what the machines of a pool do before they take work.
+    /// Sets the setup that a pool's nodes run before they accept jobs; `None` removes it.
     #[n(13)]
     SetSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
 }
 
-/// What can be changed of a pool. The whole of it is given each time, but for what earlier clients
-/// do not know.
+/// The settings of a pool. A change carries all of them, except for the optional fields, which
+/// earlier clients do not know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PoolChange {
-    /// For people.
+    /// A human-readable description.
     #[n(0)]
     pub description: String,
-    /// Lease of its nodes in milliseconds; 0: the cluster's.
+    /// The lease duration of the pool's nodes in milliseconds; 0 for the cluster's default.
     #[n(1)]
     pub lease_ms: u64,
-    /// Paths at which its machines must have something mounted, sorted. In a change, none leaves
-    /// them as they are, and an empty list removes them; a pool without such paths has none.
+    /// The paths that must be mount points on the pool's nodes, sorted; `None` if there are none.
+    /// In a change, `None` keeps the paths, and an empty list removes them.
     #[n(2)]
     pub needs: Option<Vec<String>>,
-    /// Volumes that each job finds on its machines, sorted by path. None, and an empty list: as
-    /// above.
+    /// The volumes that are mounted for every job, sorted by path. `None` and an empty list mean
+    /// the same as for `needs`.
     #[n(3)]
     pub mounts: Option<Vec<PoolMount>>,
-    /// How long `fenced` ranks outlive the last renewal of their machine, in milliseconds; none:
-    /// as the cluster has it. In a change, none leaves it as it is, and 0 removes it.
+    /// How long `fenced` ranks outlive their node's last lease renewal, in milliseconds; `None` for
+    /// the cluster's default. In a change, `None` keeps the value, and 0 removes it.
     #[n(4)]
     pub fence_ms: Option<u64>,
-    /// The class of jobs that name none; none: `fenced`. In a change, none leaves it as it is.
+    /// The default isolation class of jobs; `None` for `fenced`. In a change, `None` keeps the
+    /// value.
     #[n(5)]
     pub isolation: Option<IsolationClass>,
-    /// The image of jobs that name none. In a change, none leaves it as it is, and an empty text
-    /// removes it.
+    /// The default image of jobs. In a change, `None` keeps the value, and an empty string removes
+    /// it.
     #[n(6)]
     pub image: Option<String>,
-    /// Images that its machines fetch before a job wants them. None, and an empty list: as above.
+    /// The images that the pool's nodes pull in advance. `None` and an empty list mean the same as
+    /// for `needs`.
     #[n(7)]
     pub preload: Option<Vec<String>>,
-    /// The networks that its jobs may reach. In a change, none keeps them.
+    /// The networks that the pool's jobs may reach. In a change, `None` keeps them.
     #[n(8)]
     pub networks: Option<Box<yard_common::egress::Policy>>,
 }
@@ -106,54 +109,56 @@ pub struct PoolChange {
 /// A volume for all jobs of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PoolMount {
-    /// Its workspace, where its credentials are too.
+    /// The workspace of the volume and its credentials.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name there.
+    /// The volume's name within the workspace.
     #[n(1)]
     pub name: String,
-    /// Where jobs find it.
+    /// The mount point.
     #[n(2)]
     pub path: String,
 }
 
-/// What can be changed of a queue. The whole of it is given each time.
+/// The settings of a queue. A change carries all of them, unless a field says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueueChange {
     /// Queues of higher priority are planned first.
     #[n(0)]
     pub priority: i32,
-    /// Pools that its tasks may use; empty: any.
+    /// The pools that the queue's tasks may use; empty for any pool.
     #[n(1)]
     pub pools: Vec<PoolId>,
-    /// Whether it takes jobs.
+    /// Whether the queue accepts new jobs.
     #[n(2)]
     pub accepts: bool,
-    /// Whether it starts tasks.
+    /// Whether the queue starts tasks.
     #[n(3)]
     pub starts: bool,
-    /// Highest priority of its jobs.
+    /// The highest priority that a job may have.
     #[n(4)]
     pub job_priority_max: i32,
-    /// Limit of an attempt for jobs that name none, in milliseconds.
+    /// The default time limit of an attempt, in milliseconds.
     #[n(5)]
     pub time_limit_default_ms: Option<u64>,
-    /// Longest limit of an attempt, in milliseconds; jobs without a limit are refused if set.
+    /// The maximum time limit of an attempt, in milliseconds. If set, jobs without a time limit are
+    /// rejected.
     #[n(6)]
     pub time_limit_max_ms: Option<u64>,
-    /// Whether its jobs are preemptible unless they say otherwise.
+    /// Whether jobs are preemptible by default.
     #[n(7)]
     pub preemptible: bool,
-    /// Which pools it uses first; none: the default order. In a change, none leaves it as it is.
+    /// Which pools are used first; `None` for the default order. In a change, `None` keeps the
+    /// value.
     #[n(8)]
     pub capacity_order: Option<CapacityOrder>,
-    /// Its scheduling settings; none: the defaults. In a change, none leaves them as they are.
+    /// The scheduling settings; `None` for the defaults. In a change, `None` keeps them.
     #[n(9)]
     pub policy: Option<QueuePolicy>,
 }
 
 impl Default for QueueChange {
-    /// An open queue without bounds.
+    /// An open queue without limits.
     fn default() -> Self {
         QueueChange {
             priority: 0,
@@ -170,7 +175,7 @@ impl Default for QueueChange {
     }
 }
 
-/// Whose use a limit bounds.
+/// The jobs to which a quota applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum LimitScope {
     /// All jobs of a queue together.
@@ -182,16 +187,16 @@ pub enum LimitScope {
     /// All jobs of one owner together, in all queues.
     #[n(2)]
     Owner(#[n(0)] PrincipalId),
-    /// The jobs of each owner in a queue, for every owner alike.
+    /// The jobs of one owner in a queue. The same quota applies to each owner separately.
     #[n(3)]
     EachOwner(#[n(0)] QueueId),
 }
 
-/// What a limit bounds; `None`: not bounded, but for `jobs` and `job_bytes` of an owner, which have
-/// the bounds of every user then.
+/// A quota. `None` means unlimited, except that an owner's `jobs` and `job_bytes` then have the
+/// per-user defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HolderLimit {
-    /// CPU, memory and disk that running tasks hold; parts that are 0 are not bounded.
+    /// CPU, memory and disk that running tasks hold; a component that is 0 is unlimited.
     #[n(0)]
     pub amounts: Amounts,
     /// GPUs that running tasks hold, in ten-thousandths.
@@ -200,10 +205,10 @@ pub struct HolderLimit {
     /// Tasks that hold resources.
     #[n(2)]
     pub tasks: Option<u64>,
-    /// Jobs that have not ended.
+    /// Unfinished jobs.
     #[n(3)]
     pub jobs: Option<u64>,
-    /// What those take of the memory of each member, in bytes.
+    /// The memory that unfinished jobs occupy on each coordinator, in bytes.
     #[n(4)]
     pub job_bytes: Option<u64>,
 }

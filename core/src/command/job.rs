@@ -1,31 +1,31 @@
-//! Commands about the life of a job.
+//! Commands about the lifecycle of a job.
 
 use crate::job::JobPlan;
 use crate::search::Draw;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
 
-/// Life of a job. Where a range is given, the command is about those tasks of an array only.
+/// A change to a job. With a task range, a command applies only to those tasks of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum JobCommand {
     /// A new job. The envelope must carry a request id.
     #[n(0)]
     Submit(#[n(0)] Box<Submit>),
-    /// Replaces all but the owner and workspace of a job of which nothing has started. The indices
-    /// of an array stay while another waits for it index by index.
+    /// Replaces a job that has not started, keeping its owner and workspace. The indices of an
+    /// array cannot change while another array depends on it by index.
     #[n(1)]
     Replace {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// The revision that was read; refused if the job changed since.
+        /// The revision that the client read. The command is rejected if the job has changed since.
         #[n(1)]
         revision: u32,
-        /// The new one.
+        /// The replacement.
         #[n(2)]
         new: Box<Submit>,
     },
-    /// Changes what may change at any time.
+    /// Changes the settings that may change at any time.
     #[n(2)]
     Adjust {
         /// The job.
@@ -35,57 +35,57 @@ pub enum JobCommand {
         #[n(1)]
         change: Adjust,
     },
-    /// Ends it.
+    /// Cancels a job, or some of its tasks.
     #[n(3)]
     Cancel {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// Some of its tasks.
+        /// The tasks to cancel; `None` for all.
         #[n(1)]
         tasks: Option<TaskRange>,
-        /// For its owner to read.
+        /// The reason, which is shown to the job's owner.
         #[n(2)]
         reason: String,
     },
-    /// Ends the attempts that run, and queues their tasks again.
+    /// Stops the running attempts, and queues their tasks again.
     #[n(4)]
     Requeue {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// Some of its tasks.
+        /// The tasks to requeue; `None` for all.
         #[n(1)]
         tasks: Option<TaskRange>,
     },
-    /// Keeps what waits from being started.
+    /// Prevents pending tasks from starting.
     #[n(5)]
     Hold {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// For its owner to read.
+        /// The reason, which is shown to the job's owner.
         #[n(1)]
         reason: String,
     },
-    /// Ends a hold.
+    /// Releases a held job.
     #[n(6)]
     Release(#[n(0)] JobId),
-    /// Ends the attempts that run, and keeps everything from being started.
+    /// Stops the running attempts, and prevents all tasks from starting.
     #[n(7)]
     Suspend {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// For its owner to read.
+        /// The reason, which is shown to the job's owner.
         #[n(1)]
         reason: String,
     },
-    /// Ends a suspension.
+    /// Resumes a suspended job.
     #[n(8)]
     Resume(#[n(0)] JobId),
-    /// Somebody is let in beside the ranks of a task. Nothing changes: it is written down who it
-    /// was, and judged by the state that everybody agrees on.
+    /// A user interacts with a running task. No record changes: the command exists so that the
+    /// access is authorized against the replicated state, and audited.
     #[n(9)]
     Interact {
         /// The job.
@@ -94,11 +94,11 @@ pub enum JobCommand {
         /// The task.
         #[n(1)]
         task: TaskIndex,
-        /// What for.
+        /// The kind of access.
         #[n(2)]
         interaction: Interaction,
     },
-    /// Forgets a job that has ended, before its time.
+    /// Removes a finished job before its retention period ends.
     #[n(10)]
     Remove(#[n(0)] JobId),
     /// Gives trials of a search their parameters, and checks the search's limits.
@@ -116,16 +116,16 @@ pub enum JobCommand {
     },
 }
 
-/// What somebody does beside the ranks of a task.
+/// How a user interacts with a running task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Interaction {
-    /// Runs a program there, as the job's user.
+    /// Runs a program next to the ranks, as the job's user.
     #[n(0)]
     Exec,
-    /// Speaks to a port on which it listens.
+    /// Connects to a port on which the task listens.
     #[n(1)]
     Forward(#[n(0)] u16),
-    /// Asks it for a checkpoint.
+    /// Requests a checkpoint.
     #[n(2)]
     Checkpoint,
 }
@@ -133,33 +133,33 @@ pub enum Interaction {
 /// A new job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Submit {
-    /// Its tenancy.
+    /// The job's workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its queue.
+    /// The job's queue.
     #[n(1)]
     pub queue: QueueId,
-    /// Group name, made on first use.
+    /// The name of the job's experiment, which is created on first use.
     #[n(2)]
     pub experiment: Option<String>,
-    /// What decisions need.
+    /// The compiled job, on which decisions are based.
     #[n(3)]
     pub plan: JobPlan,
-    /// What people and agents read: the canonical text of the spec.
+    /// The canonical text of the job spec, which users and agents read.
     #[n(4)]
     pub spec: Box<str>,
 }
 
-/// New values; `None`: as it is.
+/// New settings for a job. A field that is `None` keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Adjust {
     /// Priority.
     #[n(0)]
     pub priority: Option<i32>,
-    /// Limit of an attempt in milliseconds, counted from its start; 0: none.
+    /// The time limit of an attempt in milliseconds, counted from its start; 0 for no limit.
     #[n(1)]
     pub time_limit_ms: Option<u64>,
-    /// Tasks of the array that may hold resources at the same time; 0: no bound.
+    /// How many tasks of the array may hold resources concurrently; 0 for no limit.
     #[n(2)]
     pub running_max: Option<u32>,
 }

@@ -1,4 +1,4 @@
-//! How rejections are worded for people. Nothing here is hashed or stored.
+//! The human-readable messages of rejections. Nothing here is hashed or stored.
 
 use super::{Object, Rejection};
 use crate::state::State;

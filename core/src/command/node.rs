@@ -1,4 +1,4 @@
-//! Commands about the life of a node.
+//! Commands about the lifecycle of a node.
 
 use super::{Capability, Incapacity, PathResult, SetupReport, capability};
 use crate::feature;
@@ -12,10 +12,10 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::{AllocationId, BootId, FeatureLevel, LeaseId, NodeId, TokenId};
 use yard_common::image::Digest;
 
-/// Life of a node.
+/// A change to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum NodeCommand {
-    /// A machine joins with a token of its pool.
+    /// A node joins with a token of its pool.
     #[n(0)]
     Join {
         /// Public part of the token.
@@ -27,93 +27,97 @@ pub enum NodeCommand {
         /// Unique name.
         #[n(2)]
         name: String,
-        /// What it has.
+        /// The node's inventory.
         #[n(3)]
         inventory: Inventory,
     },
-    /// The agent tells what its machine has now. A new boot id says that nothing of before runs.
+    /// The agent reports its current inventory. A new boot id proves that no earlier process still
+    /// runs.
     #[n(1)]
     Update {
         /// The node; must be the actor.
         #[n(0)]
         node: NodeId,
-        /// What it has.
+        /// The new inventory.
         #[n(1)]
         inventory: Inventory,
     },
-    /// A majority of members has not heard of it for a while: nothing new is placed there.
+    /// A majority of the coordinators has had no heartbeat from the node for a while. Nothing new
+    /// is placed on the node.
     #[n(2)]
     Suspect {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The lease that this is about.
+        /// The lease whose heartbeats are missing.
         #[n(1)]
         lease: LeaseId,
     },
-    /// A majority of members promised never to renew this lease again.
+    /// A majority of the coordinators has promised never to renew this lease again.
     #[n(3)]
     Lost(#[n(0)] Lost),
-    /// It is heard of again, under its present lease.
+    /// The node sends heartbeats again, under its current lease.
     #[n(4)]
     Returned {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The lease under which it is heard.
+        /// The lease that the heartbeats carry.
         #[n(1)]
         lease: LeaseId,
     },
-    /// It is alive, although some members promised its lease away: mints the next one.
+    /// The node is alive, although some coordinators have promised not to renew its lease. Issues
+    /// the next lease.
     #[n(10)]
     Lift(#[n(0)] Lift),
-    /// Its agent stops for a while on purpose: silence until then means nothing.
+    /// The agent stops deliberately for a while. Missed heartbeats are ignored during that time.
     #[n(5)]
     Maintenance {
-        /// The node; the agent itself or an operator asks.
+        /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// For how long in milliseconds, at most `MAINTENANCE_MS_MAX`; 0 ends it if the agent asks,
-        /// and is [`NodeCommand::Back`] otherwise.
+        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. 0 ends the maintenance if
+        /// the actor is the agent, and acts as [`NodeCommand::Back`] otherwise.
         #[n(1)]
         for_ms: u64,
     },
-    /// Its agent is back before that: work is placed there again. Its ranks may count on the time
-    /// that was granted, so it is not given up before that is over.
+    /// The agent is back before its maintenance window ends, so work is placed on the node again.
+    /// Its ranks may rely on the granted window, so the node is not marked `Lost` before that ends.
     #[n(11)]
     Back(#[n(0)] NodeId),
-    /// Its machine is about to go down, as somebody wants it: nothing new is placed there, and what
-    /// runs is stopped, to run elsewhere.
+    /// The node is about to shut down deliberately. Nothing new is placed on it, and its attempts
+    /// are stopped so that they restart elsewhere.
     #[n(15)]
     GoesDown {
-        /// The node; the agent itself or an operator says so.
+        /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// How long that may take, in milliseconds, at most `MAINTENANCE_MS_MAX`; until then
-        /// silence means nothing.
+        /// How long the shutdown may take, in milliseconds, at most `MAINTENANCE_MS_MAX`. Missed
+        /// heartbeats are ignored during that time.
         #[n(1)]
         for_ms: u64,
     },
-    /// Nothing new is placed on it, from now or a later time on.
+    /// Drains a node: nothing new is placed on it, starting now or at a later time.
     #[n(6)]
     Drain {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// When and how.
+        /// The start, deadline and reason of the drain.
         #[n(1)]
         plan: DrainPlan,
     },
     /// Ends a drain or a cordon.
     #[n(7)]
     Undrain(#[n(0)] NodeId),
-    /// Its provider or an operator says that the machine is off: nothing of it runs any more.
+    /// The provider or an operator confirms that the node is powered off, so none of its processes
+    /// runs.
     #[n(8)]
     ConfirmDead(#[n(0)] NodeId),
-    /// Takes it out for good. It must hold nothing.
+    /// Removes a node permanently. The node must have no assignments.
     #[n(9)]
     Remove(#[n(0)] NodeId),
-    /// Nothing new is placed on one of its GPUs.
+    /// Drains one GPU: nothing new is placed on it.
     #[n(12)]
     DrainGpu {
         /// The node.
@@ -122,11 +126,11 @@ pub enum NodeCommand {
         /// UUID of the GPU or MIG instance.
         #[n(1)]
         gpu: String,
-        /// For people.
+        /// A human-readable reason.
         #[n(2)]
         reason: String,
     },
-    /// Ends that; and the node looks anew at what it found wrong with the GPU.
+    /// Ends the drain of a GPU, and makes the node check the GPU's health conditions again.
     #[n(13)]
     UndrainGpu {
         /// The node.
@@ -136,168 +140,170 @@ pub enum NodeCommand {
         #[n(1)]
         gpu: String,
     },
-    /// The node looks anew at what it found wrong with itself.
+    /// Makes the node check its health conditions again.
     #[n(14)]
     Check(#[n(0)] NodeId),
-    /// What its provider announces of the machine, in the place of what it did before.
+    /// Replaces the cloud's notice about a node.
     #[n(16)]
     Notice {
-        /// The node; the agent itself or an operator says so.
+        /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// None: nothing, or nothing any more.
+        /// The new notice; `None` clears it.
         #[n(1)]
         plan: Option<NoticePlan>,
     },
-    /// What the image of an attempt is, as one of its nodes has found. The first word counts.
+    /// Pins the image digest of an attempt, as one of its nodes resolved it. The first report wins.
     #[n(17)]
     PinImage {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// What the attempt holds.
+        /// The attempt's allocation.
         #[n(1)]
         allocation: AllocationId,
-        /// What the reference of its job names.
+        /// The digest to which the job's image reference resolved.
         #[n(2)]
         digest: Digest,
     },
 }
 
-/// When and how a node is emptied.
+/// When and how a node is drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DrainPlan {
-    /// From when on nothing may run there, in milliseconds from the command; 0: now.
+    /// The delay from the command until nothing may run on the node, in milliseconds; 0 for now.
     #[n(0)]
     pub in_ms: u64,
-    /// How long running attempts may go on after that, in milliseconds; `None`: to their end.
+    /// How long attempts may keep running after that, in milliseconds; `None` lets them finish.
     #[n(1)]
     pub deadline_ms: Option<u64>,
-    /// For people.
+    /// A human-readable reason.
     #[n(2)]
     pub reason: String,
 }
 
-/// What a machine has, as its agent found it.
+/// A node's resources, health and capabilities, as its agent reports them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Inventory {
-    /// This boot of its kernel.
+    /// The kernel's boot id.
     #[n(0)]
     pub boot: BootId,
-    /// What jobs may use of CPU, memory and disk.
+    /// The CPU, memory and disk that jobs may use.
     #[n(1)]
     pub amounts: Amounts,
-    /// GPUs and MIG instances, in an order that holds for the life of the boot.
+    /// GPUs and MIG instances, in an order that is stable until the next boot.
     #[n(2)]
     pub devices: Vec<GpuDevice>,
-    /// Labels, sorted by key; topology levels among them.
+    /// Labels, including topology levels, sorted by key.
     #[n(3)]
     pub labels: Vec<(String, String)>,
-    /// Host name or address that other nodes reach it by.
+    /// The host name or address at which other nodes reach this one.
     #[n(4)]
     pub address: String,
     /// Version of the agent.
     #[n(5)]
     pub version: String,
-    /// What is wrong with it, each kind once for the machine and once for each device.
+    /// Health conditions. Each kind occurs at most once for the node and once per device.
     #[n(6)]
     #[cbor(default)]
     pub conditions: Vec<Condition>,
-    /// The check that was done last, of those that the coordinator asked for.
+    /// The number of the last requested health check that the agent has completed.
     #[n(7)]
     #[cbor(default)]
     pub checked: u32,
-    /// How far the setup of its pool is in this boot; none: it has heard of none.
+    /// The progress of the pool's setup since this boot; `None` if the agent has received no setup.
     #[n(8)]
     #[cbor(default)]
     pub setup: Option<SetupReport>,
-    /// What it found of the paths that it was to look for; none: it was to look for nothing.
+    /// The results of the requested path checks; `None` if none was requested.
     #[n(9)]
     #[cbor(default)]
     pub looked: Option<Vec<PathResult>>,
-    /// What its agent can do for jobs, sorted by name; none: what agents could before they told.
+    /// The agent's capabilities, sorted by name; `None` stands for the features of agents that
+    /// predate capabilities.
     #[n(10)]
     #[cbor(default)]
     pub capabilities: Option<Box<[Capability]>>,
-    /// Its answer to the last request to copy its outputs and logs elsewhere.
+    /// The agent's answer to the last request to copy its outputs and logs elsewhere.
     #[n(11)]
     #[cbor(default)]
     pub evacuation: Option<Evacuation>,
 }
 
 impl Inventory {
-    /// Whether something keeps all new work from the machine, apart from the setup of its pool:
-    /// of that the state knows by itself, see [`Node::setup_due`](crate::state::Node).
+    /// Whether a health condition bars all new work from the node. Ignores the pool's setup, which
+    /// the state tracks separately in [`Node::setup_due`](crate::state::Node).
     #[must_use]
     pub fn is_unwell(&self) -> bool {
-        let bars = |kind: ConditionKind| kind.bars() == Bars::Node && kind != ConditionKind::Setup;
-        self.conditions.iter().any(|condition| bars(condition.kind))
+        let bars_node =
+            |kind: ConditionKind| kind.bars() == Bars::Node && kind != ConditionKind::Setup;
+        self.conditions.iter().any(|condition| bars_node(condition.kind))
     }
 
-    /// Whether the machine has what a job asks for by this name.
+    /// Whether the node has the named capability.
     #[must_use]
     pub fn can(&self, name: &str) -> bool {
-        let found = self.capability(name);
-        found.map_or(capability::is_volume(name), |found| found.lacks.is_none())
+        let reported = self.capability(name);
+        reported.map_or(capability::is_volume(name), |reported| reported.lacks.is_none())
     }
 
-    /// Why it has not; none: it has.
+    /// Why the node lacks the named capability; `None` if it has it.
     #[must_use]
     pub fn incapacity(&self, name: &str) -> Option<Incapacity> {
         match self.capability(name) {
-            Some(found) => found.lacks.clone().map(Incapacity::Lacks),
+            Some(reported) => reported.lacks.clone().map(Incapacity::Lacks),
             None if capability::is_volume(name) => None,
             None => Some(Incapacity::Unknown(self.version.as_str().into())),
         }
     }
 
-    /// The port at which its agent listens for those of other nodes; none: it does not.
+    /// The port on which the agent listens for other agents; `None` if it does not listen.
     #[must_use]
     pub fn peer_port(&self) -> Option<u16> {
         self.capability(capability::GANG)?.found.parse().ok()
     }
 
-    /// What its agent reports by this name.
+    /// The agent's report about the named capability.
     #[must_use]
     pub fn capability(&self, name: &str) -> Option<&Capability> {
-        self.capabilities.iter().flatten().find(|one| *one.name == *name)
+        self.capabilities.iter().flatten().find(|reported| *reported.name == *name)
     }
 
-    /// What of it a cluster at this feature level may write down: earlier members would skip the
-    /// rest, and hold something else.
+    /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
+    /// would skip them, and their states would diverge.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> Inventory {
         self.looked = self.looked.filter(|_| level >= feature::REQUIRED_PATHS);
         self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
         self.evacuation = self.evacuation.filter(|_| level >= feature::PROVISIONING);
         if level < feature::POOL_VOLUMES {
-            // Nobody asks for them yet.
-            let known = |all: Box<[Capability]>| {
-                let all = all.into_vec().into_iter();
-                all.filter(|one| !capability::is_volume(&one.name)).collect()
+            // No job requires a volume capability at this level.
+            let without_volumes = |capabilities: Box<[Capability]>| {
+                let capabilities = capabilities.into_vec().into_iter();
+                capabilities.filter(|reported| !capability::is_volume(&reported.name)).collect()
             };
-            self.capabilities = self.capabilities.map(known);
+            self.capabilities = self.capabilities.map(without_volumes);
         }
         self
     }
 }
 
-/// Something that is wrong with a machine or one of its devices.
+/// A health problem of a node or of one of its devices.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Condition {
-    /// What.
+    /// The kind of problem.
     #[n(0)]
     pub kind: ConditionKind,
-    /// Position of the device that it is about, if it is about one.
+    /// The position of the affected device, if the problem concerns a device.
     #[n(1)]
     pub device: Option<u16>,
-    /// Since when, by the machine's clock, in milliseconds since 1970. For people.
+    /// When the problem began by the node's clock, in milliseconds since 1970. For display only.
     #[n(2)]
     pub since_wall_ms: u64,
-    /// Why, for people.
+    /// A human-readable explanation.
     #[n(3)]
     pub why: String,
-    /// Whether it holds until the machine boots again, whatever a check finds.
+    /// Whether the condition persists until the node reboots, even if a check passes.
     #[n(4)]
     pub until_boot: bool,
 }

@@ -1,53 +1,55 @@
-//! Checks of paths on machines: what to look for, and what was found.
+//! Path checks on nodes, and their results.
 //!
-//! A coordinator tells each agent what to look for: what its pool needs, and what a job did not
-//! find on some machine. The agent looks every few seconds and tells what changes.
+//! The leader sends each agent the paths to check: those that its pool requires, and those that a
+//! job did not find on some node. The agent checks them every few seconds and reports changes.
 
 use crate::detail::{self, Detail};
 use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::limits::{LOOK_PATH_BYTES_MAX, LOOKS_MAX};
 
-/// Something to look for.
+/// A request to check that a path exists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct PathCheck {
-    /// An absolute path. What has no slash is a program, and looked for in the directories in which
-    /// ranks look for theirs.
+    /// An absolute path, or a program name without a slash, which is searched in the same
+    /// directories as the ranks' programs.
     #[n(0)]
     pub path: Box<str>,
-    /// The unix account that looks: root may not see what lies in a home on a share; none: the
-    /// agent's own.
+    /// The Unix account that runs the check; `None` for the agent's own. Root may have no access to
+    /// a home directory on a network share.
     #[n(1)]
     pub login: Option<Box<str>>,
-    /// Whether a file system must be mounted there.
+    /// Whether a file system must be mounted at the path.
     #[n(2)]
     pub mounted: bool,
-    /// Which time it is asked: an answer to an earlier one says nothing of now.
+    /// Distinguishes repeated checks of a path, so that the result of an earlier one is ignored.
     #[n(3)]
     pub nth: u64,
 }
 
-/// What a machine found.
+/// The result of a path check.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PathResult {
-    /// What it was to look for.
+    /// The check that was requested.
     #[n(0)]
     pub look: PathCheck,
-    /// What is missing; none: it is there.
+    /// What is missing; `None` if the path exists.
     #[n(1)]
     pub lack: Option<Lack>,
-    /// Since when, by the machine's clock, in milliseconds since 1970. For people.
+    /// Since when the result has held, by the node's clock, in milliseconds since 1970. For display
+    /// only.
     #[n(2)]
     pub since_wall_ms: u64,
 }
 
-/// Something that a machine lacks.
+/// A path that is missing on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Lack {
-    /// The path, or the first one above it that is missing or empty: nothing below it is there.
+    /// The checked path, or its first ancestor that is missing or empty. Everything below it is
+    /// missing too.
     #[n(0)]
     pub from: Box<str>,
-    /// For people: `is empty`.
+    /// A human-readable explanation, such as `is empty`.
     #[n(1)]
     pub why: Box<str>,
 }
@@ -59,13 +61,13 @@ impl fmt::Display for Lack {
 }
 
 impl Lack {
-    /// A path that is not there.
+    /// Describes a path that does not exist.
     #[must_use]
     pub fn of(path: &str) -> Lack {
         Lack { from: path.into(), why: "is not there".into() }
     }
 
-    /// Whether this path is missing with it.
+    /// Whether `path` is the missing path or is below it.
     #[must_use]
     pub fn covers(&self, path: &str) -> bool {
         let rest = path.strip_prefix(&*self.from);
@@ -75,39 +77,41 @@ impl Lack {
     }
 }
 
-/// Checks what a machine found.
+/// Validates the path results that an agent reports.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn check_path_results(looked: &[PathResult]) -> Result<(), Detail> {
-    if looked.len() > LOOKS_MAX {
-        return Err(detail::too_many(looked.len(), LOOKS_MAX));
+/// If there are too many results, or a text is too long.
+pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
+    if results.len() > LOOKS_MAX {
+        return Err(detail::too_many(results.len(), LOOKS_MAX));
     }
-    let is_long = |one: &PathResult| {
-        let lack = one.lack.as_ref().map_or(0, |lack| lack.from.len().max(lack.why.len()));
-        one.look.path.len().max(lack) > LOOK_PATH_BYTES_MAX
+    let is_too_long = |result: &PathResult| {
+        let lack_len = result.lack.as_ref().map_or(0, |lack| lack.from.len().max(lack.why.len()));
+        result.look.path.len().max(lack_len) > LOOK_PATH_BYTES_MAX
     };
-    match looked.iter().any(is_long) {
-        true => Err(detail::path_too_long(LOOK_PATH_BYTES_MAX)),
-        false => Ok(()),
+    if results.iter().any(is_too_long) {
+        return Err(detail::path_too_long(LOOK_PATH_BYTES_MAX));
     }
+    Ok(())
 }
 
-/// Checks the paths that the machines of a pool must have mounted.
+/// Validates the paths that a pool requires to be mounted on its nodes.
 ///
 /// # Errors
-/// What is wrong with them.
+/// If there are too many paths, one is too long or not a normalized absolute path, or they are not
+/// strictly sorted.
 pub fn check_needs(needs: &[String]) -> Result<(), Detail> {
     if needs.len() > LOOKS_MAX / 4 {
         return Err(detail::too_many(needs.len(), LOOKS_MAX / 4));
     }
     for path in needs {
-        let fits = path.len() <= LOOK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
+        let is_valid_text = path.len() <= LOOK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
         let parts = path.strip_prefix('/').map(|rest| rest.split('/'));
-        let plain = parts.is_some_and(|mut all| all.all(|one| !matches!(one, "" | "." | "..")));
-        if !fits || !plain {
-            let shown = detail::quote(path, 80);
-            return Err(detail::invalid_mount_path(shown));
+        let is_normalized =
+            parts.is_some_and(|mut parts| parts.all(|part| !matches!(part, "" | "." | "..")));
+        if !is_valid_text || !is_normalized {
+            let quoted = detail::quote(path, 80);
+            return Err(detail::invalid_mount_path(quoted));
         }
     }
     if !needs.is_sorted_by(|a, b| a < b) {
@@ -121,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_takes_along_what_is_below_it() {
+    fn a_missing_path_covers_the_paths_below_it() {
         let share = Lack::of("/share");
         assert!(share.covers("/share") && share.covers("/share/ann/run"));
         assert!(!share.covers("/shared") && !share.covers("/"));
@@ -129,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn needs_are_mounts() {
+    fn required_mounts_must_be_normalized_absolute_and_sorted() {
         let check = |paths: &[&str]| {
             check_needs(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
         };

@@ -1,4 +1,4 @@
-//! What the scheduler decided, as a command. Apply checks every part again.
+//! The scheduler's decisions, as a command. Apply checks every part again.
 
 use crate::sharing::{PolicyDecisions, Preemption};
 use minicbor::{Decode, Encode};
@@ -6,30 +6,30 @@ use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
 
-/// One round of the scheduler. Parts that do not fit the state any more are left out, one by one;
-/// the others hold.
+/// The result of one scheduling round. Apply skips each part that no longer fits the state, and
+/// carries out the others.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Plan {
     /// Attempts to start.
     #[n(0)]
     pub placements: Vec<Placement>,
-    /// Attempts to end, so that others can start.
+    /// Attempts to stop, so that others can start.
     #[n(1)]
     pub stops: Vec<Stop>,
-    /// Resources to keep for tasks that wait. Replaces all earlier promises.
+    /// Resources to reserve for pending tasks. Replaces all earlier promises.
     #[n(2)]
     pub promises: Vec<Promise>,
-    /// Nodes for attempts that run; none: there are none.
+    /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
     pub more_nodes: Option<Vec<MoreNodes>>,
-    /// Preemptions, alternatives and promotions; none: there are none.
+    /// Preemptions, alternatives and promotions; `None` if there are none.
     #[n(4)]
     pub decisions: Option<Box<PolicyDecisions>>,
 }
 
 impl Plan {
-    /// The preemptions that it begins.
+    /// The preemptions that the plan starts.
     #[must_use]
     pub fn preemptions(&self) -> &[Preemption] {
         self.decisions.as_ref().map_or(&[], |decisions| &decisions.preemptions)
@@ -52,11 +52,11 @@ pub struct Placement {
     /// The job.
     #[n(0)]
     pub job: JobId,
-    /// Which of its tasks: one, or more for a chain. All must wait in the queue.
+    /// One task, or several for a chain. All must be queued.
     #[n(1)]
     pub tasks: Vec<TaskRange>,
-    /// Where: group by group, in the order of the shape. The first node of the first group is
-    /// the master. Spares are the last of their group.
+    /// The chosen nodes, group by group in the order of the shape. The first node of the first
+    /// group is the master. Spares come last in their group.
     #[n(2)]
     pub shares: Vec<ShareChoice>,
 }
@@ -70,26 +70,27 @@ pub struct ShareChoice {
     /// Position of the group in the shape.
     #[n(1)]
     pub group: u8,
-    /// Which GPUs.
+    /// The chosen GPUs.
     #[n(2)]
     pub gpus: GpuGrant,
 }
 
-/// Spares for an attempt that runs. More than its job asks for make it stop, to grow by them.
+/// Spares for a running attempt. If it gets more spares than its job requests, the attempt stops so
+/// that the gang can grow onto them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MoreNodes {
-    /// What holds its resources.
+    /// The attempt's allocation.
     #[n(0)]
     pub allocation: AllocationId,
-    /// Where, sorted by node.
+    /// The chosen nodes, sorted by id.
     #[n(1)]
     pub shares: Vec<ShareChoice>,
 }
 
-/// An attempt to end for the good of others.
+/// An attempt to stop for a preemption or a resize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stop {
-    /// What holds the resources.
+    /// The attempt's allocation.
     #[n(0)]
     pub allocation: AllocationId,
     /// `Preempted`, or `Resized`.
@@ -106,10 +107,10 @@ pub struct Promise {
     /// Its task.
     #[n(1)]
     pub task: TaskIndex,
-    /// Which nodes.
+    /// The promised nodes.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// From when on, in `cluster_ms`.
+    /// When the promise takes effect, in `cluster_ms`.
     #[n(3)]
     pub from_ms: u64,
 }

@@ -1,4 +1,5 @@
-//! Answers to commands. Part of the replicated history: deterministic and numbered.
+//! Replies to commands. They are part of the replicated history, so they are deterministic and
+//! their variants and fields are numbered.
 
 use crate::detail::Detail;
 use minicbor::{Decode, Encode};
@@ -9,13 +10,13 @@ use yard_common::id::{
     MemberId, MountId, NodeId, PoolId, PrincipalId, QueueId, Sequence, TokenId, WorkspaceId,
 };
 
-/// What an accepted command answers.
+/// The reply to an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Reply {
-    /// Done.
+    /// Success without a value.
     #[n(0)]
     Done,
-    /// The job, new or found again.
+    /// The job that this request, or an earlier one with the same id, created.
     #[n(1)]
     Job(#[n(0)] JobId),
     /// A new object.
@@ -34,29 +35,29 @@ pub enum Reply {
         #[n(2)]
         generation: Generation,
     },
-    /// Tasks that the command took effect on.
+    /// The number of tasks that the command affected.
     #[n(4)]
     Tasks(#[n(0)] u32),
-    /// What of a plan was taken.
+    /// The outcome of a plan.
     #[n(5)]
     Planned {
-        /// For each placement the allocation, or why it was left out.
+        /// For each placement, its allocation or the reason why it was skipped.
         #[n(0)]
         placements: Vec<Result<AllocationId, Rejection>>,
     },
     /// All reports up to this one are applied.
     #[n(6)]
     Reported(#[n(0)] Sequence),
-    /// Timers that fired.
+    /// The number of timers that fired.
     #[n(7)]
     Fired(#[n(0)] u32),
-    /// The life of the cluster that began.
+    /// The cluster's new incarnation.
     #[n(8)]
     Incarnation(#[n(0)] Incarnation),
-    /// The user whose login token was used up.
+    /// The user whose login token was redeemed.
     #[n(9)]
     Login(#[n(0)] PrincipalId),
-    /// The number of a machine that joined as a member.
+    /// The id of a coordinator that joined.
     #[n(10)]
     Member(#[n(0)] MemberId),
     /// A session token was redeemed.
@@ -110,7 +111,7 @@ pub enum Object {
     /// Something without an id: a secret, a setting, a limit, a revocation.
     #[n(11)]
     Definition,
-    /// A member of the coordinator.
+    /// A coordinator.
     #[n(12)]
     Member(#[n(0)] MemberId),
     /// A machine of a managed pool.
@@ -161,13 +162,13 @@ pub enum Rejection {
     /// The state of the object does not allow it.
     #[n(3)]
     WrongState(#[n(0)] Object, #[n(1)] Detail),
-    /// A limit would be passed.
+    /// A limit would be exceeded.
     #[n(4)]
     LimitReached {
-        /// What is bounded.
+        /// The limited quantity.
         #[n(0)]
         what: Detail,
-        /// The bound.
+        /// The value of the limit.
         #[n(1)]
         limit: u64,
     },
@@ -177,7 +178,7 @@ pub enum Rejection {
         /// Path of the field. An identifier that is hashed: never rename one.
         #[n(0)]
         field: String,
-        /// What is wrong, and what would be right.
+        /// The problem and its fix.
         #[n(1)]
         problem: Detail,
     },
@@ -196,32 +197,32 @@ pub enum Rejection {
     /// The object is in use.
     #[n(10)]
     InUse(#[n(0)] Object, #[n(1)] Detail),
-    /// Unknown, used, expired, or for something else; which of them is not told.
+    /// The token is unknown, used, expired or for another purpose. The caller does not learn which.
     #[n(11)]
     BadToken,
-    /// Not every member understands this yet.
+    /// The cluster's feature level is too low for the command.
     #[n(12)]
     FeatureLevelTooLow {
-        /// What it needs.
+        /// The level that the command needs.
         #[n(0)]
         needed: FeatureLevel,
-        /// What the cluster has.
+        /// The cluster's level.
         #[n(1)]
         have: FeatureLevel,
     },
-    /// The queue takes no jobs.
+    /// The queue accepts no jobs.
     #[n(13)]
     QueueClosed(#[n(0)] Object),
     /// The actor is disabled or revoked.
     #[n(14)]
     Revoked(#[n(0)] Object),
-    /// It would break a rule of the state: a fault of the program.
+    /// The command would break an invariant of the state, which indicates a bug.
     #[n(15)]
     BreaksRule,
 }
 
 impl Rejection {
-    /// A field that the state does not accept.
+    /// Rejects the value of a field.
     #[must_use]
     pub fn invalid(field: &str, problem: Detail) -> Rejection {
         Rejection::InvalidArgument { field: field.into(), problem }
@@ -249,7 +250,7 @@ impl Rejection {
         }
     }
 
-    /// The stable code, for the page that says what to do.
+    /// The stable error code, which identifies a page in `docs/errors`.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {

@@ -1,9 +1,9 @@
-//! What is to be known of each command before it is carried out: who may ask for it, which feature
-//! level it needs, and whether it brings new work. One table, so that a new command has all of it.
+//! The preconditions of each command: who may issue it, which feature level it needs, and whether
+//! it adds new work. They are in one table, so that a new command must define all three.
 //!
-//! A member that meets a command which it does not know stops, so nobody may write one before all
-//! members know it. Whoever proposes asks here for the level, and apply refuses what came all the
-//! same (docs/adr/0014).
+//! A coordinator stops at a command that it does not know, so no command may be written before all
+//! coordinators support it. Proposers look up the required level here, and apply rejects a command
+//! that was proposed anyway (docs/adr/0014).
 
 use super::capability;
 use super::{
@@ -18,12 +18,12 @@ use crate::sharing::SharingCommand;
 use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
-/// What an actor must be for a command.
+/// The authorization that a command requires of its actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The leader itself.
     Leader,
-    /// Whoever presents a token; the command checks it.
+    /// A caller that presents a token, which the command itself verifies.
     Bearer,
     /// The agent of this node.
     Agent(NodeId),
@@ -39,25 +39,25 @@ pub(crate) enum Need {
     Workspace(Role, WorkspaceId),
     /// The job's owner who is still a user of its workspace, or an operator of the workspace.
     Job(JobId),
-    /// The job's owner who is still a user of its workspace, or an admin of the workspace: whoever
-    /// is let in beside its ranks acts as its owner.
+    /// The job's owner who is still a user of its workspace, or an admin of the workspace. An
+    /// operator is not enough, because access to the ranks means acting as the job's owner.
     Interact(JobId),
-    /// Whoever may make this token.
+    /// An actor that may create this token.
     Token(TokenId),
     /// This user, or the portal if the user has signed in through it.
     Session(PrincipalId),
 }
 
-/// What is to be known of a command.
+/// The preconditions of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Who may ask for it.
+    /// Who may issue the command.
     pub(crate) need: Need,
-    /// The feature level that the cluster must have for the command as it is. One with a field that
-    /// older members would skip needs the level of that field, where it is set.
+    /// The feature level that the command needs. If a field is set that older coordinators would
+    /// skip, this is the level that introduced the field.
     pub level: FeatureLevel,
-    /// Whether it brings work or data that is not there yet. What ends something, or keeps what is
-    /// there in order, does not.
+    /// Whether the command adds work or data. Commands that only stop, remove or maintain something
+    /// do not.
     pub is_new_work: bool,
 }
 
@@ -86,7 +86,7 @@ pub fn requires(command: &Command) -> FeatureLevel {
     rule(command).level
 }
 
-/// The table.
+/// Looks up the preconditions of a command.
 #[must_use]
 pub fn rule(command: &Command) -> Rule {
     match command {
@@ -176,7 +176,7 @@ fn of_provision(command: &ProvisionCommand) -> Rule {
 fn of_cluster(command: &Cluster) -> Rule {
     match command {
         Cluster::Initialise { .. } => LEADER.new_work(),
-        // Levels rise one by one: each step may have work of its own.
+        // Levels are raised one at a time, because each step may migrate the state.
         Cluster::RaiseFeatureLevel(raise) => {
             LEADER.since(FeatureLevel(raise.level.0.saturating_sub(1)))
         }
@@ -203,7 +203,7 @@ fn of_access(command: &Access) -> Rule {
         }
         Access::AddToken { scope, .. } => Rule::of(Need::of_token(*scope)).new_work(),
         Access::DropToken(token) => Rule::of(Need::Token(*token)),
-        // Whoever shall make room on a disk may have to log in first, or to join.
+        // Not new work: freeing disk space may first require a login or a join.
         Access::RedeemLogin { .. } | Access::JoinMember { .. } => BEARER,
         Access::PutSecret { workspace, .. } => {
             Rule::of(Need::Workspace(Role::Admin, *workspace)).new_work()
@@ -215,7 +215,7 @@ fn of_access(command: &Access) -> Rule {
 }
 
 impl Need {
-    /// Who may make a token for this.
+    /// The authorization that is required to create a token with this scope.
     pub(crate) fn of_token(scope: Scope) -> Need {
         match scope {
             Scope::Join(_) | Scope::Renew(_) => Need::Cluster(Role::Operator),
@@ -230,23 +230,23 @@ fn of_holder(command: &Holder) -> Rule {
     match command {
         Holder::AddWorkspace(_) => ADMIN.new_work(),
         Holder::RemoveWorkspace(_) | Holder::SetSetting(..) => ADMIN,
-        // It runs as root where agents do.
+        // Needs an admin, because a setup runs as root on nodes whose agents run as root.
         Holder::SetSetup(_, Some(_)) => ADMIN.new_work(),
         Holder::SetSetup(_, None) => ADMIN,
-        Holder::AddPool(_, set) => OPERATOR.new_work().since(level_of_pool(set)),
-        Holder::SetPool(_, set) => OPERATOR.since(level_of_pool(set)),
-        // A volume may lead to any path of a node: no matter for a workspace alone.
+        Holder::AddPool(_, change) => OPERATOR.new_work().since(level_of_pool(change)),
+        Holder::SetPool(_, change) => OPERATOR.since(level_of_pool(change)),
+        // A volume can expose any path of a node, so a workspace role is not enough.
         Holder::AddMount { definition, .. } | Holder::SetMount(_, definition) => {
             OPERATOR.new_work().since(level_of_volume(definition))
         }
-        Holder::AddQueue(_, set) if set.policy.is_some() => {
+        Holder::AddQueue(_, change) if change.policy.is_some() => {
             OPERATOR.new_work().since(feature::SHARING)
         }
-        Holder::SetQueue(_, set) if set.policy.is_some() => OPERATOR.since(feature::SHARING),
-        Holder::AddQueue(_, set) if set.capacity_order.is_some() => {
+        Holder::SetQueue(_, change) if change.policy.is_some() => OPERATOR.since(feature::SHARING),
+        Holder::AddQueue(_, change) if change.capacity_order.is_some() => {
             OPERATOR.new_work().since(feature::PROVISIONING)
         }
-        Holder::SetQueue(_, set) if set.capacity_order.is_some() => {
+        Holder::SetQueue(_, change) if change.capacity_order.is_some() => {
             OPERATOR.since(feature::PROVISIONING)
         }
         Holder::AddQueue(..) => OPERATOR.new_work(),
@@ -261,7 +261,7 @@ fn of_holder(command: &Holder) -> Rule {
     }
 }
 
-/// A leader that does not know the kind would find no volume.
+/// The feature level that a volume needs. An older leader could not read its definition.
 fn level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
@@ -271,31 +271,35 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
     }
 }
 
-fn level_of_pool(set: &PoolChange) -> FeatureLevel {
-    if set.networks.is_some() {
+fn level_of_pool(change: &PoolChange) -> FeatureLevel {
+    if change.networks.is_some() {
         return feature::PORTAL;
     }
-    if set.image.is_some() || set.preload.is_some() {
+    if change.image.is_some() || change.preload.is_some() {
         return feature::IMAGES;
     }
-    if set.fence_ms.is_some() || set.isolation.is_some() {
+    if change.fence_ms.is_some() || change.isolation.is_some() {
         return feature::RECOVERY;
     }
-    // To remove them changes nothing where nobody could set any.
-    let needs = set.needs.as_ref().is_some_and(|needs| !needs.is_empty());
-    let mounts = set.mounts.as_ref().is_some_and(|mounts| !mounts.is_empty());
-    match (mounts, needs) {
-        (true, _) => feature::POOL_VOLUMES,
-        (false, true) => feature::REQUIRED_PATHS,
-        (false, false) => feature::INITIAL,
+    // Clearing these lists needs no level: it changes nothing in a cluster that could not set them.
+    let has_needs = change.needs.as_ref().is_some_and(|needs| !needs.is_empty());
+    let has_mounts = change.mounts.as_ref().is_some_and(|mounts| !mounts.is_empty());
+    if has_mounts {
+        feature::POOL_VOLUMES
+    } else if has_needs {
+        feature::REQUIRED_PATHS
+    } else {
+        feature::INITIAL
     }
 }
 
 fn of_node(command: &NodeCommand) -> Rule {
     match command {
-        NodeCommand::Join { inventory, .. } => BEARER.new_work().since(level_of_facts(inventory)),
+        NodeCommand::Join { inventory, .. } => {
+            BEARER.new_work().since(level_of_inventory(inventory))
+        }
         NodeCommand::Update { node, inventory } => {
-            Rule::of(Need::Agent(*node)).since(level_of_facts(inventory))
+            Rule::of(Need::Agent(*node)).since(level_of_inventory(inventory))
         }
         NodeCommand::Maintenance { node, .. } | NodeCommand::Back(node) => {
             Rule::of(Need::AgentOrOperator(*node))
@@ -321,7 +325,7 @@ fn of_node(command: &NodeCommand) -> Rule {
     }
 }
 
-fn level_of_facts(inventory: &Inventory) -> FeatureLevel {
+fn level_of_inventory(inventory: &Inventory) -> FeatureLevel {
     if inventory.evacuation.is_some() {
         return feature::PROVISIONING;
     }
@@ -371,11 +375,12 @@ fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
     {
         return level;
     }
-    // An earlier leader would tell nodes of the job without it.
+    // An older leader would send the job to nodes without its image.
     if plan.has_image() {
         return feature::IMAGES;
     }
-    // An earlier leader would not wait the lease out, nor for a checkpoint, nor know spares.
+    // An older leader would not wait for the job's lease to expire or for a checkpoint, and does
+    // not know spares.
     if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() || plan.sizing.is_some() {
         return feature::RECOVERY;
     }
@@ -391,7 +396,7 @@ fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
     if plan.code.is_some() || needs().any(capability::is_of_data) {
         return feature::JOB_DATA;
     }
-    // Alternatives have the same place.
+    // All alternatives have the same node selector, so checking one shape is enough.
     if plan.shape.place.needs.is_some() {
         feature::CAPABILITIES
     } else if plan.needs.is_some() {
@@ -404,14 +409,14 @@ fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
 }
 
 impl JobPlan {
-    /// What of it a cluster at this feature level may write down: earlier members would skip the
-    /// rest, or decide otherwise.
+    /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
+    /// would skip them, or decide differently.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> JobPlan {
         let since = if self.has_image() { feature::OPERATIONS } else { feature::REQUIRED_PATHS };
         self.needs = self.needs.filter(|_| level >= since);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
-        // A job that cannot do without is refused for it.
+        // A job that requires checkpoint support keeps its policy, and is rejected because of it.
         let mut needs = self.shape.place.needs.iter().flatten();
         if level < feature::RECOVERY && !needs.any(|name| **name == *capability::CHECKPOINT) {
             self.checkpoint = None;

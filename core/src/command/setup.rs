@@ -1,4 +1,4 @@
-//! The setup of a pool: what each of its machines does before it takes work, and how far it is.
+//! Pool setup: the script that each node of a pool runs before it accepts jobs, and its progress.
 
 use crate::detail::{self, Detail};
 use crate::encoding::hash_on;
@@ -8,68 +8,67 @@ use crate::limits::{
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// What the machines of a pool run at join, once a boot, and when it changes.
+/// The script that a pool's nodes run when they join, after each boot, and when it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Setup {
-    /// Text for `/bin/bash -c`.
+    /// The script for `/bin/bash -c`.
     #[n(0)]
     pub command: String,
-    /// Its own variables, sorted by name, each once. Not for secrets.
+    /// Environment variables, unique and sorted by name. Not for secrets.
     #[n(1)]
     pub variables: Vec<(String, String)>,
-    /// How long it may take in milliseconds.
+    /// The timeout in milliseconds.
     #[n(2)]
     pub timeout_ms: u64,
 }
 
-/// Which setup: told instead of the text.
+/// Identifies a setup, so that messages need not carry its text.
 ///
-/// The number alone would do, were it not for a restore of a backup: after that the numbers of
-/// before come again.
+/// The revision alone is not enough, because revisions are reused after a restore from a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SetupId {
-    /// Raised by each change; 0: there never was one.
+    /// Incremented by each change; 0 if the pool never had a setup.
     #[n(0)]
     pub revision: u32,
-    /// Of all of it; 0: there is none.
+    /// A hash of the revision and the setup; 0 if there is no setup.
     #[n(1)]
     pub hash: u64,
 }
 
-/// How far a setup is on a machine.
+/// The progress of a setup on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {
-    /// It runs for the first time.
+    /// The first run is in progress.
     #[n(0)]
     Running,
-    /// It failed, and is tried again.
+    /// The setup failed, and will be retried.
     #[n(1)]
     Failed,
-    /// It succeeded in this boot of the machine.
+    /// The setup has succeeded since the node booted.
     #[n(2)]
     Done,
-    /// The machine's owner does not allow it.
+    /// The node's owner does not allow setups.
     #[n(3)]
     Refused,
 }
 
-/// What an agent tells of the setup.
+/// An agent's report about the setup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SetupReport {
-    /// Which.
+    /// The setup that the report is about.
     #[n(0)]
     pub id: SetupId,
-    /// How far it is.
+    /// Its progress.
     #[n(1)]
     pub stage: SetupStage,
-    /// Since when, by the machine's clock, in milliseconds since 1970. For people.
+    /// When the stage began by the node's clock, in milliseconds since 1970. For display only.
     #[n(2)]
     pub since_wall_ms: u64,
 }
 
 impl SetupId {
-    /// The one that comes after this one.
+    /// The id after the pool's setup is replaced by `setup`, or removed.
     #[must_use]
     pub fn next(self, setup: Option<&Setup>) -> SetupId {
         let revision = self.revision.saturating_add(1);
@@ -77,7 +76,7 @@ impl SetupId {
         SetupId { revision, hash }
     }
 
-    /// Whether there is something to do.
+    /// Whether the id stands for a setup, and not for the absence of one.
     #[must_use]
     pub fn is_some(self) -> bool {
         self.hash != 0
@@ -91,10 +90,10 @@ impl fmt::Display for SetupId {
 }
 
 impl Setup {
-    /// Whether it keeps its bounds.
+    /// Validates the setup.
     ///
     /// # Errors
-    /// The field, and what is wrong with it.
+    /// The name of the invalid field, and its problem.
     pub fn check(&self) -> Result<(), (&'static str, Detail)> {
         let text = &self.command;
         if text.len() > SETUP_BYTES_MAX {
@@ -105,16 +104,18 @@ impl Setup {
             return Err(("setup.command", detail::invalid_setup_command()));
         }
         if !(SETUP_MS_MIN..=SETUP_MS_MAX).contains(&self.timeout_ms) {
-            let found = self.timeout_ms;
-            let problem = detail::setup_timeout_out_of_range(found, SETUP_MS_MIN, SETUP_MS_MAX);
+            let timeout_ms = self.timeout_ms;
+            let problem =
+                detail::setup_timeout_out_of_range(timeout_ms, SETUP_MS_MIN, SETUP_MS_MAX);
             return Err(("setup.timeout_ms", problem));
         }
         if self.variables.len() > SETUP_VARIABLES_MAX {
             let problem = detail::too_many(self.variables.len(), SETUP_VARIABLES_MAX);
             return Err(("setup.variables", problem));
         }
-        let wrong = self.variables.iter().find_map(|(name, value)| wrong_with(name, value));
-        if let Some(problem) = wrong {
+        let first_problem =
+            self.variables.iter().find_map(|(name, value)| variable_problem(name, value));
+        if let Some(problem) = first_problem {
             return Err(("setup.variables", problem));
         }
         if !self.variables.is_sorted_by(|a, b| a.0 < b.0) {
@@ -124,19 +125,20 @@ impl Setup {
     }
 }
 
-/// What is wrong with a variable.
-fn wrong_with(name: &str, value: &str) -> Option<Detail> {
-    let shown = detail::quote(name, 40);
-    let mut letters = name.bytes();
-    let begins = letters.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
-    if !begins || !letters.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        return Some(detail::invalid_variable_name(shown));
+/// Validates an environment variable; `None` if it is valid.
+fn variable_problem(name: &str, value: &str) -> Option<Detail> {
+    let quoted = detail::quote(name, 40);
+    let mut bytes = name.bytes();
+    let has_valid_start =
+        bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
+    if !has_valid_start || !bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+        return Some(detail::invalid_variable_name(quoted));
     }
     if name.starts_with("YARD_") {
-        return Some(detail::reserved_variable_name(shown));
+        return Some(detail::reserved_variable_name(quoted));
     }
     if name.len() + value.len() > SETUP_VARIABLE_BYTES_MAX || value.contains('\0') {
-        return Some(detail::invalid_variable_value(shown, SETUP_VARIABLE_BYTES_MAX));
+        return Some(detail::invalid_variable_value(quoted, SETUP_VARIABLE_BYTES_MAX));
     }
     None
 }
@@ -149,50 +151,68 @@ mod tests {
         Setup { command: "true".into(), variables: Vec::new(), timeout_ms: 1_000 }
     }
 
-    fn field(change: impl FnOnce(&mut Setup)) -> Option<&'static str> {
+    /// Applies a change to a valid setup, and returns the field that validation rejects.
+    fn invalid_field(change: impl FnOnce(&mut Setup)) -> Option<&'static str> {
         let mut setup = setup();
         change(&mut setup);
         setup.check().err().map(|(field, _)| field)
     }
 
     #[test]
-    fn bounds_are_kept() {
-        let name = |name: &str| vec![(name.to_string(), "x".to_string())];
-        assert_eq!(field(|_| ()), None);
-        assert_eq!(field(|one| one.command = "x".repeat(SETUP_BYTES_MAX)), None);
-        assert_eq!(field(|one| one.timeout_ms = SETUP_MS_MAX), None);
-        assert_eq!(field(|one| one.variables = name("_A1")), None);
-        let (command, time) = (Some("setup.command"), Some("setup.timeout_ms"));
-        assert_eq!(field(|one| one.command = "x".repeat(SETUP_BYTES_MAX + 1)), command);
-        assert_eq!(field(|one| one.command = " \n".into()), command);
-        assert_eq!(field(|one| one.command = "a\0".into()), command);
-        assert_eq!(field(|one| one.timeout_ms = SETUP_MS_MIN - 1), time);
-        assert_eq!(field(|one| one.timeout_ms = SETUP_MS_MAX + 1), time);
+    fn validation_enforces_each_limit() {
+        let variable_named = |name: &str| vec![(name.to_string(), "x".to_string())];
+        assert_eq!(invalid_field(|_| ()), None);
+        assert_eq!(invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX)), None);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX), None);
+        assert_eq!(invalid_field(|setup| setup.variables = variable_named("_A1")), None);
+        let command = Some("setup.command");
+        let timeout = Some("setup.timeout_ms");
+        assert_eq!(invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX + 1)), command);
+        assert_eq!(invalid_field(|setup| setup.command = " \n".into()), command);
+        assert_eq!(invalid_field(|setup| setup.command = "a\0".into()), command);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MIN - 1), timeout);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX + 1), timeout);
         for bad in ["", "1A", "A-B", "YARD_X", "A=B"] {
-            assert_eq!(field(|one| one.variables = name(bad)), Some("setup.variables"), "{bad}");
+            assert_eq!(
+                invalid_field(|setup| setup.variables = variable_named(bad)),
+                Some("setup.variables"),
+                "{bad}"
+            );
         }
         let many = |count: usize| {
-            (0..count).map(|at| (format!("A{at:02}"), String::new())).collect::<Vec<_>>()
+            (0..count).map(|index| (format!("A{index:02}"), String::new())).collect::<Vec<_>>()
         };
-        assert_eq!(field(|one| one.variables = many(SETUP_VARIABLES_MAX)), None);
-        assert!(field(|one| one.variables = many(SETUP_VARIABLES_MAX + 1)).is_some());
+        assert_eq!(invalid_field(|setup| setup.variables = many(SETUP_VARIABLES_MAX)), None);
+        assert!(invalid_field(|setup| setup.variables = many(SETUP_VARIABLES_MAX + 1)).is_some());
         let long = |bytes: usize| vec![("A".to_string(), "x".repeat(bytes - 1))];
-        assert_eq!(field(|one| one.variables = long(SETUP_VARIABLE_BYTES_MAX)), None);
-        assert!(field(|one| one.variables = long(SETUP_VARIABLE_BYTES_MAX + 1)).is_some());
-        assert!(field(|one| one.variables = [name("B"), name("A")].concat()).is_some());
-        assert!(field(|one| one.variables = [name("A"), name("A")].concat()).is_some());
+        assert_eq!(invalid_field(|setup| setup.variables = long(SETUP_VARIABLE_BYTES_MAX)), None);
+        assert!(
+            invalid_field(|setup| setup.variables = long(SETUP_VARIABLE_BYTES_MAX + 1)).is_some()
+        );
+        assert!(
+            invalid_field(
+                |setup| setup.variables = [variable_named("B"), variable_named("A")].concat()
+            )
+            .is_some()
+        );
+        assert!(
+            invalid_field(
+                |setup| setup.variables = [variable_named("A"), variable_named("A")].concat()
+            )
+            .is_some()
+        );
     }
 
     #[test]
-    fn no_two_setups_are_taken_for_one() {
+    fn different_setups_have_different_ids() {
         let first = SetupId::default().next(Some(&setup()));
         assert_eq!((first.revision, first.is_some()), (1, true));
         let mut other = setup();
         other.timeout_ms += 1;
         assert_ne!(SetupId::default().next(Some(&other)), first, "after a restore");
         assert_ne!(first.next(Some(&setup())).hash, first.hash);
-        let none = first.next(None);
-        assert_eq!((none.revision, none.is_some()), (2, false));
-        assert_eq!(none.to_string(), "revision 2");
+        let removed = first.next(None);
+        assert_eq!((removed.revision, removed.is_some()), (2, false));
+        assert_eq!(removed.to_string(), "revision 2");
     }
 }
