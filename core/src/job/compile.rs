@@ -1,4 +1,4 @@
-//! The job compiler: from the validated spec to what decisions need of it.
+//! The job compiler: turns a validated job spec into a [`JobPlan`].
 
 use super::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
@@ -19,27 +19,27 @@ use yard_common::spec::scalar::Auto;
 use yard_common::spec::time::NotBefore;
 use yard_common::spec::{JobSpec, array::Indices};
 
-/// What the spec names, or leaves open, and only the place of submission knows.
+/// The inputs of compilation that are not in the spec, and are known only at submission.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
     /// The pool that the spec names.
     pub pool: Option<PoolId>,
     /// The wall clock, in milliseconds UTC since 1970: `not_before: +2h` counts from it.
     pub wall_ms: u64,
-    /// Rows of `array.each`; 0 without one.
+    /// The number of rows in `array.each`; 0 without it.
     pub rows: u32,
-    /// What came with the job, and what its workspace has.
+    /// The job's uploaded code, and the volumes of its workspace.
     pub sources: Sources<'a>,
-    /// Whose jobs find again what this one leaves on nodes.
+    /// The account whose jobs share the data that this job caches on nodes.
     pub account: &'a str,
-    /// The hash of the file that lists its packages; none: it has none, or nobody here knows it.
+    /// The hash of the job's package list; `None` if it has none, or the hash is unknown here.
     pub packages: Option<[u8; 32]>,
     /// The feature level of the cluster, which determines the capabilities that it can enforce.
     pub level: FeatureLevel,
 }
 
 impl Context<'static> {
-    /// A place of which nothing is known.
+    /// An empty context, at the highest feature level.
     pub const NONE: Context<'static> = Context {
         pool: None,
         wall_ms: 0,
@@ -53,8 +53,8 @@ impl Context<'static> {
 
 /// Compiles a job.
 ///
-/// Positions of an array with gaps (`0-3,8`) are counted without them: the edge that shows a task
-/// to people translates by `array.indices`.
+/// The tasks of an array with gaps (`0-3,8`) are numbered consecutively. The API translates these
+/// positions to the user's indices with `array.indices`.
 #[must_use]
 pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
     let mut groups = groups(spec);
@@ -63,12 +63,13 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
         pool: context.pool,
         exclusive: spec.exclusive,
         groups,
-        place: place(spec, context),
+        place: node_selector(spec, context),
     };
-    let other = |alternative: &gang::Alternative| {
-        let (nodes, resources) = (alternative.nodes, &alternative.resources);
-        let one = group("main", nodes, spec.ranks_per_node, resources, spec.launch);
-        Shape { groups: vec![one], ..main.clone() }
+    let alternative_shape = |alternative: &gang::Alternative| {
+        let resources = &alternative.resources;
+        let main_group =
+            group("main", alternative.nodes, spec.ranks_per_node, resources, spec.launch);
+        Shape { groups: vec![main_group], ..main.clone() }
     };
     JobPlan {
         name: spec.name().into(),
@@ -99,10 +100,10 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
         },
         decides: decides(spec),
         array: array(spec, context.rows),
-        any_of: spec.any_of.iter().map(other).collect(),
+        any_of: spec.any_of.iter().map(alternative_shape).collect(),
         chosen: None,
         stall_kill_ms: spec.stall.kill.map(|kill| kill.ms()),
-        needs: needs(spec),
+        needs: required_paths(spec),
         code: context.sources.code.cloned().map(Box::new),
         locality: launch::locality_keys(
             spec,
@@ -122,38 +123,42 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
     }
 }
 
-/// What its machines must have. What is shipped with the job, lies on a volume of it, or depends on
-/// the task, is not known.
-fn needs(spec: &JobSpec) -> Option<RequiredPaths> {
+/// The paths that must exist on the job's nodes. Omits paths that are uploaded with the job, are on
+/// one of its volumes, or depend on the task.
+fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     let is_mounted = |path: &str| spec.mounts.iter().any(|mount| mount.covers(path));
-    let is_legal = |path: &str| !path.is_empty() && path.len() <= LOOK_PATH_BYTES_MAX;
-    let known = |path: &str| is_legal(path) && !path.contains("${") && !is_mounted(path);
+    let is_valid = |path: &str| !path.is_empty() && path.len() <= LOOK_PATH_BYTES_MAX;
+    let is_checkable = |path: &str| is_valid(path) && !path.contains("${") && !is_mounted(path);
     let workdir = spec.workdir.as_ref().map(|path| path.as_str());
-    let workdir = workdir.filter(|path| path.starts_with('/') && known(path));
-    let first = |line: &str| line.split_whitespace().next().map(str::to_string);
+    let workdir = workdir.filter(|path| path.starts_with('/') && is_checkable(path));
+    let first_word = |line: &str| line.split_whitespace().next().map(str::to_string);
     let program = match spec.command.as_ref() {
-        Some(Command::Exec(words)) => words.first().map(|word| word.as_str().to_string()),
+        Some(Command::Exec(arguments)) => {
+            arguments.first().map(|argument| argument.as_str().to_string())
+        }
         Some(Command::Shell(line)) => match line.as_str().trim_start().strip_prefix("#!") {
-            Some(line) => first(line),
-            None => spec.shell.first().map(|word| word.as_str().to_string()),
+            Some(line) => first_word(line),
+            None => spec.shell.first().map(|argument| argument.as_str().to_string()),
         },
         None => None,
     };
     let program = program.and_then(|program| match program.strip_prefix("./") {
         _ if program.starts_with('/') || !program.contains('/') => Some(program),
-        Some(rest) => workdir.map(|at| format!("{at}/{rest}")),
-        None => workdir.map(|at| format!("{at}/{program}")),
+        Some(rest) => workdir.map(|directory| format!("{directory}/{rest}")),
+        None => workdir.map(|directory| format!("{directory}/{program}")),
     });
-    // A job with directories of its own for programs says where they are.
-    let has_path = spec.env.keys().any(|name| name.as_str() == "PATH");
-    let program = program.filter(|one| known(one) && (one.starts_with('/') || !has_path));
+    // If the job sets its own `PATH`, a program without a directory cannot be checked.
+    let sets_path_variable = spec.env.keys().any(|name| name.as_str() == "PATH");
+    let program = program.filter(|program| {
+        is_checkable(program) && (program.starts_with('/') || !sets_path_variable)
+    });
     let inputs = spec.inputs.values().map(|input| {
         let path = Some(input.path.as_str()).filter(|_| !input.optional);
-        path.filter(|path| path.starts_with('/') && known(path)).unwrap_or_default().into()
+        path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
     });
     let inputs: Vec<Box<str>> = inputs.collect();
-    // An image has its own programs. It does without the submission directory, unless that may be
-    // in a home that it mounts.
+    // An image has its own programs. With `use_workdir` it also needs no submission directory,
+    // unless it mounts the home directory, which may contain that directory.
     let image = spec.container();
     let needs_workdir = image.is_none_or(|image| image.use_workdir != Some(true) || image.home);
     let needs = RequiredPaths {
@@ -165,7 +170,7 @@ fn needs(spec: &JobSpec) -> Option<RequiredPaths> {
     has_paths.then_some(needs)
 }
 
-/// The groups of the gang: the roles, or the one that the top of the spec describes.
+/// The groups of the gang: one per role, or a single one from the top-level fields of the spec.
 fn groups(spec: &JobSpec) -> Vec<Group> {
     if spec.roles.is_empty() {
         let ranks = spec.ranks_per_node;
@@ -178,18 +183,19 @@ fn groups(spec: &JobSpec) -> Vec<Group> {
     spec.roles.iter().map(role).collect()
 }
 
-/// Whether its gang has spares, or may change its size.
+/// Whether the gang has spares or is elastic.
 fn is_flexible(spec: &JobSpec) -> bool {
     spec.nodes.is_elastic() || spec.spares.get() > 0
 }
 
-/// Counts the spares among the nodes of the largest group, which is the likeliest to lose one.
+/// Adds the spares to the node count of the largest group, which is the likeliest to lose a node.
 fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
     let largest = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
-    let (at, group) = largest.filter(|_| is_flexible(spec))?;
+    let (position, group) = largest.filter(|_| is_flexible(spec))?;
     let spares = spec.spares.get();
-    (group.nodes_min, group.nodes_max) = (group.nodes_min + spares, group.nodes_max + spares);
-    Some(Sizing { group: at, spares, regrow_after_ms: spec.regrow_after.ms() })
+    group.nodes_min += spares;
+    group.nodes_max += spares;
+    Some(Sizing { group: position, spares, regrow_after_ms: spec.regrow_after.ms() })
 }
 
 fn group(
@@ -204,25 +210,29 @@ fn group(
         nodes_min: nodes.min(),
         nodes_max: nodes.max(),
         ranks_per_node: gang::ranks_per_node(ranks, resources, launch),
-        cpus: ask(resources.cpus, |cpus| cpus.0.into()),
-        memory: ask(resources.memory, |memory| memory.0),
+        cpus: requested_amount(resources.cpus, |cpus| cpus.0.into()),
+        memory: requested_amount(resources.memory, |memory| memory.0),
         disk: resources.disk.unwrap_or(Bytes(0)),
         gpus: resources.gpu_request(),
     }
 }
 
-fn ask<T: Copy>(asked: Auto<T>, amount: impl Fn(T) -> u64) -> RequestedAmount {
-    asked.fixed().map_or(RequestedAmount::Auto, |asked| RequestedAmount::Exactly(amount(asked)))
+fn requested_amount<T: Copy>(request: Auto<T>, amount: impl Fn(T) -> u64) -> RequestedAmount {
+    request
+        .fixed()
+        .map_or(RequestedAmount::Auto, |request| RequestedAmount::Exactly(amount(request)))
 }
 
-fn place(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
+fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
     let place = &spec.place;
     let names = |nodes: &[yard_common::spec::text::NodeName]| {
         nodes.iter().map(|name| name.as_str().to_string()).collect()
     };
     let labels = place.labels.iter();
     NodeSelector {
-        labels: labels.map(|(k, v)| (k.as_str().to_string(), v.as_str().to_string())).collect(),
+        labels: labels
+            .map(|(key, value)| (key.as_str().to_string(), value.as_str().to_string()))
+            .collect(),
         exclude_nodes: names(&place.exclude_nodes),
         only_nodes: names(&place.only_nodes),
         within: place.within.as_ref().map(|level| level.as_str().to_string()),
@@ -232,27 +242,27 @@ fn place(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
     }
 }
 
-/// Whose end is that of an attempt: the first role's, if others do not decide.
+/// Which ranks decide the outcome of an attempt. If any role is non-deciding, the first rank does.
 fn decides(spec: &JobSpec) -> Decides {
     match launcher(spec.launch) {
         _ if spec.roles.iter().any(|role| !role.decides) => Decides::FirstRank,
         Some(launcher) => launcher.decides,
-        // Without a launcher no job is taken.
+        // A job without a launcher is rejected, so this value is never used.
         None => Decides::EveryRank,
     }
 }
 
-/// What its nodes must be able to do, beyond what agents of every version can.
+/// The capabilities that the job's nodes need, beyond what agents of every version support.
 fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> {
     let sources = &context.sources;
-    // The first agents read the job's text, and do not know these fields.
+    // The oldest agents parse the job's text, and do not know these fields.
     let is_plain = spec.roles.is_empty()
         && !is_flexible(spec)
         && spec.spot.is_none()
         && spec.any_of.is_empty();
-    let roles: &[&str] = if is_plain { &[] } else { &[capability::LAUNCH] };
-    let launcher = launcher(spec.launch).map_or(roles, |launcher| match launcher.needs {
-        [] => roles,
+    let launch_spec: &[&str] = if is_plain { &[] } else { &[capability::LAUNCH] };
+    let launcher = launcher(spec.launch).map_or(launch_spec, |launcher| match launcher.needs {
+        [] => launch_spec,
         needs => needs,
     });
     let preflight = spec.preflight.then_some(capability::GANG);
@@ -274,10 +284,10 @@ fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> 
 fn retry(retry: &spec_retry::Retry) -> RetryPolicy {
     let rule =
         |rule: &spec_retry::RetryRule| RetryRule { on: rule.cause.into(), limit: rule.retries };
-    let count = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
+    let saturate = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     RetryPolicy {
-        infra: count(retry.infra.get()),
-        user: count(retry.user.get()),
+        infra: saturate(retry.infra.get()),
+        user: saturate(retry.user.get()),
         preempted: match retry.preempted {
             Budget::Unlimited => None,
             Budget::Times(times) => Some(times),
@@ -311,7 +321,7 @@ fn array(spec: &JobSpec, rows: u32) -> Option<Array> {
     })
 }
 
-/// The positions of an array: its indices, if they have no gaps.
+/// The positions of an array's tasks: its indices if they have no gaps, and otherwise `0..count`.
 fn positions(indices: &Indices) -> TaskRange {
     match indices.ranges() {
         [range] => *range,
@@ -333,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launcher_that_stands_for_its_ranks_decides() {
+    fn the_launcher_determines_which_ranks_decide() {
         let decides = |launch: &str| {
             let json = r#"{"name":"a","command":"true","launch":"LAUNCH"}"#;
             compiled(&json.replace("LAUNCH", launch)).decides
@@ -344,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn the_common_case_has_the_defaults_of_the_format() {
+    fn a_minimal_job_has_the_job_file_defaults() {
         let plan = compiled(r#"{"name":"a","command":"true"}"#);
         assert_eq!((&*plan.name, plan.priority, plan.tasks()), ("a", 0, TaskRange::one(0)));
         assert_eq!((plan.grace_ms, plan.prepare_ms), (30_000, 900_000));
@@ -356,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_machines_must_have_is_known_before() {
+    fn required_paths_are_derived_from_the_spec() {
         let needs = |rest: &str| {
             let json = format!(r#"{{"name":"a","workdir":"/share/a",{rest}}}"#);
             let needs = compiled(&json).needs.unwrap();
@@ -401,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_rules_and_arrays_are_taken_over() {
+    fn retry_rules_and_arrays_are_compiled() {
         let json = r#"{"name":"a","command":"true","array":"5-9%2",
             "retry":{"user":3,"on":{"exited":{"75":5},"out_of_memory":1}}}"#;
         let plan = compiled(json);

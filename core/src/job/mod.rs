@@ -1,7 +1,7 @@
-//! The compiled job: what decisions need of a job spec, and no more.
+//! The compiled job: only the parts of a job spec that decisions depend on.
 //!
-//! The spec itself travels beside it as canonical text, which the state keeps but never parses.
-//! A job is compiled once, where it is submitted (`docs/adr/0005`).
+//! The spec itself accompanies it as canonical text, which the state stores but never parses. A job
+//! is compiled once, at submission (`docs/adr/0005`).
 
 mod auto;
 mod compile;
@@ -26,70 +26,72 @@ use yard_common::gpu::GpuRequest;
 use yard_common::id::{JobId, PoolId, TaskRange};
 use yard_common::{Bytes, ExitCause};
 
-/// A job as decisions see it.
+/// A compiled job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JobPlan {
     /// Name; not unique.
     #[n(0)]
     pub name: Box<str>,
-    /// What one task needs.
+    /// The resources that one task needs.
     #[n(1)]
     pub shape: Shape,
-    /// Later is lower; -1000 to 1000.
+    /// From -1000 to 1000. Jobs with a higher priority are scheduled first.
     #[n(2)]
     pub priority: i32,
-    /// Limit of one attempt in milliseconds.
+    /// The time limit of one attempt, in milliseconds.
     #[n(3)]
     pub time_limit_ms: Option<u64>,
-    /// Not before this time, in milliseconds UTC since 1970.
+    /// The earliest start, in milliseconds UTC since 1970.
     #[n(4)]
     pub not_before_wall_ms: Option<u64>,
-    /// Jobs that it waits for.
+    /// The jobs that this job depends on.
     #[n(5)]
     pub after: Dependencies,
-    /// Held from the start.
+    /// Whether the job is submitted in the held state.
     #[n(6)]
     pub hold: bool,
-    /// Whether its resources may be taken for others; `None`: as its queue says.
+    /// Whether the job may be preempted; `None` for its queue's default.
     #[n(7)]
     pub preemptible: Option<bool>,
     /// What happens after an attempt that did not succeed.
     #[n(8)]
     pub retry: RetryPolicy,
-    /// From the stop signal to the kill, in milliseconds.
+    /// The time from the stop signal to the kill, in milliseconds.
     #[n(9)]
     pub grace_ms: u64,
     /// How long a node may prepare, in milliseconds.
     #[n(10)]
     pub prepare_ms: u64,
-    /// What happens when a machine falls silent.
+    /// What happens when a node becomes unreachable.
     #[n(11)]
     pub isolation: Isolation,
-    /// Which exits decide the attempt.
+    /// Which ranks' exits decide the outcome of an attempt.
     #[n(12)]
     pub decides: Decides,
     /// Present for an array.
     #[n(13)]
     pub array: Option<Array>,
-    /// Its other shapes, in order of preference.
+    /// The job's other shapes, in order of preference.
     #[n(14)]
     pub any_of: Vec<Shape>,
-    /// After how much silence of all ranks an attempt ends, in milliseconds; none: never.
+    /// How long all ranks may be stalled before the attempt is stopped, in milliseconds; `None` for
+    /// no limit.
     #[n(15)]
     pub stall_kill_ms: Option<u64>,
-    /// What it needs of the file systems of its machines, as far as it is known before it runs.
+    /// The paths that must exist on the job's nodes, as far as they are known at submission.
     #[n(16)]
     pub needs: Option<RequiredPaths>,
-    /// The files that are shipped with it.
+    /// The code that was uploaded with the job.
     #[n(17)]
     pub code: Option<Box<CodeRef>>,
-    /// Names what nodes may have of it already; none: there is nothing to copy or install.
+    /// Identifies the job's data that nodes may have cached; `None` if there is nothing to copy or
+    /// install.
     #[n(18)]
     pub locality: Option<Box<LocalityKeys>>,
-    /// How long a stop waits for a checkpoint; none: the job reports none.
+    /// How long a stop waits for a checkpoint; `None` if the job reports no checkpoints.
     #[n(19)]
     pub checkpoint: Option<CheckpointPolicy>,
-    /// Its spares, and how it changes its size; none: it has none, and does not.
+    /// Spares and elasticity; `None` for a fixed-size gang without spares.
     #[n(20)]
     pub sizing: Option<Sizing>,
     /// Present for a hyperparameter search.
@@ -101,7 +103,7 @@ pub struct JobPlan {
     /// The events that are sent to webhooks.
     #[n(23)]
     pub notify: Option<Vec<Subscription>>,
-    /// The position of `shape` in the order of preference; none: the first.
+    /// The position of `shape` in the order of preference; `None` for the first.
     #[n(24)]
     pub chosen: Option<u8>,
 }
@@ -109,44 +111,45 @@ pub struct JobPlan {
 /// How long a stop waits for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointPolicy {
-    /// From the request, and from each report of progress, in milliseconds.
+    /// The wait after the request, and after each progress report, in milliseconds.
     #[n(0)]
     pub notice_ms: u64,
-    /// From the request at most, unless the notice is longer, in milliseconds.
+    /// The maximum total wait after the request, unless `notice_ms` is longer, in milliseconds.
     #[n(1)]
     pub max_grace_ms: u64,
 }
 
-/// Paths that a job needs on its machines.
+/// Paths that a job needs on its nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RequiredPaths {
-    /// Where its ranks start.
+    /// The working directory of the ranks.
     #[n(0)]
     pub workdir: Option<Box<str>>,
-    /// What they run: an absolute path, or a name that is looked for in the usual directories.
+    /// The program: an absolute path, or a name that is searched in the default `PATH`.
     #[n(1)]
     pub program: Option<Box<str>>,
-    /// Its inputs, sorted by their ids; empty: it does without, or it lies elsewhere.
+    /// The paths of the inputs, sorted by input id. A path is empty if the input is optional or
+    /// cannot be checked on the node.
     #[n(2)]
     pub inputs: Option<Vec<Box<str>>>,
 }
 
 impl RequiredPaths {
-    /// All of them.
+    /// All required paths.
     pub fn paths(&self) -> impl Iterator<Item = &str> {
         let inputs = self.inputs.iter().flatten().filter(|path| !path.is_empty());
         self.workdir.iter().chain(&self.program).chain(inputs).map(|path| &**path)
     }
 
-    /// What an attempt did not find that ended so.
+    /// The path that was missing, if an attempt failed with `cause` for lack of one.
     #[must_use]
     pub fn missed(&self, cause: ExitCause) -> Option<&str> {
         match cause {
             ExitCause::PrepareFailed(PrepareStep::Workdir) => self.workdir.as_deref(),
             // ENOENT, ENOTDIR.
             ExitCause::StartFailed(2 | 20) => self.program.as_deref(),
-            ExitCause::InputMissing(at) => {
-                let input = self.inputs.as_ref()?.get(usize::from(at))?;
+            ExitCause::InputMissing(position) => {
+                let input = self.inputs.as_ref()?.get(usize::from(position))?;
                 Some(&**input).filter(|path| !path.is_empty())
             }
             _ => None,
@@ -155,19 +158,19 @@ impl RequiredPaths {
 }
 
 impl JobPlan {
-    /// The tasks of the job; the single task of a job that is no array is 0.
+    /// The tasks of the job. A job that is not an array has the single task 0.
     #[must_use]
     pub fn tasks(&self) -> TaskRange {
         self.array.as_ref().map_or(TaskRange::one(0), |array| array.tasks)
     }
 
-    /// Whether each task needs several nodes: what comes free one by one is no help to it.
+    /// Whether each task needs several nodes at the same time.
     #[must_use]
     pub fn is_gang(&self) -> bool {
         self.shape.nodes_min() > 1
     }
 
-    /// Whether what a task leaves is saved before its end is told.
+    /// Whether a task's results are saved before its exit is reported.
     #[must_use]
     pub fn saves(&self) -> bool {
         let mut needs = self.shape.place.needs.iter().flatten();
@@ -192,24 +195,29 @@ impl JobPlan {
         self.shape.place.needs.iter().flatten().any(|name| **name == *capability::IMAGE)
     }
 
-    /// Adds a capability that its nodes must have. Returns whether it is new.
+    /// Adds a capability that the job's nodes must have. Returns whether it is new.
     pub fn require(&mut self, name: &str) -> bool {
         let mut is_new = false;
         for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
             let needs = shape.place.needs.get_or_insert_default();
-            if let Err(at) = needs.binary_search_by(|one| (**one).cmp(name)) {
-                needs.insert(at, name.into());
+            if let Err(index) = needs.binary_search_by(|needed| (**needed).cmp(name)) {
+                needs.insert(index, name.into());
                 is_new = true;
             }
         }
         is_new
     }
 
-    /// Whether tasks of it can run in turn on one allocation. A strict attempt ends when nothing
-    /// of it is left on the node, which cannot be told apart within one allocation. Where the end
-    /// of a task waits until its output is saved, the next one would wait too. Tasks with
-    /// checkpoints are long, and each resumes from its own. Each task finds its image as it is.
-    /// The reader of metric sources serves one task.
+    /// Whether the job's tasks can run as a chain, in turn on one allocation.
+    ///
+    /// Only single-node tasks can, and not if:
+    /// - isolation is strict: an attempt then ends when none of its processes remains, and the
+    ///   processes of different tasks cannot be distinguished within one allocation;
+    /// - results are saved before a task ends, because the next task would wait too;
+    /// - the tasks write checkpoints: they run long, and each resumes from its own;
+    /// - they run in an image, because each task must get an unmodified image;
+    /// - they are trials or batch workers;
+    /// - they have metric sources, whose reader serves only one task.
     #[must_use]
     pub fn chains(&self) -> bool {
         self.shape.is_single_node()
@@ -225,33 +233,33 @@ impl JobPlan {
 /// An array of tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Array {
-    /// Its positions.
+    /// The positions of the tasks; see `shown`.
     #[n(0)]
     pub tasks: TaskRange,
-    /// Tasks that may hold resources at the same time.
+    /// How many tasks may hold resources concurrently.
     #[n(1)]
     pub running_max: Option<u32>,
-    /// Failed tasks after which no more start: those that wait are cancelled, those that run go on.
-    /// 0 counts as 1.
+    /// After this many tasks have failed, pending tasks are cancelled; running tasks continue. 0
+    /// counts as 1.
     #[n(2)]
     pub failures_max: Option<u32>,
-    /// The indices that people know the tasks by, in rising order, where they have gaps; else
-    /// empty: positions are the indices.
+    /// The task indices that users see, in ascending order, if they have gaps. Otherwise this is
+    /// empty, and the positions are the indices.
     #[n(3)]
     #[cbor(default)]
     pub shown: Vec<TaskRange>,
 }
 
-/// Jobs that a job waits for. They are all older than it, so that no circle can arise.
+/// The jobs that a job waits for. All are older than that job, so there can be no cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Dependencies {
     /// Must have succeeded.
     #[n(0)]
     pub ok: Vec<JobId>,
-    /// Must have ended.
+    /// Must have finished, with any outcome.
     #[n(1)]
     pub any: Vec<JobId>,
-    /// Must have ended without success.
+    /// Must have finished without success.
     #[n(2)]
     pub failed: Vec<JobId>,
     /// Arrays of the same indices: task `i` waits for the success of their task `i`.
@@ -260,7 +268,7 @@ pub struct Dependencies {
 }
 
 impl Dependencies {
-    /// Every job that is waited for as a whole, with what is asked of it.
+    /// Every job that is awaited as a whole, and not by index, with the outcome that it must have.
     pub fn whole(&self) -> impl Iterator<Item = (JobId, RequiredOutcome)> {
         let ok = self.ok.iter().map(|job| (*job, RequiredOutcome::Success));
         let any = self.any.iter().map(|job| (*job, RequiredOutcome::End));
@@ -274,44 +282,44 @@ impl Dependencies {
     }
 }
 
-/// What a job asks of the end of another.
+/// The outcome that a job requires of a dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredOutcome {
     /// `Succeeded`.
     Success,
-    /// Any end.
+    /// Any terminal state.
     End,
     /// `Failed` or `Cancelled`.
     Failure,
 }
 
-/// What one task needs. Interned: tasks of equal shape share one, so that the scheduler answers
-/// "does it fit" once for all of them.
+/// The resources that one task needs. Equal shapes are interned, so that the scheduler checks the
+/// fit once for all their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Shape {
-    /// The only pool that will do; `None`: any that the queue allows.
+    /// The required pool; `None` for any pool that the queue allows.
     #[n(0)]
     pub pool: Option<PoolId>,
-    /// Whole machines, whatever is asked of them.
+    /// Whether the task takes whole nodes, regardless of the amounts that it requests.
     #[n(1)]
     pub exclusive: bool,
     /// The groups of the gang; they start together.
     #[n(2)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
     pub groups: Vec<Group>,
-    /// How its nodes may lie.
+    /// The constraints on the choice of nodes.
     #[n(3)]
     pub place: NodeSelector,
 }
 
 impl Shape {
-    /// Nodes of the gang at least.
+    /// The minimum number of nodes of the gang.
     #[must_use]
     pub fn nodes_min(&self) -> u32 {
         self.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_min))
     }
 
-    /// Whether it is one group of one node.
+    /// Whether the shape is a single group with a single node.
     #[must_use]
     pub fn is_single_node(&self) -> bool {
         self.groups.len() == 1 && self.groups[0].nodes_max == 1
@@ -324,42 +332,42 @@ pub struct Group {
     /// Role name.
     #[n(0)]
     pub name: Box<str>,
-    /// Different machines at least, its spares among them.
+    /// The minimum number of distinct nodes, including spares.
     #[n(1)]
     pub nodes_min: u32,
-    /// Different machines at most; more than `nodes_min` when elastic.
+    /// The maximum number of distinct nodes; more than `nodes_min` if the group is elastic.
     #[n(2)]
     pub nodes_max: u32,
-    /// Ranks on each node.
+    /// Ranks per node.
     #[n(3)]
     pub ranks_per_node: u32,
-    /// CPUs of each node.
+    /// CPUs per node, in thousandths.
     #[n(4)]
     pub cpus: RequestedAmount,
-    /// Memory of each node in bytes.
+    /// Memory per node, in bytes.
     #[n(5)]
     pub memory: RequestedAmount,
-    /// Scratch disk of each node in bytes; 0: bounded by the node only.
+    /// Scratch disk per node, in bytes; 0 if only the node's capacity limits it.
     #[n(6)]
     pub disk: Bytes,
-    /// GPUs of each node.
+    /// GPUs per node.
     #[n(7)]
     pub gpus: GpuRequest,
 }
 
-/// An amount that a job names, or leaves to the cluster.
+/// An amount that a job specifies, or lets the cluster choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum RequestedAmount {
-    /// With GPUs, the share of a machine that they are; without, one CPU a rank and memory in the
-    /// same share as the CPUs. See [`Group::auto_amounts`].
+    /// With GPUs, the same fraction of a node as the GPUs are. Without, one CPU per rank, and the
+    /// same fraction of memory as of CPUs. See [`Group::auto_amounts`].
     #[n(0)]
     Auto,
-    /// This much: thousandths of a CPU, or bytes.
+    /// A fixed amount, in thousandths of a CPU or in bytes.
     #[n(1)]
     Exactly(#[n(0)] u64),
 }
 
-/// Where the nodes of a gang may lie.
+/// Which nodes a gang may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct NodeSelector {
     /// Labels that every node must carry, sorted by key.
@@ -377,22 +385,22 @@ pub struct NodeSelector {
     /// Topology level that the nodes should share.
     #[n(4)]
     pub prefer: Option<String>,
-    /// What every node must be able to do, sorted; none: what agents of every version can. See
-    /// [`crate::command::capability`].
+    /// The capabilities that every node must have, sorted; `None` if agents of every version will
+    /// do. See [`crate::command::capability`].
     #[n(5)]
     pub needs: Option<Vec<Box<str>>>,
-    /// Whether its nodes must be spot machines, or must not be; none: either.
+    /// Whether the nodes must be spot machines, or must not be; `None` for either.
     #[n(6)]
     pub spot: Option<bool>,
 }
 
-/// What happens when a machine of the attempt falls silent.
+/// What happens when a node of an attempt becomes unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Isolation {
-    /// Its class.
+    /// The isolation class.
     #[n(0)]
     pub class: IsolationClass,
-    /// Lease in milliseconds; `None`: the pool's.
+    /// The lease duration in milliseconds; `None` for the pool's.
     #[n(1)]
     pub lease_ms: Option<u64>,
 }
