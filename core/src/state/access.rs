@@ -6,26 +6,26 @@ use crate::table::Shared;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
 
-/// A user.
+/// A user, or the identity of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Principal {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// Login that its ranks run as; resolved on each node.
+    /// The Unix login that the user's ranks run as; resolved on each node.
     #[n(1)]
     pub unix: Option<Box<str>>,
-    /// What it may do.
+    /// The user's roles.
     #[n(2)]
     pub grants: Vec<Grant>,
-    /// Whether it may do nothing at present.
+    /// Whether the user is disabled, which suspends all roles.
     #[n(3)]
     pub disabled: bool,
-    /// Certificates that were issued before this time do not count, in milliseconds UTC since 1970;
-    /// a whole second, as certificates have them. None: all count.
+    /// Certificates issued before this time are invalid. In milliseconds UTC since 1970, and a
+    /// whole second, like the times in certificates. `None` if all certificates are valid.
     #[n(4)]
     pub valid_from_wall_ms: Option<u64>,
-    /// None: the user cannot use single sign-on.
+    /// The single sign-on settings; `None` if the user cannot use single sign-on.
     #[n(5)]
     pub sso: Option<Sso>,
 }
@@ -37,13 +37,13 @@ impl Principal {
         self.sso.as_ref()?.subject.as_deref()
     }
 
-    /// Whether a certificate that was issued at this time counts.
+    /// Whether a certificate that was issued at this time is still accepted.
     #[must_use]
     pub fn counts(&self, issued_wall_ms: u64) -> bool {
         self.valid_from_wall_ms.is_none_or(|from_ms| issued_wall_ms >= from_ms)
     }
 
-    /// Whether it has a role, or a higher one, in a workspace; with none: in the whole cluster.
+    /// Whether the user has at least `role` in a workspace or, for `None`, in the whole cluster.
     #[must_use]
     pub fn has(&self, role: Role, workspace: Option<WorkspaceId>) -> bool {
         !self.disabled
@@ -53,19 +53,19 @@ impl Principal {
     }
 }
 
-/// A token that nobody has used yet.
+/// An unused token.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Token {
     /// SHA-256 of its secret.
     #[n(0)]
     pub secret_sha256: [u8; 32],
-    /// What it is good for.
+    /// The purpose of the token.
     #[n(1)]
     pub scope: Scope,
-    /// When it ends, in `cluster_ms`.
+    /// When the token expires, in `cluster_ms`.
     #[n(2)]
     pub ends_ms: u64,
-    /// Who made it.
+    /// Who created the token.
     #[n(3)]
     pub by: Actor,
 }
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// Whether this is the hash of its secret.
+    /// Whether this is the hash of the token's secret.
     #[must_use]
     pub fn matches(&self, secret_sha256: &[u8; 32]) -> bool {
         same_hash(&self.secret_sha256, secret_sha256)
@@ -86,38 +86,39 @@ impl Token {
 
 /// Compares two hashes in constant time.
 pub(super) fn same_hash(a: &[u8; 32], b: &[u8; 32]) -> bool {
-    a.iter().zip(b).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
+    a.iter().zip(b).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
 }
 
-/// A certificate that is refused.
+/// A revoked certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Revocation {
-    /// For people.
+    /// A human-readable reason.
     #[n(0)]
     pub reason: Box<str>,
-    /// When the certificate ends by itself, in milliseconds UTC since 1970.
+    /// When the certificate expires, in milliseconds UTC since 1970.
     #[n(1)]
     pub expires_wall_ms: u64,
-    /// Who refused it.
+    /// Who revoked the certificate.
     #[n(2)]
     pub by: Actor,
 }
 
-/// Which secret it is.
+/// Identifies a secret.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SecretName {
     /// Its workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name there.
+    /// Its name within the workspace.
     #[n(1)]
     pub name: Box<str>,
 }
 
-/// A sealed secret. Nothing in the state can open it.
+/// An encrypted secret. The key is not in the state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Secret {
-    /// Rises with each new value; sealed in, so that an old value cannot be put back.
+    /// Incremented by each new value. It is part of the associated data, so that an old value
+    /// cannot be replayed.
     #[n(0)]
     pub version: u32,
     /// Nonce, ciphertext and tag.

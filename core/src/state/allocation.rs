@@ -1,4 +1,4 @@
-//! Allocations: what attempts hold, and how far they are.
+//! Allocations: the resources that attempts hold, and the progress of those attempts.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
 use super::{Repaired, Spare};
@@ -9,8 +9,8 @@ use yard_common::id::{AllocationId, JobId, NodeId, ShapeId, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
-/// Resources held by one attempt, or by the attempts of a chain in turn. It exists exactly as
-/// long as it holds all of them.
+/// The resources held by one attempt, or by the attempts of a chain in turn. An allocation exists
+/// exactly as long as it holds all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Allocation {
     /// The job.
@@ -22,80 +22,81 @@ pub struct Allocation {
     /// The attempts in the order in which they run.
     #[n(2)]
     pub chain: Chain,
-    /// Positions of the chain that were not recalled.
+    /// The length of the chain, without the tasks that were recalled.
     #[n(14)]
     pub len: u32,
-    /// Positions of the chain that are known to have started.
+    /// How many tasks of the chain are known to have started.
     #[n(3)]
     pub started: u32,
-    /// Positions of the chain that are known to have ended.
+    /// How many tasks of the chain are known to have ended.
     #[n(4)]
     pub ended: u32,
-    /// Positions that the node may start, or has started: the rest is called back.
+    /// How many tasks of the chain the node may start, or has started. The rest are being recalled.
     #[n(5)]
     pub keep: u32,
-    /// Its parts, in the order of the gang.
+    /// One share per node and group, in the order of the gang.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
     pub shares: Vec<Share>,
-    /// How far it is.
+    /// The state of the attempt.
     #[n(7)]
     pub state: AttemptState,
-    /// Why it stops, once it does.
+    /// Why the attempt is stopping; `None` until it is.
     #[n(8)]
     pub cause: Option<ExitCause>,
-    /// Tasks of the chain that are to end as cancelled, whatever becomes of them.
+    /// The tasks of the chain that end as cancelled, regardless of how they exit.
     #[n(11)]
     pub cancelled: Vec<TaskRange>,
-    /// Whether the exit of the first share alone decides.
+    /// Whether the exit of the first share alone decides the outcome.
     #[n(12)]
     pub first_rank_decides: bool,
-    /// Whether nothing of it may run any more when the next attempt begins, or what it leaves is
-    /// saved first: then it ends when it is reaped, not when its ranks have ended.
+    /// Whether the attempt ends only once it is reaped, and not when its ranks exit. Set if none of
+    /// its processes may overlap with the next attempt, or if its results are saved first.
     #[n(15)]
     pub strict: bool,
-    /// When it was granted, in `cluster_ms`.
+    /// When the resources were granted, in `cluster_ms`.
     #[n(9)]
     pub granted_ms: u64,
-    /// When its timer is due (to be ready, or to end), in `cluster_ms`.
+    /// The deadline for becoming ready, or later the time limit, in `cluster_ms`.
     #[n(10)]
     pub deadline_ms: Option<u64>,
-    /// When it ends for its silence, in `cluster_ms`.
+    /// When the attempt will be stopped for being stalled, in `cluster_ms`.
     #[n(16)]
     pub stall_ms: Option<u64>,
-    /// Since when it is the turn of the first task that has not ended, in `cluster_ms`; of arrays
-    /// only.
+    /// When the first unfinished task reached the front of the chain, in `cluster_ms`. Only for
+    /// arrays.
     #[n(17)]
     pub turn_ms: Option<u64>,
-    /// Since when the task whose turn it is runs, in `cluster_ms`: its time limit counts from here.
+    /// When the current task started, in `cluster_ms`. Its time limit counts from here.
     #[n(18)]
     pub limit_from_ms: Option<u64>,
-    /// Whether what it leaves is saved before its end is told; none: as its job asks. Volumes of
-    /// its pool are written by jobs that ask for nothing.
+    /// Whether results are saved before the exit is reported; `None` leaves that to the job. Needed
+    /// because a job can write to its pool's volumes without requesting them.
     #[n(19)]
     pub saves: Option<bool>,
-    /// The times of its stop, if that waits for a checkpoint or has a bound.
+    /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[n(20)]
     pub stop: Option<Box<StopTimes>>,
-    /// Present once its job has reported a checkpoint, or progress with one.
+    /// Present once the job has reported a checkpoint, or progress on one.
     #[n(21)]
     pub reports: Option<bool>,
-    /// What it holds of nodes that run nothing for it; none: nothing.
+    /// The resources held on spare nodes; `None` if there are no spares.
     #[n(22)]
     pub spares: Option<Vec<Spare>>,
-    /// The nodes of its gang that have failed; none: none has.
+    /// The nodes of the gang that have failed; `None` if none has.
     #[n(23)]
     pub lost: Option<Vec<NodeId>>,
-    /// Until when its last checkpoint is so fresh that it may be stopped to grow, in `cluster_ms`.
+    /// Until when the last checkpoint is recent enough to stop the attempt for growth, in
+    /// `cluster_ms`.
     #[n(24)]
     pub grow_until_ms: Option<u64>,
-    /// When it last reported a checkpoint, in `cluster_ms`; none below feature level 16.
+    /// When the attempt last reported a checkpoint, in `cluster_ms`; `None` below feature level 16.
     #[n(25)]
     pub checkpoint_ms: Option<u64>,
-    /// Since when its GPUs are idle, in `cluster_ms`, once its queue warns about that.
+    /// Since when the GPUs have been idle, in `cluster_ms`. Set once the queue warns about that.
     #[n(26)]
     pub idle_since_ms: Option<u64>,
-    /// Present if it follows a repair; none below feature level 16.
+    /// Present if the attempt follows a repair; `None` below feature level 16.
     #[n(27)]
     pub repaired: Option<Box<Repaired>>,
 }
@@ -115,19 +116,19 @@ pub struct Share {
     /// GPUs held.
     #[n(3)]
     pub gpus: GpuGrant,
-    /// As the node reported it.
+    /// The state of the assignment, as the node reported it.
     #[n(4)]
     pub state: AssignmentState,
-    /// How its ranks ended, as the node reported it.
+    /// How the ranks exited, as the node reported it.
     #[n(5)]
     pub exit: Option<ExitCause>,
-    /// Since when its ranks have done nothing, in `cluster_ms`, once the node told of it.
+    /// Since when the ranks have been stalled, in `cluster_ms`, if the node has reported a stall.
     #[n(6)]
     pub silent_ms: Option<u64>,
 }
 
 impl Share {
-    /// Whether its ranks have ended, or their node was given up.
+    /// Whether the ranks have exited, or their node was marked `Lost`.
     #[must_use]
     pub fn is_over(&self) -> bool {
         match self.state {
@@ -138,7 +139,7 @@ impl Share {
 }
 
 impl Allocation {
-    /// Whether all of its shares are over.
+    /// Whether all shares are over. In a strict allocation, an exited share must also be reaped.
     #[must_use]
     pub fn is_over(&self) -> bool {
         let reaped =
@@ -146,8 +147,8 @@ impl Allocation {
         self.shares.iter().all(|share| if self.strict { reaped(share) } else { share.is_over() })
     }
 
-    /// Since when no rank of it has done anything, in `cluster_ms`: since the last one fell silent.
-    /// None while one of them does something, prepares, or stops.
+    /// Since when all ranks have been stalled, in `cluster_ms`. `None` while any rank is active,
+    /// preparing or stopping.
     #[must_use]
     pub fn silent_since_ms(&self) -> Option<u64> {
         let running = self.shares.iter().filter(|share| !share.is_over());
@@ -158,26 +159,26 @@ impl Allocation {
         last_ms
     }
 
-    /// The times of its stop, where they are not just the grace of its job.
+    /// The timing of the stop, if more than the job's grace period applies.
     #[must_use]
     pub fn stop_times(&self) -> Option<StopTimes> {
         self.stop.as_deref().copied()
     }
 
-    /// How long its stop waits for a checkpoint; none: it does not.
+    /// How long the stop waits for a checkpoint; `None` if it does not wait.
     #[must_use]
     pub fn checkpoint_wait(&self) -> Option<CheckpointWait> {
         self.stop_times()?.wait
     }
 
-    /// Whether its tasks end one by one, as the node reports them; else the exit of each share is
-    /// kept until all are over.
+    /// Whether tasks end one by one, as the node reports them. Otherwise the exit of each share is
+    /// stored until all shares are over.
     #[must_use]
     pub fn ends_in_turn(&self) -> bool {
         self.shares.len() == 1 && !self.strict
     }
 
-    /// The share of a group on a node, by position.
+    /// The position in `shares` of a group's share on a node.
     #[must_use]
     pub fn share_of(&self, node: NodeId, group: u8) -> Option<usize> {
         self.shares.iter().position(|share| share.node == node && share.group == group)
@@ -189,18 +190,18 @@ impl Allocation {
         AssignmentId { allocation: id, group: share.group }
     }
 
-    /// Whether tasks wait here behind another one, and may start.
+    /// Whether further tasks wait behind the current one, and may still start.
     #[must_use]
     pub fn has_tail(&self) -> bool {
         self.keep > self.started.max(self.ended + 1)
     }
 
-    /// Whether these links are the tasks of the positions from one on, and none was recalled. What
-    /// a node gave back runs elsewhere by now: it has no say in it.
+    /// Whether `links` match the chain from position `from` on, and none of their tasks was
+    /// recalled. A recalled task may already run elsewhere, so the node must not report on it.
     #[must_use]
     pub fn has(&self, from: u32, links: &[ChainLink]) -> bool {
-        let tasks = links.iter().fold(from, |end, link| end.saturating_add(link.tasks.len));
-        tasks <= self.len && self.chain.has(from, links)
+        let links_end = links.iter().fold(from, |end, link| end.saturating_add(link.tasks.len));
+        links_end <= self.len && self.chain.has(from, links)
     }
 
     /// The attempts that have neither ended nor been recalled.

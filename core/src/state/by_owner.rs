@@ -1,24 +1,24 @@
-//! Records that are kept for a while, by owner.
+//! An index of retained records by owner, for fair eviction.
 //!
-//! **Invariant.** When there are too many, whoever has most gives up its oldest. So nobody loses
-//! anything to somebody who has more, however much that one makes.
+//! **Invariant.** The owner with the greatest total weight loses its oldest record first. So an
+//! owner cannot evict the records of a lighter owner, however many records it creates.
 
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 
-/// Things by owner and age, each with its weight.
+/// Weighted entries of type `T`, ordered by owner `O` and age.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
-    /// By owner, the oldest first.
+    /// The weight of each entry, by owner, time and entry.
     #[n(0)]
-    things: Ordered<(O, u64, T), u64>,
-    /// What those of each owner weigh together.
+    entries: Ordered<(O, u64, T), u64>,
+    /// The total weight of each owner.
     #[n(1)]
     weights: Ordered<O, u64>,
-    /// The owners by that, the heaviest last.
+    /// The owners by total weight, the heaviest last.
     #[n(2)]
     order: Ordered<(u64, O), ()>,
-    /// What all of them weigh.
+    /// The total weight of all entries.
     #[n(3)]
     weight: u64,
 }
@@ -26,7 +26,7 @@ pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
 impl<O: Ord + Clone, T: Ord + Clone> Default for ByOwner<O, T> {
     fn default() -> Self {
         ByOwner {
-            things: Ordered::default(),
+            entries: Ordered::default(),
             weights: Ordered::default(),
             order: Ordered::default(),
             weight: 0,
@@ -35,69 +35,70 @@ impl<O: Ord + Clone, T: Ord + Clone> Default for ByOwner<O, T> {
 }
 
 impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
-    /// How many there are.
+    /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.things.len()
+        self.entries.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.things.is_empty()
+        self.entries.is_empty()
     }
 
-    /// What all of them weigh.
+    /// The total weight of all entries.
     #[must_use]
     pub fn weight(&self) -> u64 {
         self.weight
     }
 
-    /// All of them, with their weights.
+    /// All entries with their weights.
     pub fn iter(&self) -> impl Iterator<Item = (&(O, u64, T), &u64)> {
-        self.things.iter()
+        self.entries.iter()
     }
 
-    /// The oldest thing of whoever has most: the first that makes room.
+    /// The next entry to evict: the oldest entry of the heaviest owner.
     #[must_use]
     pub fn first_to_go(&self) -> Option<&(O, u64, T)> {
         let ((_, owner), ()) = self.order.last()?;
-        self.things.first_from(|(other, _, _)| other < owner).map(|(key, _)| key)
+        self.entries.first_from(|(other, _, _)| other < owner).map(|(key, _)| key)
     }
 
-    /// Adds a thing of this age, or gives it another weight.
-    pub fn insert(&mut self, owner: O, at_ms: u64, thing: T, weight: u64) {
-        let before = self.things.insert((owner.clone(), at_ms, thing), weight).unwrap_or(0);
-        self.weigh(owner, before, weight);
+    /// Adds an entry that was created at `at_ms`, or updates its weight.
+    pub fn insert(&mut self, owner: O, at_ms: u64, entry: T, weight: u64) {
+        let old_weight = self.entries.insert((owner.clone(), at_ms, entry), weight).unwrap_or(0);
+        self.update_totals(owner, old_weight, weight);
     }
 
-    /// Takes a thing out, if it is there.
-    pub fn remove(&mut self, owner: O, at_ms: u64, thing: T) {
-        if let Some(before) = self.things.remove(&(owner.clone(), at_ms, thing)) {
-            self.weigh(owner, before, 0);
+    /// Removes an entry, if it exists.
+    pub fn remove(&mut self, owner: O, at_ms: u64, entry: T) {
+        if let Some(old_weight) = self.entries.remove(&(owner.clone(), at_ms, entry)) {
+            self.update_totals(owner, old_weight, 0);
         }
     }
 
-    fn weigh(&mut self, owner: O, before: u64, now: u64) {
-        let old = self.weights.get(&owner).copied().unwrap_or(0);
-        let new = old - before + now;
-        self.weight = self.weight - before + now;
-        self.order.remove(&(old, owner.clone()));
-        if new == 0 {
+    /// Updates the totals after the weight of one of an owner's entries has changed.
+    fn update_totals(&mut self, owner: O, old_weight: u64, new_weight: u64) {
+        let old_total = self.weights.get(&owner).copied().unwrap_or(0);
+        let new_total = old_total - old_weight + new_weight;
+        self.weight = self.weight - old_weight + new_weight;
+        self.order.remove(&(old_total, owner.clone()));
+        if new_total == 0 {
             self.weights.remove(&owner);
             return;
         }
-        self.weights.insert(owner.clone(), new);
-        self.order.insert((new, owner), ());
+        self.weights.insert(owner.clone(), new_total);
+        self.order.insert((new_total, owner), ());
     }
 
-    /// Whether the sums are those of the things: for the audit of the state.
+    /// Whether the totals match the entries. Used by the audit of the state.
     pub(super) fn adds_up(&self) -> bool {
-        let mut anew = Self::default();
-        for ((owner, at_ms, thing), weight) in self.iter() {
-            anew.insert(owner.clone(), *at_ms, thing.clone(), *weight);
+        let mut rebuilt = Self::default();
+        for ((owner, at_ms, entry), weight) in self.iter() {
+            rebuilt.insert(owner.clone(), *at_ms, entry.clone(), *weight);
         }
-        anew == *self
+        rebuilt == *self
     }
 }
 
@@ -105,46 +106,46 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
 mod tests {
     use super::*;
 
-    /// Takes out what makes room, until so much is left.
-    fn shrink(all: &mut ByOwner<char, u32>, weight: u64) -> Vec<(char, u32)> {
-        let mut gone = Vec::new();
-        while all.weight() > weight {
-            let (owner, at_ms, thing) = *all.first_to_go().unwrap();
-            all.remove(owner, at_ms, thing);
-            assert!(all.adds_up());
-            gone.push((owner, thing));
+    /// Evicts entries until the total weight is at most `weight`, and returns them.
+    fn shrink(index: &mut ByOwner<char, u32>, weight: u64) -> Vec<(char, u32)> {
+        let mut evicted = Vec::new();
+        while index.weight() > weight {
+            let (owner, at_ms, entry) = *index.first_to_go().unwrap();
+            index.remove(owner, at_ms, entry);
+            assert!(index.adds_up());
+            evicted.push((owner, entry));
         }
-        gone
+        evicted
     }
 
     #[test]
-    fn whoever_has_most_makes_room_with_its_oldest() {
-        let mut all = ByOwner::default();
-        all.insert('b', 1, 1, 1);
-        for thing in 2..7 {
-            all.insert('a', u64::from(thing), thing, 1);
+    fn the_heaviest_owner_loses_its_oldest_entry() {
+        let mut index = ByOwner::default();
+        index.insert('b', 1, 1, 1);
+        for entry in 2..7 {
+            index.insert('a', u64::from(entry), entry, 1);
         }
-        all.insert('c', 9, 9, 1);
-        assert_eq!(shrink(&mut all, 4), [('a', 2), ('a', 3), ('a', 4)]);
-        // All that is left of two is the same: then it is the turn of both.
-        assert_eq!(shrink(&mut all, 3), [('a', 5)]);
-        assert_eq!((all.len(), all.weight()), (3, 3));
+        index.insert('c', 9, 9, 1);
+        assert_eq!(shrink(&mut index, 4), [('a', 2), ('a', 3), ('a', 4)]);
+        // Owner `a` is still the heaviest, with two entries.
+        assert_eq!(shrink(&mut index, 3), [('a', 5)]);
+        assert_eq!((index.len(), index.weight()), (3, 3));
     }
 
     #[test]
-    fn weight_counts_and_not_number() {
-        let mut all = ByOwner::default();
-        for thing in 0..300 {
-            all.insert('a', u64::from(thing), thing, 1);
+    fn eviction_goes_by_weight_and_not_by_count() {
+        let mut index = ByOwner::default();
+        for entry in 0..300 {
+            index.insert('a', u64::from(entry), entry, 1);
         }
-        all.insert('b', 400, 400, 1_000);
-        all.insert('b', 401, 401, 1_000);
-        assert_eq!(shrink(&mut all, 1_300), [('b', 400)]);
-        all.insert('b', 401, 401, 10);
-        assert!(all.adds_up());
-        assert_eq!(shrink(&mut all, 309), [('a', 0)]);
-        all.remove('b', 401, 401);
-        all.remove('b', 401, 401);
-        assert_eq!(all.weight(), 299);
+        index.insert('b', 400, 400, 1_000);
+        index.insert('b', 401, 401, 1_000);
+        assert_eq!(shrink(&mut index, 1_300), [('b', 400)]);
+        index.insert('b', 401, 401, 10);
+        assert!(index.adds_up());
+        assert_eq!(shrink(&mut index, 309), [('a', 0)]);
+        index.remove('b', 401, 401);
+        index.remove('b', 401, 401);
+        assert_eq!(index.weight(), 299);
     }
 }

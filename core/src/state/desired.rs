@@ -1,4 +1,4 @@
-//! The desired state of a node, as its agent is told.
+//! Computes the desired set that the leader sends to a node's agent.
 
 use super::{Allocation, Leftover, Share, State};
 use crate::agent::{AssignmentId, Desired, DesiredAssignment, DesiredPhase, Fence, Permit};
@@ -11,7 +11,7 @@ use yard_common::limits::LEASE_MS;
 use yard_common::state::{AssignmentState, AttemptState};
 
 impl State {
-    /// The desired set of a node in its present version; none if there is no such node.
+    /// The current desired set of a node; `None` if the node does not exist.
     #[must_use]
     pub fn desired(&self, id: NodeId) -> Option<Desired> {
         let node = self.nodes.get(id)?;
@@ -24,7 +24,9 @@ impl State {
                 shares.filter_map(|share| self.desired_share(*allocation_id, allocation, share)),
             );
         }
-        assignments.extend(node.leftovers.iter().map(|(id, left)| self.desired_end(*id, left)));
+        assignments.extend(
+            node.leftovers.iter().map(|(id, leftover)| self.desired_leftover(*id, leftover)),
+        );
         Some(Desired { fence, lease: node.lease, assignments, check: node.check })
     }
 
@@ -37,7 +39,7 @@ impl State {
         }
     }
 
-    /// One assignment; none once the node has nothing more to do with it.
+    /// The desired assignment for a share; `None` once the share is reaped.
     fn desired_share(
         &self,
         id: AllocationId,
@@ -54,7 +56,8 @@ impl State {
         }
         let plan = &self.jobs[allocation.job].plan;
         let lease_ms = self.lease_ms(self.nodes[share.node].pool);
-        let (times, grace_ms) = (allocation.stop_times(), allocation.grace_ms(plan.grace_ms));
+        let times = allocation.stop_times();
+        let grace_ms = allocation.grace_ms(plan.grace_ms);
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
             AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
@@ -71,7 +74,8 @@ impl State {
             keep: allocation.keep,
             phase,
             isolation: plan.isolation.class,
-            // At first a new limit brought no new set, so a node would keep to an old one.
+            // At feature level 0, changing the limit produces no new desired set, so a node would
+            // enforce an outdated limit.
             time_limit_ms: plan.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
             }),
@@ -82,19 +86,20 @@ impl State {
     }
 
     fn permit(&self, allocation: &Allocation) -> Option<Permit> {
-        let (job, (task, _)) = (&self.jobs[allocation.job], allocation.chain.tasks().next()?);
+        let job = &self.jobs[allocation.job];
+        let (task, _) = allocation.chain.tasks().next()?;
         let rungs = job.trial(task).map(|trial| Permit::Rungs(trial.passed));
         rungs.or_else(|| job.batch.as_ref()?.grant(task).map(Permit::Work))
     }
 
-    /// What is left of an ended attempt: nothing of it may remain.
-    fn desired_end(&self, id: AssignmentId, left: &Leftover) -> DesiredAssignment {
-        let class = self.jobs.get(left.job).map(|job| job.plan.isolation.class);
+    /// The desired assignment for the leftover of an ended attempt: kill it immediately.
+    fn desired_leftover(&self, id: AssignmentId, leftover: &Leftover) -> DesiredAssignment {
+        let class = self.jobs.get(leftover.job).map(|job| job.plan.isolation.class);
         DesiredAssignment {
             id,
-            job: left.job,
-            chain: left.chain.clone(),
-            keep: left.chain.len(),
+            job: leftover.job,
+            chain: leftover.chain.clone(),
+            keep: leftover.chain.len(),
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
             isolation: class.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,

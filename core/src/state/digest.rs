@@ -1,9 +1,9 @@
 //! A rolling digest of the records.
 //!
-//! The running hash over replies and events shows when two members decide differently. It does
-//! not show a record that was damaged in memory and not read since. So each command also hashes
-//! the next few records, in turn over all tables: members that applied the same commands hashed
-//! the same records, and must have the same value.
+//! The running hash over replies and events detects when two coordinators decide differently. It
+//! misses a record that was corrupted in memory and not read since. So each command also hashes the
+//! next few records, cycling through the main tables. Coordinators that applied the same commands
+//! have hashed the same records, and must have the same value.
 
 use super::State;
 use crate::encoding::hash_on;
@@ -12,30 +12,30 @@ use crate::table::Table;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Dense, TaskRange};
 
-/// Runs of one job that are hashed in one go: an array may have a million.
+/// How many runs of one job are hashed per step. An array may have a million.
 const RUNS_PER_STEP: usize = 16;
 
-/// Where the scan is, and what it found.
+/// The position of the scan, and the hash so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Digest {
     /// Hash of all that was scanned so far, in order.
     #[n(0)]
     pub value: u64,
-    /// Complete scans of all tables.
+    /// The number of complete scans.
     #[n(1)]
     pub laps: u64,
     /// The table that is being scanned.
     #[n(2)]
     table: u8,
-    /// The next record in it.
+    /// The index of the next record in that table.
     #[n(3)]
     record: u64,
-    /// The next task of that record, if it is a job of which some runs were hashed.
+    /// The next task to hash, if that record is a partly hashed job.
     #[n(4)]
     task: u32,
 }
 
-/// Tables that are scanned.
+/// The number of tables that are scanned.
 const TABLES: u8 = 6;
 
 impl Digest {
@@ -43,7 +43,7 @@ impl Digest {
         self.value = hash_on(self.value, value);
     }
 
-    /// Hashes the next record of a table. Returns false at the end of it.
+    /// Hashes the next record of a table. Returns false at the end of the table.
     fn step<K: Dense, T: Clone + Encode<()>>(&mut self, table: &Table<K, T>) -> bool {
         let Some((id, record)) = table.iter_from(K::from_index(self.record as usize)).next() else {
             return false;
@@ -53,14 +53,15 @@ impl Digest {
         true
     }
 
-    /// Hashes a part of the next job.
+    /// Hashes a part of the next job. Returns false at the end of the table.
     fn step_job(&mut self, state: &State) -> bool {
         let from = Dense::from_index(self.record as usize);
         let Some((id, job)) = state.jobs.iter_from(from).next() else { return false };
         let range = job.tasks.range();
-        // A job of which nothing has started may be replaced by one with fewer tasks.
+        // A job that has not started may have been replaced by one with fewer tasks.
         if self.record != id.0 || self.task >= range.end() {
-            (self.record, self.task) = (id.0, 0);
+            self.record = id.0;
+            self.task = 0;
         }
         if self.task <= range.first {
             self.mix(&(id, &job.plan, &*job.spec, job.owner, job.workspace));
@@ -73,12 +74,13 @@ impl Digest {
             self.task = run.end();
         }
         if self.task >= range.end() {
-            (self.record, self.task) = (id.0 + 1, 0);
+            self.record = id.0 + 1;
+            self.task = 0;
         }
         true
     }
 
-    /// Leaves out what is left of the table that is being scanned.
+    /// Skips the rest of the table that is being scanned.
     pub(crate) fn at_next_table(self) -> Digest {
         Digest { table: (self.table + 1) % TABLES, record: 0, task: 0, ..self }
     }
@@ -87,7 +89,7 @@ impl Digest {
     #[must_use]
     pub(crate) fn advanced(mut self, state: &State) -> Digest {
         for _ in 0..DIGEST_RECORDS_PER_APPLY {
-            let more = match self.table {
+            let has_record = match self.table {
                 0 => self.step_job(state),
                 1 => self.step(state.nodes.records()),
                 2 => self.step(&state.allocations),
@@ -95,8 +97,10 @@ impl Digest {
                 4 => self.step(state.principals.records()),
                 _ => self.step(state.pools.records()),
             };
-            if !more {
-                (self.table, self.record, self.task) = ((self.table + 1) % TABLES, 0, 0);
+            if !has_record {
+                self.table = (self.table + 1) % TABLES;
+                self.record = 0;
+                self.task = 0;
                 self.laps += u64::from(self.table == 0);
             }
         }

@@ -1,10 +1,10 @@
-//! Failures of a job's attempts, and on which nodes.
+//! The nodes on which a job's attempts have failed.
 //!
-//! Their next ones go to other machines, as long as any are free. A job remembers a few machines
-//! and not each task, so that a million tasks that fail take no more room than one.
+//! Later attempts go to other nodes, as long as any are free. A job records a few nodes, and not
+//! each task, so that a million failed tasks take no more memory than one.
 //!
-//! Whether it is the machine or the job shows once the job does well elsewhere. If it fails on
-//! several machines at a time, it is the job.
+//! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
+//! time, the job is blamed.
 
 use crate::limits::{FAILED_NODES_MAX, FAILURES_IN_A_ROW, NODE_FAILURE_WINDOW_MS};
 use minicbor::{Decode, Encode};
@@ -16,97 +16,102 @@ use yard_common::id::{AttemptNumber, NodeId, TaskIndex, TaskRange};
 #[cbor(transparent)]
 pub struct Failures(#[n(0)] Vec<Failure>);
 
-/// What failed on a node.
+/// The recent failures of a job on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Failure {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// The task that failed there last.
+    /// The task that last failed on the node.
     #[n(1)]
     pub task: TaskIndex,
-    /// Its attempt.
+    /// The attempt that failed.
     #[n(2)]
     pub attempt: AttemptNumber,
-    /// How it ended.
+    /// The cause of the failure.
     #[n(3)]
     pub cause: ExitCause,
-    /// When, in `cluster_ms`.
+    /// The time of the failure, in `cluster_ms`.
     #[n(4)]
     pub at_ms: u64,
-    /// Tasks that failed there without a success between them.
+    /// The number of consecutive tasks that failed on the node.
     #[n(5)]
     pub in_a_row: u32,
-    /// Whether tasks of the job have succeeded elsewhere since the first of these.
+    /// Whether tasks of the job have succeeded elsewhere since the first of these failures.
     #[n(6)]
     pub elsewhere: bool,
-    /// Whether that was held against the machine.
+    /// Whether the failure has been counted against the node.
     #[n(7)]
     pub counted: bool,
 }
 
 impl Failure {
-    /// Whether it is so fresh that it says something of the machine as it is.
+    /// Whether the failure is recent enough to be evidence of the node's current health.
     fn is_fresh(&self, now_ms: u64) -> bool {
         self.at_ms.saturating_add(NODE_FAILURE_WINDOW_MS) > now_ms
     }
 }
 
 impl Failures {
-    /// The nodes, the latest last.
+    /// One record per node, the latest last.
     #[must_use]
     pub fn all(&self) -> &[Failure] {
         &self.0
     }
 
-    /// The one node on which tasks of the job fail one after the other. If there are several, there
-    /// is none: then it is the job.
-    fn odd_one(&self, now_ms: u64) -> Option<&Failure> {
+    /// The only node on which the job's tasks fail repeatedly. `None` if there are several, because
+    /// then the job is at fault.
+    fn sole_failing_node(&self, now_ms: u64) -> Option<&Failure> {
         let fails =
-            |known: &&Failure| known.in_a_row >= FAILURES_IN_A_ROW && known.is_fresh(now_ms);
+            |record: &&Failure| record.in_a_row >= FAILURES_IN_A_ROW && record.is_fresh(now_ms);
         let mut failing = self.0.iter().filter(fails);
         failing.next().filter(|_| failing.next().is_none())
     }
 
-    /// The node that the job has to stay away from: its tasks fail there alone. `runs`: whether
-    /// some of its tasks run, which do better by now or will show that it is the job.
+    /// The node that the job must avoid, because its tasks fail only there. The job must have
+    /// succeeded elsewhere, or have running tasks, which are either doing better or will show that
+    /// the job is at fault.
     #[must_use]
-    pub fn bad_node(&self, now_ms: u64, runs: bool) -> Option<NodeId> {
-        self.odd_one(now_ms).filter(|known| known.elsewhere || runs).map(|known| known.node)
+    pub fn bad_node(&self, now_ms: u64, has_running_tasks: bool) -> Option<NodeId> {
+        self.sole_failing_node(now_ms)
+            .filter(|record| record.elsewhere || has_running_tasks)
+            .map(|record| record.node)
     }
 
-    /// Tasks failed on a node: `failure` is of the last of them. Of many nodes, the one of the
-    /// oldest failure is forgotten.
+    /// Records that tasks failed on a node; `failure` describes the last of them. If the list is
+    /// full, the node with the oldest failure is dropped.
     pub(crate) fn note(&mut self, failure: Failure) {
-        let known = self.0.iter().position(|known| known.node == failure.node);
-        let before = known.map(|at| self.0.remove(at));
+        let position = self.0.iter().position(|record| record.node == failure.node);
+        let previous = position.map(|index| self.0.remove(index));
         if self.0.len() >= FAILED_NODES_MAX {
             self.0.remove(0);
         }
         self.0.push(Failure {
-            in_a_row: before.map_or(0, |known| known.in_a_row).saturating_add(failure.in_a_row),
-            elsewhere: before.is_some_and(|known| known.elsewhere),
-            counted: before.is_some_and(|known| known.counted),
+            in_a_row: previous.map_or(0, |record| record.in_a_row).saturating_add(failure.in_a_row),
+            elsewhere: previous.is_some_and(|record| record.elsewhere),
+            counted: previous.is_some_and(|record| record.counted),
             ..failure
         });
     }
 
-    /// An attempt failed for one node. Forgets, and returns, what failed of it on others.
+    /// Blames an attempt's failure on `culprit`. Removes and returns that attempt's failures on
+    /// other nodes.
     pub(crate) fn acquit(
         &mut self,
         task: TaskIndex,
         attempt: AttemptNumber,
         culprit: NodeId,
     ) -> Vec<Failure> {
-        let followed = |known: &mut Failure| {
-            (known.task, known.attempt) == (task, attempt) && known.node != culprit
+        let is_secondary = |record: &mut Failure| {
+            (record.task, record.attempt) == (task, attempt) && record.node != culprit
         };
-        self.0.extract_if(.., followed).collect()
+        self.0.extract_if(.., is_secondary).collect()
     }
 
-    /// Tasks succeeded on a node. It is one like any other again, unless another task failed there
-    /// that `waits` for its next attempt. Returns the failures on other nodes that this explains:
-    /// of the same task, or of several in a row on one node alone.
+    /// Records that tasks succeeded on a node. This clears the node's record, unless it is about
+    /// another task that still `waits` for its next attempt. Returns the failures on other nodes
+    /// that can now be blamed on those nodes: failures of the same task, or repeated failures on a
+    /// single node.
     pub(crate) fn settle(
         &mut self,
         now_ms: u64,
@@ -114,22 +119,23 @@ impl Failures {
         tasks: TaskRange,
         waits: impl Fn(TaskIndex) -> bool,
     ) -> Vec<Failure> {
-        self.0
-            .retain(|known| known.node != node || !tasks.contains(known.task) && waits(known.task));
-        let odd_one = self.odd_one(now_ms).map(|known| known.node);
-        let mut explained = Vec::new();
-        for known in &mut self.0 {
-            if known.node == node {
-                known.in_a_row = 0;
+        self.0.retain(|record| {
+            record.node != node || !tasks.contains(record.task) && waits(record.task)
+        });
+        let sole_failing_node = self.sole_failing_node(now_ms).map(|record| record.node);
+        let mut blamed = Vec::new();
+        for record in &mut self.0 {
+            if record.node == node {
+                record.in_a_row = 0;
                 continue;
             }
-            known.elsewhere = true;
-            let is_same = tasks.contains(known.task) && known.is_fresh(now_ms);
-            if !known.counted && (is_same || odd_one == Some(known.node)) {
-                known.counted = true;
-                explained.push(*known);
+            record.elsewhere = true;
+            let is_same_task = tasks.contains(record.task) && record.is_fresh(now_ms);
+            if !record.counted && (is_same_task || sole_failing_node == Some(record.node)) {
+                record.counted = true;
+                blamed.push(*record);
             }
         }
-        explained
+        blamed
     }
 }

@@ -15,10 +15,10 @@ pub struct Workspace {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// Jobs in the state, ended ones included.
+    /// The number of jobs in the state, including finished ones.
     #[n(1)]
     pub jobs: u64,
-    /// Experiments, mounts and secrets that belong to it.
+    /// The number of experiments, volumes and secrets in the workspace.
     #[n(2)]
     pub holds: u64,
 }
@@ -29,10 +29,11 @@ pub struct Experiment {
     /// Its workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name there.
+    /// Its name within the workspace.
     #[n(1)]
     pub name: Box<str>,
-    /// Jobs in the state, ended ones included. It goes with the last one.
+    /// The number of jobs in the state, including finished ones. The experiment is removed with its
+    /// last job.
     #[n(2)]
     pub jobs: u64,
 }
@@ -43,33 +44,35 @@ pub struct Pool {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// What operators set.
+    /// The settings that operators have chosen.
     #[n(1)]
     pub set: PoolChange,
-    /// Nodes in it.
+    /// The number of nodes.
     #[n(2)]
     pub nodes: u32,
-    /// The smallest of its nodes and, if it is managed, of its shapes; none while it has none.
+    /// The smallest of the pool's nodes and, if it is managed, of its shapes; `None` if it has
+    /// neither.
     #[n(3)]
     pub floor: Option<Floor>,
-    /// What its machines do before they take work.
+    /// The setup that the pool's nodes run before they accept jobs.
     #[n(4)]
     #[cbor(default)]
     pub setup: Option<Setup>,
-    /// Which one that is, or which change took the last one away.
+    /// The id of that setup, or of the change that removed the last one.
     #[n(5)]
     #[cbor(default)]
     pub setup_id: SetupId,
-    /// The sizes of its nodes and shapes, in order; none before feature level 1.
+    /// The sizes of the pool's nodes and shapes, sorted; `None` below feature level 1.
     #[n(6)]
     pub sizes: Option<Vec<Size>>,
-    /// What its machines must be able to do for its volumes, sorted; none: it has no volumes.
+    /// The capabilities that nodes need for the pool's volumes, sorted; `None` if the pool has no
+    /// volumes.
     #[n(7)]
     pub able: Option<Vec<Box<str>>>,
 }
 
 impl Pool {
-    /// What each node of a group holds in this pool; whole machines aside.
+    /// The resources that a group holds per node in this pool, unless the job takes whole nodes.
     #[must_use]
     pub fn amounts_of(&self, group: &Group) -> Amounts {
         match &self.sizes {
@@ -78,16 +81,18 @@ impl Pool {
         }
     }
 
-    /// Whether a node with these facts has not completed its setup. For a node of a managed pool,
-    /// that includes the start of its agent: a job that was placed earlier might never start.
+    /// Whether a node with this inventory has not completed its setup. For a node of a managed
+    /// pool, that includes the start of its agent: a job that was placed earlier might never start.
     #[must_use]
-    pub fn is_setup_due(&self, facts: &Inventory, is_machine: bool) -> bool {
+    pub fn is_setup_due(&self, inventory: &Inventory, is_machine: bool) -> bool {
         let done = |stage| stage == SetupStage::Done;
-        let report = facts.setup.filter(|report| report.id == self.setup_id && done(report.stage));
-        (self.setup.is_some() && report.is_none()) || (is_machine && facts.capabilities.is_none())
+        let report =
+            inventory.setup.filter(|report| report.id == self.setup_id && done(report.stage));
+        (self.setup.is_some() && report.is_none())
+            || (is_machine && inventory.capabilities.is_none())
     }
 
-    /// What its machines must have mounted.
+    /// The checks for the mounts that the pool requires on its nodes.
     pub fn looks(&self) -> impl Iterator<Item = PathCheck> {
         let needs = self.set.needs.iter().flatten();
         needs.map(|path| PathCheck {
@@ -98,51 +103,54 @@ impl Pool {
         })
     }
 
-    /// What a machine that tells this lacks, or has not looked for yet.
+    /// The required mounts that a node with this inventory lacks, or has not checked yet.
     pub fn unmet(
         &self,
-        facts: &Inventory,
+        inventory: &Inventory,
     ) -> impl Iterator<Item = (PathCheck, Option<PathResult>)> {
-        let found = |look: PathCheck| {
-            let looked = super::missing_path::found(facts.looked.as_ref(), &look).cloned();
-            (look, looked)
+        let with_result = |check: PathCheck| {
+            let result =
+                super::missing_path::find_result(inventory.looked.as_ref(), &check).cloned();
+            (check, result)
         };
-        let is_there =
-            |looked: &Option<PathResult>| looked.as_ref().is_some_and(|one| one.lack.is_none());
-        self.looks().map(found).filter(move |(_, looked)| !is_there(looked))
+        let is_present = |result: &Option<PathResult>| {
+            result.as_ref().is_some_and(|result| result.lack.is_none())
+        };
+        self.looks().map(with_result).filter(move |(_, result)| !is_present(result))
     }
 
-    /// What a machine that tells this cannot do for the volumes of the pool, and why.
-    pub fn unable(&self, facts: &Inventory) -> impl Iterator<Item = (&str, Incapacity)> {
-        let able = self.able.iter().flatten();
-        able.filter_map(|name| Some((&**name, facts.incapacity(name)?)))
+    /// The capabilities for the pool's volumes that a node with this inventory lacks, each with the
+    /// reason.
+    pub fn unable(&self, inventory: &Inventory) -> impl Iterator<Item = (&str, Incapacity)> {
+        let required = self.able.iter().flatten();
+        required.filter_map(|name| Some((&**name, inventory.incapacity(name)?)))
     }
 
-    /// Whether jobs write on its volumes: then they end when all is there.
+    /// Whether jobs write to the pool's volumes, and so end only once their data is saved.
     #[must_use]
     pub fn saves(&self) -> bool {
         self.able.iter().flatten().any(|name| **name == *capability::SAVE)
     }
 
-    /// Whether something keeps all new work from a machine that tells this, apart from the setup.
+    /// Whether a node with this inventory must get no new work, for a reason other than its setup.
     #[must_use]
-    pub fn is_unwell(&self, facts: &Inventory) -> bool {
-        facts.is_unwell()
-            || self.unmet(facts).next().is_some()
-            || self.unable(facts).next().is_some()
+    pub fn is_unwell(&self, inventory: &Inventory) -> bool {
+        inventory.is_unwell()
+            || self.unmet(inventory).next().is_some()
+            || self.unable(inventory).next().is_some()
     }
 }
 
-/// An ordered holder of pending tasks. The order itself is in [`super::job::Pending`].
+/// A queue of pending tasks. Their order is in [`super::job::Pending`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Queue {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// What operators set.
+    /// The settings that operators have chosen.
     #[n(1)]
     pub set: QueueChange,
-    /// Jobs in the state, ended ones included.
+    /// The number of jobs in the state, including finished ones.
     #[n(2)]
     pub jobs: u64,
 }
@@ -153,10 +161,10 @@ pub struct Mount {
     /// Its workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name there.
+    /// Its name within the workspace.
     #[n(1)]
     pub name: Box<str>,
-    /// Canonical text; holds no secret.
+    /// The definition, as canonical text. It contains no secret.
     #[n(2)]
     pub definition: Box<str>,
 }

@@ -1,5 +1,5 @@
-//! Images: which bytes the attempts of a job run, which image a pool gives to jobs, and logins of
-//! registries (docs/adr/0050).
+//! Images: the digests that a job's attempts are pinned to, the default image of pools, and
+//! registry credentials (docs/adr/0050).
 
 use super::{Allocation, Job, Phase, Secret, SecretName, State};
 use crate::limits::IMAGE_PINS_MAX;
@@ -7,20 +7,21 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, AttemptNumber, NodeId, PoolId, QueueId, WorkspaceId};
 use yard_common::image::Digest;
 
-/// What the reference of a job has named. All tasks of an array have the same in their first
-/// attempt, and in their second.
+/// The digests to which a job's image reference has resolved. All tasks of an array use the same
+/// digest for the same attempt number.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImagePins {
-    /// Each digest with the first attempt that ran it, in their order; never empty.
+    /// Each digest with the first attempt that used it, in order; never empty.
     #[n(0)]
     pub runs: Vec<(AttemptNumber, Digest)>,
-    /// The last attempt for which it is known.
+    /// The last attempt whose digest is pinned.
     #[n(1)]
     pub last: AttemptNumber,
 }
 
 impl Job {
-    /// What an attempt runs; none: no node has found it out yet. Once there, it stays.
+    /// The digest of an attempt; `None` if no node has resolved it yet. Once pinned, it does not
+    /// change.
     #[must_use]
     pub fn image_of(&self, attempt: AttemptNumber) -> Option<Digest> {
         let pins = self.image.as_deref().filter(|pins| attempt <= pins.last)?;
@@ -28,7 +29,7 @@ impl Job {
         run.or(pins.runs.first()).map(|(_, digest)| *digest)
     }
 
-    /// A node has found out what an attempt runs. The first word counts.
+    /// Pins the digest that a node resolved for an attempt. The first report wins.
     pub(crate) fn pin_image(&mut self, attempt: AttemptNumber, digest: Digest) {
         if self.image_of(attempt).is_some() {
             return;
@@ -43,7 +44,7 @@ impl Job {
 }
 
 impl Allocation {
-    /// Its attempt. Tasks in images form no chains, so there is one.
+    /// The allocation's attempt. Tasks with an image are never chained, so there is only one.
     #[must_use]
     pub fn attempt(&self) -> Option<AttemptNumber> {
         self.chain.tasks().next().map(|(_, attempt)| attempt)
@@ -51,11 +52,11 @@ impl Allocation {
 }
 
 impl SecretName {
-    /// Stands for the cluster among the workspaces of secrets. No job is in it, so none can name
-    /// them.
+    /// The pseudo-workspace of cluster-wide secrets. It contains no job, so no job can refer to
+    /// these secrets.
     pub const CLUSTER: WorkspaceId = WorkspaceId(u32::MAX);
 
-    /// That of the cluster's login for a registry.
+    /// The name of the secret with the cluster's credentials for a registry.
     #[must_use]
     pub fn of_registry(host: &str) -> SecretName {
         SecretName { workspace: SecretName::CLUSTER, name: host.into() }
@@ -63,14 +64,14 @@ impl SecretName {
 }
 
 impl State {
-    /// What an allocation runs; none: no node has found it out yet.
+    /// The image digest of an allocation; `None` if no node has resolved it yet.
     #[must_use]
     pub fn image_of(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
         self.jobs.get(allocation.job)?.image_of(allocation.attempt()?)
     }
 
-    /// The digest of the last attempt before that of an allocation for which one was pinned.
+    /// The digest of the latest pinned attempt before an allocation's attempt.
     #[must_use]
     pub fn earlier_image_of(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
@@ -79,26 +80,27 @@ impl State {
         job.image_of(AttemptNumber(before).min(job.image.as_ref()?.last))
     }
 
-    /// The node that asks the registry for all that wait for the same answer as an allocation: the
-    /// first one of the first task among them.
+    /// The node that resolves the image reference for all allocations with the same job and attempt
+    /// number as this one: the first node of the first task that is preparing.
     #[must_use]
     pub fn image_resolver(&self, id: AllocationId) -> Option<(AllocationId, NodeId)> {
         let own = self.allocations.get(id)?;
         let mut tasks = self.jobs.get(own.job)?.tasks.iter();
         tasks.find_map(|(_, status)| {
             let Phase::Preparing(id) = status.phase else { return None };
-            let first = self.allocations.get(id).filter(|one| one.attempt() == own.attempt())?;
+            let first =
+                self.allocations.get(id).filter(|other| other.attempt() == own.attempt())?;
             Some((id, first.shares.first()?.node))
         })
     }
 
-    /// The image of a job that names none: that of all pools that it can come to.
+    /// The image of a job that names none, if all pools that the job can use have the same default.
     #[must_use]
     pub fn default_image(&self, pool: Option<PoolId>, queue: QueueId) -> Option<&str> {
         let allowed = &self.queues.get(queue)?.set.pools;
-        let pools = self.pools.iter().filter(|(id, one)| match pool {
+        let pools = self.pools.iter().filter(|(id, candidate)| match pool {
             Some(named) => *id == named,
-            None if allowed.is_empty() => one.nodes > 0 || one.set.image.is_some(),
+            None if allowed.is_empty() => candidate.nodes > 0 || candidate.set.image.is_some(),
             None => allowed.contains(id),
         });
         let mut images = pools.map(|(_, pool)| pool.set.image.as_deref());
@@ -106,9 +108,9 @@ impl State {
         images.all(|image| image == Some(first)).then_some(first)
     }
 
-    /// The logins that operators have set, by the hosts of their registries.
+    /// The registry credentials that operators have set, by host.
     pub fn registry_logins(&self) -> impl Iterator<Item = (&str, &Secret)> {
-        let all = self.secrets.range(SecretName::of_registry("")..);
-        all.map(|(key, secret)| (&*key.name, secret))
+        let logins = self.secrets.range(SecretName::of_registry("")..);
+        logins.map(|(key, secret)| (&*key.name, secret))
     }
 }

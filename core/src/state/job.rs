@@ -1,4 +1,4 @@
-//! Jobs, and the order in which they wait.
+//! Job records, and the order of pending jobs.
 
 use super::checkpoint::Checkpoint;
 use super::failures::Failures;
@@ -23,68 +23,68 @@ use yard_common::state::{JobState, TaskState};
 /// A job.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct Job {
-    /// Who submitted it.
+    /// The user who submitted the job.
     #[n(0)]
     pub owner: PrincipalId,
-    /// Its tenancy.
+    /// The job's workspace.
     #[n(1)]
     pub workspace: WorkspaceId,
-    /// Its queue.
+    /// The job's queue.
     #[n(2)]
     pub queue: QueueId,
-    /// Its group.
+    /// The job's experiment.
     #[n(3)]
     pub experiment: Option<ExperimentId>,
-    /// What decisions need of its spec; shared, as it rarely changes.
+    /// The compiled job. Shared between clones of the state, as it rarely changes.
     #[n(4)]
     pub plan: Shared<JobPlan>,
-    /// Its shape, interned.
+    /// The id of the job's interned shape.
     #[n(5)]
     pub shape: ShapeId,
-    /// Canonical text of its spec.
+    /// The canonical text of the job spec.
     #[n(6)]
     pub spec: Shared<Box<str>>,
-    /// The request that made it.
+    /// The request that created the job.
     #[n(7)]
     pub request: RequestId,
-    /// Counts changes, so that a replacement notices one.
+    /// Incremented by each change, so that a replacement can detect a concurrent one.
     #[n(8)]
     pub revision: u32,
-    /// When it was submitted.
+    /// When the job was submitted.
     #[n(9)]
     pub submitted: Stamp,
-    /// When it ended.
+    /// When the job finished.
     #[n(10)]
     pub ended: Option<Stamp>,
     /// Its tasks.
     #[n(11)]
     pub tasks: Tasks,
-    /// Allocations that its tasks hold.
+    /// The number of allocations that the job's tasks hold.
     #[n(14)]
     pub allocations: u32,
-    /// What keeps all of it from being started.
+    /// The conditions that block the whole job.
     #[n(12)]
     pub waits: Waits,
-    /// Its state, as last told to watchers; follows from the counts of its tasks.
+    /// The state that was last sent to watchers. It follows from the task counts.
     #[n(13)]
     pub state: JobState,
-    /// Who cancelled tasks of it, the latest last; of many, the last few.
+    /// The most recent cancellations, the latest last.
     #[n(15)]
     pub cancels: Vec<Cancel>,
-    /// How long its tasks take, of an array of which some have ended.
+    /// The average duration of an array's tasks, once some have finished.
     #[n(16)]
     pub task_duration: Option<TaskDuration>,
-    /// Where attempts of it failed.
+    /// The nodes on which attempts have failed.
     #[n(17)]
     pub failures: Option<Failures>,
-    /// What it counts for its owner in bytes until it has ended. A job of before feature level 3
-    /// counts nothing.
+    /// The bytes that count against the owner's quota until the job finishes. `None` for a job from
+    /// before feature level 3.
     #[n(18)]
     pub bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
     #[n(19)]
     pub checkpoints: Option<Box<Ordered<TaskIndex, Checkpoint>>>,
-    /// What the reference of its image has named; none: it has none, or no node has asked yet.
+    /// The pinned image digests; `None` if the job has no image, or no node has resolved it yet.
     #[n(20)]
     pub image: Option<Box<ImagePins>>,
     /// New attempts get higher numbers than this: the cluster was restored, and lower ones may have
@@ -102,39 +102,39 @@ pub struct Job {
     pub eviction: Option<Box<Eviction>>,
 }
 
-/// What a job with this file takes of the memory of each member, in bytes.
+/// The memory that a job with this spec occupies on each coordinator, in bytes.
 #[must_use]
 pub fn weight_of(spec: &str) -> u64 {
     spec.len() as u64 + JOB_RECORD_BYTES
 }
 
-/// A request that ended tasks.
+/// A request that cancelled tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Cancel {
-    /// Which tasks.
+    /// The cancelled tasks.
     #[n(0)]
     pub tasks: TaskRange,
-    /// Who asked.
+    /// Who cancelled them.
     #[n(1)]
     pub by: Actor,
-    /// The reason given; empty: none.
+    /// The reason given, which may be empty.
     #[n(2)]
     pub reason: Box<str>,
 }
 
-/// What keeps a job as a whole from being started.
+/// The conditions that block a whole job from starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Waits {
-    /// Held, and the reason given.
+    /// The reason, if the job is held.
     #[n(0)]
     pub held: Option<Box<str>>,
-    /// Suspended, and the reason given.
+    /// The reason, if the job is suspended.
     #[n(1)]
     pub suspended: Option<Box<str>>,
-    /// Not before this time, in `cluster_ms`; 0: any time.
+    /// The earliest start, in `cluster_ms`; 0 for any time.
     #[n(2)]
     pub until_ms: u64,
-    /// Jobs that it still waits for as a whole.
+    /// The number of unfinished dependencies, without those that are awaited by index.
     #[n(3)]
     pub jobs: u32,
 }
@@ -148,28 +148,30 @@ impl Waits {
 }
 
 impl Job {
-    /// What it holds itself, beside what its tasks hold, until it has ended.
+    /// What the job itself counts against quotas until it finishes, in addition to its tasks'
+    /// resources.
     #[must_use]
     pub fn holding(&self) -> Holding {
         Holding { jobs: 1, job_bytes: self.bytes.unwrap_or(0), ..Holding::default() }
     }
 
-    /// What it takes of the memory of each member, in bytes.
+    /// The memory that the job occupies on each coordinator, in bytes.
     #[must_use]
     pub fn weight(&self) -> u64 {
         weight_of(&self.spec) + self.plan.trial_bytes()
     }
 
-    /// What it counts for its owner once it has ended, in bytes. One measure for number and size:
-    /// if a bound on number were paid by whoever has most bytes, one long file among many short
-    /// ones would go as soon as its job ends.
+    /// The weight of the finished job in its owner's retention, in bytes. The minimum lets one
+    /// measure limit both the number and the size of jobs. If a separate limit on the number
+    /// evicted from the owner with the most bytes, one large job among many small ones would be
+    /// evicted as soon as it finished.
     #[must_use]
     pub fn weight_once_ended(&self) -> u64 {
         self.weight().max(ENDED_JOB_BYTES_LEAST)
     }
 
-    /// Whether it mounts the volume with this name in its workspace. Searches the canonical text,
-    /// which gives the same result in every version; a role with that name may match too.
+    /// Whether the job mounts the volume with this name in its workspace. Searches the canonical
+    /// text, which gives the same result in every version; a role with that name may match too.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
         let mut needs = self.plan.shape.place.needs.iter().flatten();
@@ -209,12 +211,16 @@ impl Job {
 
     /// The final state of a search or a batch scoring job, which does not need all its tasks.
     fn state_by_result(&self) -> JobState {
-        let (all, failed) = (self.tasks.range(), self.tasks.counts().of(TaskState::Failed));
+        let all_tasks = self.tasks.range();
+        let failed = self.tasks.counts().of(TaskState::Failed);
         if self.batch.as_ref().is_some_and(|queue| queue.is_merged) {
             JobState::Succeeded
-        } else if self.cancels.iter().any(|cancel| cancel.tasks == all) {
+        } else if self.cancels.iter().any(|cancel| cancel.tasks == all_tasks) {
             JobState::Cancelled
-        } else if self.best_trial().is_some() && failed < all.len && !self.has_failed_too_often() {
+        } else if self.best_trial().is_some()
+            && failed < all_tasks.len
+            && !self.has_failed_too_often()
+        {
             JobState::Succeeded
         } else {
             JobState::Failed
@@ -235,26 +241,26 @@ impl Job {
         self.cancels.push(cancel);
     }
 
-    /// Who cancelled a task first, as far as that is remembered.
+    /// The earliest recorded cancellation of a task.
     #[must_use]
     pub fn cancel_of(&self, task: TaskIndex) -> Option<&Cancel> {
         self.cancels.iter().find(|cancel| cancel.tasks.contains(task))
     }
 
-    /// Whether more of its tasks have failed than it allows, so that no more start.
+    /// Whether the number of failed tasks has reached the array's limit, so that no more start.
     #[must_use]
     pub fn has_failed_too_often(&self) -> bool {
         let limit = self.plan.array.as_ref().and_then(|array| array.failures_max);
         limit.is_some_and(|limit| self.tasks.counts().of(TaskState::Failed) >= limit.max(1))
     }
 
-    /// The node that it stays away from as long as there are others, since its tasks fail there.
+    /// The node that the job avoids while there are others, because its tasks fail there.
     #[must_use]
     pub fn bad_node(&self, now_ms: u64) -> Option<NodeId> {
         self.failures.as_ref()?.bad_node(now_ms, self.allocations > 0)
     }
 
-    /// Place in the order of its queue.
+    /// The job's position in its queue.
     #[must_use]
     pub fn place(&self, id: JobId) -> PendingKey {
         PendingKey { queue: self.queue, rank: rank(self.plan.priority), job: id }
@@ -266,16 +272,16 @@ fn rank(priority: i32) -> u32 {
     i32::MAX.abs_diff(priority)
 }
 
-/// Place of a job in the order of its queue: high priority first, then by submission.
+/// The position of a job in its queue: higher priority first, then in order of submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PendingKey {
     /// Its queue.
     #[n(0)]
     pub queue: QueueId,
-    /// Falls as the priority rises.
+    /// Decreases as the priority increases.
     #[n(1)]
     pub rank: u32,
-    /// The job; ids rise with submission.
+    /// The job. Ids increase in order of submission.
     #[n(2)]
     pub job: JobId,
 }

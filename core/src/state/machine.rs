@@ -12,7 +12,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
 use yard_common::state::{NodeState, TaskState};
 
-/// Lookups into [`State::machines`]. Apply keeps them in step with the records.
+/// Indexes into [`State::machines`]. Apply keeps them consistent with the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MachineIndex {
     /// All records, by name.
@@ -40,7 +40,7 @@ impl State {
         Some((*id, self.machines.get(id)?))
     }
 
-    /// The machine of a node; none: the node was installed by hand.
+    /// The machine of a node; `None` if the node was installed by hand.
     #[must_use]
     pub fn machine_of(&self, node: &Node) -> Option<&Machine> {
         self.machines.get(&node.machine?)
@@ -77,13 +77,14 @@ impl State {
     #[must_use]
     pub fn order_room(&self, pool: PoolId) -> u32 {
         let max = self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
-        let (mut counted, mut live) = (0, 0);
+        let mut counted = 0;
+        let mut live = 0;
         for (_, machine) in self.machines_of(pool) {
             counted += u32::from(machine.counts_toward_max());
             live += 1;
         }
-        let in_cluster = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
-        max.saturating_sub(counted).min((2 * max).saturating_sub(live)).min(in_cluster)
+        let cluster_capacity = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
+        max.saturating_sub(counted).min((2 * max).saturating_sub(live)).min(cluster_capacity)
     }
 
     /// The time and cost of all machines that a pool ever had, up to `now_ms` in `cluster_ms`.
@@ -111,8 +112,8 @@ impl State {
         self.jobs.get(job).is_some_and(|job| job.tasks.counts().of(TaskState::Queued) > 0)
     }
 
-    /// The machine that shows that VMs of a shape lack GPUs: the one that was measured, or else a
-    /// new one that has none at all.
+    /// The evidence that VMs of a shape lack GPUs: the machine that was measured, or else a new one
+    /// that has no GPUs at all.
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed = self.managed_pools.get(&pool)?;
@@ -151,9 +152,10 @@ impl State {
             || node.facts.evacuation.as_ref().is_some_and(|evacuation| {
                 evacuation.drain == machine.drains && evacuation.unsaved.is_none()
             });
-        let empty_ms = machine.phase_ms.max(machine.idle_since_ms.unwrap_or(0));
-        let has_left = !self.rolls.names(id) || empty_ms + ARBITER_EXIT_MS <= self.now_ms();
-        machine.phase == MachinePhase::Draining && node.is_idle() && is_saved && has_left
+        let idle_from_ms = machine.phase_ms.max(machine.idle_since_ms.unwrap_or(0));
+        let has_left_arbiters =
+            !self.rolls.names(id) || idle_from_ms + ARBITER_EXIT_MS <= self.now_ms();
+        machine.phase == MachinePhase::Draining && node.is_idle() && is_saved && has_left_arbiters
     }
 
     /// The machine that may join under a name with a token.
@@ -168,16 +170,16 @@ impl State {
         secret_sha256: &[u8; 32],
     ) -> Option<MachineId> {
         let (id, machine) = self.machine_named(name)?;
-        let is_open = machine.phase < MachinePhase::Deleting
+        let may_join = machine.phase < MachinePhase::Deleting
             && machine.node.is_none_or(|node| !self.nodes[node].has_connected());
-        let is_right = super::access::same_hash(&machine.secret_sha256, secret_sha256);
-        (is_open && machine.token == token && is_right).then_some(id)
+        let secret_matches = super::access::same_hash(&machine.secret_sha256, secret_sha256);
+        (may_join && machine.token == token && secret_matches).then_some(id)
     }
 }
 
 impl Node {
-    /// The part of it that a share holds, in thousandths: of its GPUs or its CPUs, whichever is
-    /// greater, and at least 1.
+    /// The fraction of the node that a share holds, in thousandths: of its GPUs or its CPUs,
+    /// whichever is greater, and at least 1.
     #[must_use]
     pub fn permille_of(&self, share: &Share) -> u64 {
         let gpu_parts = self.facts.devices.len() as u64 * u64::from(GPU_PARTS);
@@ -186,7 +188,7 @@ impl Node {
         gpus.max(cpus).max(1)
     }
 
-    /// Whether the cloud may reclaim it soon. Jobs use it only if no other node has room.
+    /// Whether the cloud may reclaim the node soon. Jobs use it only if no other node has capacity.
     #[must_use]
     pub fn is_at_risk(&self) -> bool {
         self.notice.as_ref().is_some_and(|notice| notice.kind == NoticeKind::AtRisk)

@@ -1,29 +1,32 @@
-//! Machines that joined as members of the coordinator.
+//! Records of coordinators that have joined, or are to be removed.
 //!
-//! Who votes stands in the log itself, and in `State::membership`. The records here say what is
-//! wanted: the leader makes learners of who joined, lets them vote, and takes out who is to leave.
+//! The actual voters are in the Raft log and in `State::membership`. These records hold the intent:
+//! the leader adds joined coordinators as learners, promotes them to voters, and removes those that
+//! are marked for removal.
 
 use minicbor::{Decode, Encode};
 use yard_common::id::TokenId;
 
-/// A machine that joined as a member, or a member that is to leave.
+/// A coordinator that has joined, or is marked for removal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
-    /// Host and port by which everybody reaches it; empty for one that founded the cluster.
+    /// The host and port at which the coordinator is reachable; empty for a founder of the cluster.
     #[n(0)]
     pub address: Box<str>,
-    /// How it came in; none for one that founded the cluster.
+    /// The credentials with which the coordinator joined; `None` for a founder of the cluster.
     #[n(1)]
     pub joined: Option<Joined>,
-    /// Whether it is to vote, also if that makes the number of voters even.
+    /// Whether the coordinator is to become a voter, even if the number of voters becomes even.
     #[n(2)]
     pub votes: bool,
-    /// Whether it is to leave. The record goes when the log has it no more.
+    /// Whether the coordinator is marked for removal. The record is deleted once the coordinator
+    /// has left the Raft membership.
     #[n(3)]
     pub leaves: bool,
 }
 
-/// How a member came in: whoever shows all of it again is the same machine.
+/// The credentials with which a coordinator joined. A caller that presents all of them again is the
+/// same coordinator.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Joined {
     /// Public part of the token.
@@ -32,10 +35,10 @@ pub struct Joined {
     /// SHA-256 of its secret.
     #[n(1)]
     pub secret_sha256: [u8; 32],
-    /// SHA-256 of the machine's public key.
+    /// SHA-256 of the coordinator's public key.
     #[n(2)]
     pub key_sha256: [u8; 32],
-    /// When the token would have ended, in `cluster_ms`: from then on it proves nothing.
+    /// When the token would have expired, in `cluster_ms`. After that, the join cannot be repeated.
     #[n(3)]
     pub ends_ms: u64,
 }
@@ -47,13 +50,13 @@ impl std::fmt::Debug for Joined {
 }
 
 impl Joined {
-    /// Whether this is the token, the hash of its secret, and that of the key. Looks at every
-    /// byte, so that the time taken tells nothing about where two hashes differ.
+    /// Whether the token, the hash of its secret and the hash of the key all match. Compares the
+    /// hashes in constant time.
     #[must_use]
     pub fn matches(&self, token: TokenId, secret_sha256: &[u8; 32], key_sha256: &[u8; 32]) -> bool {
         let secret = self.secret_sha256.iter().zip(secret_sha256);
         let key = self.key_sha256.iter().zip(key_sha256);
-        let differ = secret.chain(key).fold(0, |differ, (a, b)| differ | (a ^ b));
-        self.token == token && differ == 0
+        let difference = secret.chain(key).fold(0, |difference, (a, b)| difference | (a ^ b));
+        self.token == token && difference == 0
     }
 }

@@ -1,8 +1,8 @@
-//! Missing paths: what a job did not find on some node, and which nodes have it.
+//! Missing paths: paths that a job did not find on some node, and which nodes have them.
 //!
-//! What is missing on one node and there on another is that node's fault: it gets nothing that
-//! needs it until it has it. What nobody has is the user's mistake. Which of them it is, a few
-//! other nodes say, which are asked to look: they need no room for that.
+//! If another node has the path, the node that lacks it is at fault, and gets no job that needs the
+//! path until it has it. If no node has the path, the user is at fault. To find out, the leader
+//! asks a few other nodes to check the path, which needs no free resources on them.
 
 use super::{Job, State};
 use crate::command::{Lack, PathCheck, PathResult};
@@ -13,19 +13,19 @@ use yard_common::id::{JobId, NodeId, TaskRange};
 /// A path that a job did not find.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MissingPath {
-    /// What its nodes look for.
+    /// The check that the nodes run.
     #[n(0)]
     pub look: PathCheck,
-    /// What is known of nodes.
+    /// The status of the path on each node that is involved.
     #[n(1)]
     pub nodes: Vec<(NodeId, PathStatus)>,
-    /// When a job missed it last, in `cluster_ms`.
+    /// When a job last failed to find the path, in `cluster_ms`.
     #[n(2)]
     pub at_ms: u64,
-    /// When nodes were asked last, in `cluster_ms`.
+    /// When nodes were last asked to check the path, in `cluster_ms`.
     #[n(3)]
     pub asked_ms: u64,
-    /// Tasks that wait for the answers.
+    /// The tasks that wait for the results.
     #[n(4)]
     pub waits: Vec<(JobId, TaskRange)>,
 }
@@ -33,137 +33,143 @@ pub struct MissingPath {
 /// What is known of a path on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PathStatus {
-    /// It was asked.
+    /// The node was asked to check the path, and has not answered yet.
     #[n(0)]
     Asked,
-    /// It is there.
+    /// The path exists.
     #[n(1)]
     There,
-    /// It is not, since this time, in milliseconds since 1970; and whether the node says so itself,
-    /// which an agent of an earlier version never does.
+    /// The path is missing. The fields are: what is missing; since when, in milliseconds since
+    /// 1970; and whether the node's own check confirmed it, which older agents never do.
     #[n(2)]
     Lacks(#[n(0)] Lack, #[n(1)] u64, #[n(2)] bool),
 }
 
-/// Whose fault it is that something was not there.
+/// Who is at fault for a missing path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The node's: another one has it.
+    /// The node, because another node has the path.
     Node,
-    /// The job's: nobody has it.
+    /// The job, because the path was not found on enough other nodes.
     Job,
-    /// Others were asked, and have not answered yet.
+    /// Undecided: other nodes were asked, and have not answered yet.
     Open,
 }
 
 impl MissingPath {
-    /// One that nothing is known of. Its number is the time: one that was forgotten and is missed
-    /// again is another question.
+    /// A record without results. The time serves as the number of the check, so that a path that
+    /// was forgotten and goes missing again gets a new check.
     fn new(path: &str, login: Option<Box<str>>, now_ms: u64) -> MissingPath {
         let look = PathCheck { path: path.into(), login, mounted: false, nth: now_ms };
         MissingPath { look, nodes: Vec::new(), at_ms: now_ms, asked_ms: now_ms, waits: Vec::new() }
     }
 
-    fn sight(&self, id: NodeId) -> Option<&PathStatus> {
-        self.nodes.iter().find(|(node, _)| *node == id).map(|(_, sight)| sight)
+    fn status(&self, id: NodeId) -> Option<&PathStatus> {
+        self.nodes.iter().find(|(node, _)| *node == id).map(|(_, status)| status)
     }
 
+    /// Whether a node has a status for the path, and so has to check it.
     pub(crate) fn knows(&self, id: NodeId) -> bool {
-        self.sight(id).is_some()
+        self.status(id).is_some()
     }
 
-    pub(crate) fn see(&mut self, id: NodeId, sight: PathStatus) {
+    /// Sets the status of the path on a node.
+    pub(crate) fn see(&mut self, id: NodeId, status: PathStatus) {
         match self.nodes.iter_mut().find(|(node, _)| *node == id) {
-            Some((_, known)) => *known = sight,
-            None => self.nodes.push((id, sight)),
+            Some((_, known)) => *known = status,
+            None => self.nodes.push((id, status)),
         }
     }
 
-    /// A node tells that it lacks it.
+    /// Records a node's own report that the path is missing.
     pub(crate) fn lack(&mut self, id: NodeId, lack: &Lack, wall_ms: u64) {
-        let since_ms = match self.sight(id) {
+        let since_ms = match self.status(id) {
             Some(PathStatus::Lacks(_, since_ms, _)) => *since_ms,
             Some(PathStatus::Asked | PathStatus::There) | None => wall_ms,
         };
         self.see(id, PathStatus::Lacks(lack.clone(), since_ms, true));
     }
 
-    /// A job did not find it on a node. Returns whether that is news to its nodes: an answer of
-    /// before must not say that it is there.
+    /// Records that a job did not find the path on a node. Returns whether the check was
+    /// renumbered, which happens if the node had reported the path as present: that earlier result
+    /// must no longer count.
     pub(crate) fn miss(&mut self, id: NodeId, now_ms: u64, wall_ms: u64) -> bool {
-        let is_new = self.sight(id) == Some(&PathStatus::There);
-        if !matches!(self.sight(id), Some(PathStatus::Lacks(..))) {
+        let was_present = self.status(id) == Some(&PathStatus::There);
+        if !matches!(self.status(id), Some(PathStatus::Lacks(..))) {
             self.see(id, PathStatus::Lacks(Lack::of(&self.look.path), wall_ms, false));
         }
-        if is_new {
+        if was_present {
             self.look.nth = self.look.nth.max(now_ms).saturating_add(1);
         }
         self.at_ms = now_ms;
-        is_new
+        was_present
     }
 
-    /// Forgets that nodes lack it which do not say so themselves: nobody would hear that they have
-    /// it again. Returns them.
-    fn lapse(&mut self, now_ms: u64) -> Vec<NodeId> {
+    /// Expires the `Lacks` statuses that the node's own check has not confirmed, because such a
+    /// node would never report that the path is back. Returns those nodes.
+    fn expire_unconfirmed(&mut self, now_ms: u64) -> Vec<NodeId> {
         if self.at_ms.saturating_add(MISSING_MS) > now_ms {
             return Vec::new();
         }
-        let silent =
-            |(_, sight): &mut (NodeId, PathStatus)| matches!(sight, PathStatus::Lacks(.., false));
-        self.nodes.extract_if(.., silent).map(|(id, _)| id).collect()
+        let is_unconfirmed =
+            |(_, status): &mut (NodeId, PathStatus)| matches!(status, PathStatus::Lacks(.., false));
+        self.nodes.extract_if(.., is_unconfirmed).map(|(id, _)| id).collect()
     }
 
-    /// Whether it still means something: somebody lacks it, and it was missed lately. What others
-    /// have keeps jobs from a node, so that nobody misses it there again: it counts for longer.
-    fn counts(&self, now_ms: u64) -> bool {
-        let lacks = self.nodes.iter().any(|(_, sight)| matches!(sight, PathStatus::Lacks(..)));
-        let there = self.nodes.iter().any(|(_, sight)| *sight == PathStatus::There);
-        let kept_ms = if there { MISSING_KEPT_MS } else { MISSING_MS };
-        lacks && self.at_ms.saturating_add(kept_ms) > now_ms
+    /// Whether the record is still relevant: some node lacks the path, and a job missed it
+    /// recently. If other nodes have the path, the record keeps jobs off the node, so no job can
+    /// miss it there again; it is therefore kept longer.
+    fn is_relevant(&self, now_ms: u64) -> bool {
+        let is_missing =
+            self.nodes.iter().any(|(_, status)| matches!(status, PathStatus::Lacks(..)));
+        let is_present_elsewhere =
+            self.nodes.iter().any(|(_, status)| *status == PathStatus::There);
+        let kept_ms = if is_present_elsewhere { MISSING_KEPT_MS } else { MISSING_MS };
+        is_missing && self.at_ms.saturating_add(kept_ms) > now_ms
     }
 }
 
 impl State {
-    /// What a node is to look for.
+    /// The path checks that a node must run.
     #[must_use]
     pub fn looks(&self, id: NodeId) -> Vec<PathCheck> {
         let Some(node) = self.nodes.get(id) else { return Vec::new() };
         let pool = self.pools[node.pool].looks();
-        // Of too many, those that jobs missed first are left out.
-        let missing = self.missing.iter().rev().filter(|one| one.knows(id));
-        let missing = missing.map(|one| one.look.clone());
+        // If there are too many checks, the oldest missing paths are omitted.
+        let missing = self.missing.iter().rev().filter(|path| path.knows(id));
+        let missing = missing.map(|path| path.look.clone());
         pool.chain(missing).take(crate::limits::LOOKS_MAX).collect()
     }
 
-    /// The nodes that lack what a job needs, while others that it may use have it.
+    /// The nodes that lack a path that a job needs, while other nodes that the job may use have it.
     #[must_use]
     pub fn lacking(&self, job: &Job) -> Vec<(NodeId, &Lack)> {
-        let mut found: Vec<(NodeId, &Lack)> = Vec::new();
+        let mut lacking: Vec<(NodeId, &Lack)> = Vec::new();
         let Some(needs) = job.plan.needs.as_ref().filter(|_| !self.missing.is_empty()) else {
-            return found;
+            return lacking;
         };
         for missing in &self.missing {
-            let lacks = missing.nodes.iter().filter_map(|(id, sight)| match sight {
+            let lacks = missing.nodes.iter().filter_map(|(id, status)| match status {
                 PathStatus::Lacks(lack, ..) if needs.paths().any(|path| lack.covers(path)) => {
                     Some((*id, lack))
                 }
                 PathStatus::Lacks(..) | PathStatus::Asked | PathStatus::There => None,
             });
-            let mut lacks = lacks.filter(|(id, _)| !found.iter().any(|(known, _)| known == id));
+            let mut lacks = lacks.filter(|(id, _)| !lacking.iter().any(|(known, _)| known == id));
             if let Some(first) = lacks.next()
                 && self.others_have(missing, job)
             {
-                let more: Vec<_> = std::iter::once(first).chain(lacks).collect();
-                found.extend(more);
+                let additional: Vec<_> = std::iter::once(first).chain(lacks).collect();
+                lacking.extend(additional);
             }
         }
-        found
+        lacking
     }
 
-    /// Whose fault it is that a job missed something.
+    /// Decides who is at fault for a path that a job did not find.
     pub(crate) fn verdict(&self, missing: &MissingPath, job: &Job, now_ms: u64) -> Verdict {
-        let is_asked = |(id, sight): &(NodeId, PathStatus)| {
-            *sight == PathStatus::Asked && self.could_use(job, *id)
+        let is_asked = |(id, status): &(NodeId, PathStatus)| {
+            *status == PathStatus::Asked && self.could_use(job, *id)
         };
         if self.others_have(missing, job) {
             Verdict::Node
@@ -176,48 +182,62 @@ impl State {
         }
     }
 
-    /// Whether a job could use nodes that have it: one at least is known, and a gang needs as many
-    /// as are not known to lack it.
+    /// Whether the job could run on nodes that have the path. At least one usable node must be
+    /// known to have it, and a gang needs enough usable nodes that are not known to lack it.
     fn others_have(&self, missing: &MissingPath, job: &Job) -> bool {
-        let has = |(id, sight): &(NodeId, PathStatus)| {
-            *sight == PathStatus::There && self.could_use(job, *id)
+        let has_path = |(id, status): &(NodeId, PathStatus)| {
+            *status == PathStatus::There && self.could_use(job, *id)
         };
-        let wanted = self.shapes.get(job.shape).nodes_min() as usize;
-        let may = |id: &NodeId| {
-            !matches!(missing.sight(*id), Some(PathStatus::Lacks(..))) && self.could_use(job, *id)
+        let nodes_needed = self.shapes.get(job.shape).nodes_min() as usize;
+        let may_have_path = |id: &NodeId| {
+            !matches!(missing.status(*id), Some(PathStatus::Lacks(..))) && self.could_use(job, *id)
         };
-        missing.nodes.iter().any(has)
-            && (wanted <= 1
-                || self.nodes.iter().map(|(id, _)| id).filter(may).take(wanted).count() == wanted)
+        missing.nodes.iter().any(has_path)
+            && (nodes_needed <= 1
+                || self
+                    .nodes
+                    .iter()
+                    .map(|(id, _)| id)
+                    .filter(may_have_path)
+                    .take(nodes_needed)
+                    .count()
+                    == nodes_needed)
     }
 
-    /// What a node lacks that most others have, since when, and what was looked for. A directory
-    /// that somebody made on one machine is no fault of the others.
+    /// The paths that a node lacks although at least half of the nodes with a result have them,
+    /// each with the time since when and the check. A directory that a user created on one node is
+    /// no fault of the other nodes.
     pub fn lacks_of(&self, id: NodeId) -> impl Iterator<Item = (&Lack, u64, &PathCheck)> {
-        let others_have = |one: &&MissingPath| {
-            let count = |wanted: fn(&PathStatus) -> bool| {
-                one.nodes.iter().filter(|(_, sight)| wanted(sight)).count()
+        let others_have = |missing: &&MissingPath| {
+            let count = |predicate: fn(&PathStatus) -> bool| {
+                missing.nodes.iter().filter(|(_, status)| predicate(status)).count()
             };
-            let there = count(|sight| *sight == PathStatus::There);
-            there > 0 && there >= count(|sight| matches!(sight, PathStatus::Lacks(..)))
+            let present = count(|status| *status == PathStatus::There);
+            present > 0 && present >= count(|status| matches!(status, PathStatus::Lacks(..)))
         };
-        self.missing.iter().filter(others_have).filter_map(move |one| match one.sight(id) {
-            Some(PathStatus::Lacks(lack, since_ms, _)) => Some((lack, *since_ms, &one.look)),
-            Some(PathStatus::Asked | PathStatus::There) | None => None,
+        self.missing.iter().filter(others_have).filter_map(move |missing| {
+            match missing.status(id) {
+                Some(PathStatus::Lacks(lack, since_ms, _)) => {
+                    Some((lack, *since_ms, &missing.look))
+                }
+                Some(PathStatus::Asked | PathStatus::There) | None => None,
+            }
         })
     }
 
-    /// Whether pool, names and labels let a job use a node.
+    /// Whether the pools, node names and labels of a job allow it to use a node.
     pub(crate) fn could_use(&self, job: &Job, id: NodeId) -> bool {
         let pools = &self.queues[job.queue].set.pools;
         let shape = self.shapes.get(job.shape);
         self.nodes.get(id).is_some_and(|node| self.allows(shape, pools, node).is_ok())
     }
 
-    /// Where it stands what is known of a path, from now on.
+    /// The index of a path's record in `missing`. Creates the record if necessary, evicting the
+    /// oldest one if the list is full.
     pub(crate) fn missing_at(&mut self, path: &str, login: Option<Box<str>>, now_ms: u64) -> usize {
-        let is_it = |one: &MissingPath| *one.look.path == *path && one.look.login == login;
-        self.missing.iter().position(is_it).unwrap_or_else(|| {
+        let is_match =
+            |missing: &MissingPath| *missing.look.path == *path && missing.look.login == login;
+        self.missing.iter().position(is_match).unwrap_or_else(|| {
             if self.missing.len() >= MISSING_MAX {
                 self.missing.remove(0);
             }
@@ -226,14 +246,15 @@ impl State {
         })
     }
 
-    /// Forgets what means nothing any more. Returns the nodes that need not look for it.
+    /// Drops the records that are no longer relevant. Returns the nodes that can stop checking
+    /// them.
     pub(crate) fn forget_missing(&mut self, now_ms: u64) -> Vec<NodeId> {
         let mut freed = Vec::new();
-        self.missing.retain_mut(|one| {
-            freed.extend(one.lapse(now_ms));
-            let counts = one.counts(now_ms);
+        self.missing.retain_mut(|missing| {
+            freed.extend(missing.expire_unconfirmed(now_ms));
+            let is_relevant = missing.is_relevant(now_ms);
             if !counts {
-                freed.extend(one.nodes.iter().map(|(id, _)| *id));
+                freed.extend(missing.nodes.iter().map(|(id, _)| *id));
             }
             counts
         });
@@ -241,10 +262,10 @@ impl State {
     }
 }
 
-/// What a machine found of one thing.
-pub(crate) fn found<'a>(
-    looked: Option<&'a Vec<PathResult>>,
-    look: &PathCheck,
+/// Finds the result of a check among the results that a node reported.
+pub(crate) fn find_result<'a>(
+    results: Option<&'a Vec<PathResult>>,
+    check: &PathCheck,
 ) -> Option<&'a PathResult> {
-    looked.into_iter().flatten().find(|one| one.look == *look)
+    results.into_iter().flatten().find(|result| result.look == *check)
 }

@@ -1,9 +1,8 @@
-//! The replicated state: every table, and the one way to change them.
+//! The replicated state and its tables.
 //!
-//! [`State::apply`] takes a committed command and nothing else; whatever reads the state works on
-//! a clone, which costs nothing. Every member that applied the same commands holds the same state:
-//! a running hash over replies and events, and a rolling digest of the records, show it at once
-//! when one does not.
+//! Only [`State::apply`] changes the state, and only by a committed command. Readers work on a
+//! clone, which is cheap. All coordinators that applied the same commands hold the same state; a
+//! running hash over replies and events, and a rolling digest of the records, detect divergence.
 
 mod access;
 mod allocation;
@@ -72,31 +71,32 @@ use yard_common::id::{
     WorkspaceId,
 };
 
-/// The number of the field that says which version a member needs: it never changes.
-const LEVEL_VERSION: u32 = 36;
+/// The CBOR field number of `State::level_version`. It never changes, so that any version can read
+/// that field.
+const LEVEL_VERSION_FIELD: u32 = 36;
 
-/// Everything that the members agree on.
+/// The state that all coordinators agree on.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct State {
-    /// The cluster; none before it is initialised.
+    /// The cluster's id; `None` before initialization.
     #[n(0)]
     pub cluster: Option<ClusterId>,
-    /// Its life.
+    /// Increases with each restore from a backup.
     #[n(1)]
     pub incarnation: Incarnation,
-    /// What every member understands.
+    /// The feature level, which all coordinators support.
     #[n(2)]
     pub feature_level: FeatureLevel,
     /// The leader that started last.
     #[n(3)]
     pub leader: Option<LeaderId>,
-    /// The voting members, and the position of the entry that made them so.
+    /// The voting coordinators, and the log position of that membership.
     #[n(4)]
     pub membership: Membership,
-    /// The last command that was applied.
+    /// The log index of the last command that was applied.
     #[n(5)]
     pub applied: LogIndex,
-    /// Its time.
+    /// The time of that command.
     #[n(6)]
     pub clock: Stamp,
     /// Hash over the replies and events of all commands so far.
@@ -118,19 +118,19 @@ pub struct State {
     /// Users.
     #[n(13)]
     pub principals: Named<PrincipalId, Principal>,
-    /// Tokens that nobody has used.
+    /// Unused tokens.
     #[n(14)]
     pub tokens: Ordered<TokenId, Token>,
-    /// Refused certificates by serial number.
+    /// Revoked certificates by serial number.
     #[n(15)]
     pub revocations: Ordered<Vec<u8>, Revocation>,
-    /// Sealed secrets.
+    /// Encrypted secrets.
     #[n(16)]
     pub secrets: Ordered<SecretName, Secret>,
     /// Sets of nodes.
     #[n(17)]
     pub pools: Named<PoolId, Pool>,
-    /// Holders of pending tasks.
+    /// Queues of pending tasks.
     #[n(18)]
     pub queues: Named<QueueId, Queue>,
     /// Cluster-wide settings.
@@ -142,10 +142,10 @@ pub struct State {
     /// Volume definitions by name.
     #[n(21)]
     pub mount_names: Ordered<(WorkspaceId, Box<str>), MountId>,
-    /// What is held by whom, and the limits on it.
+    /// Quota usage, and the quotas.
     #[n(22)]
     pub holdings: Holdings,
-    /// Machines.
+    /// Nodes.
     #[n(23)]
     pub nodes: Named<NodeId, Node>,
     /// Jobs.
@@ -154,16 +154,16 @@ pub struct State {
     /// Jobs with a queued task, in the order of their queues.
     #[n(25)]
     pub pending: Pending,
-    /// Which jobs wait for which: (the one that must end, the one that waits).
+    /// Dependencies, as pairs of the awaited job and the job that waits.
     #[n(26)]
     pub dependents: Ordered<(JobId, JobId), ()>,
-    /// Ended jobs by the time of their end.
+    /// Finished jobs by their end time.
     #[n(27)]
     pub ended: Ordered<(u64, JobId), ()>,
     /// Shapes of jobs and allocations.
     #[n(28)]
     pub shapes: Shapes,
-    /// What attempts hold.
+    /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
     /// Resources promised to tasks that do not hold them yet.
@@ -172,22 +172,22 @@ pub struct State {
     /// Answered requests.
     #[n(31)]
     pub dedup: Dedup,
-    /// What is to happen at a time.
+    /// Pending timers.
     #[n(32)]
     pub timers: Timers,
     /// Usage roll-ups.
     #[n(33)]
     pub usage: UsageTable,
-    /// Machines that joined as members, and members that are to leave. One that founded the
-    /// cluster is a member without a record.
+    /// Coordinators that have joined, or are marked for removal. A founder of the cluster otherwise
+    /// has no record.
     #[n(34)]
     #[cbor(default)]
     pub members: Ordered<MemberId, Member>,
-    /// The highest number that a member ever had: none is used twice.
+    /// The highest coordinator id ever assigned. Ids are never reused.
     #[n(35)]
     #[cbor(default)]
     pub member_last: u64,
-    /// The version of the program that asked for the feature level; empty at the first one.
+    /// The program version that requested the current feature level; empty at level 0.
     #[n(36)]
     #[cbor(default)]
     pub level_version: Box<str>,
@@ -195,12 +195,12 @@ pub struct State {
     #[n(37)]
     #[cbor(default)]
     pub missing: Vec<MissingPath>,
-    /// Ended jobs that nobody waits for, by owner: the first to go if there are too many. Kept from
-    /// feature level 3 on.
+    /// Finished jobs that no job depends on, by owner. They are evicted first if there are too many
+    /// jobs. Maintained from feature level 3 on.
     #[n(38)]
     #[cbor(default)]
     pub past: ByOwner<PrincipalId, JobId>,
-    /// The nodes that are arbiters of each other.
+    /// The arbiter sets.
     #[n(39)]
     #[cbor(default)]
     pub rolls: Rolls,
@@ -304,50 +304,47 @@ impl Default for State {
 }
 
 impl State {
-    /// Milliseconds of the cluster's life, as of the last command.
+    /// The cluster time of the last command, in milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.clock.cluster_ms
     }
 
-    /// The time of a certificate that is made for a user now, in milliseconds UTC since 1970. By
-    /// the clock of the leader, as revocations are: one by the clock of a member that is ahead
-    /// would outlive the next revocation.
+    /// The issue time for a user's new certificate, in milliseconds UTC since 1970. It follows the
+    /// leader's clock, as revocations do: a certificate dated by a coordinator whose clock is ahead
+    /// would survive the next revocation.
     #[must_use]
     pub fn certificate_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))
     }
 
-    /// Who a job counts for.
+    /// The queue, workspace and owner whose quotas a job counts against.
     #[must_use]
     pub fn payers(job: &Job) -> Payers {
         Payers { queue: job.queue, workspace: job.workspace, owner: job.owner }
     }
 
-    /// The whole state as bytes: what a snapshot holds.
-    ///
-    /// # Errors
-    /// Only if the bytes cannot be written, which memory never refuses.
+    /// Encodes the whole state, for a snapshot.
     pub fn to_bytes(&self) -> Vec<u8> {
         bytes_of(self)
     }
 
-    /// The state that a snapshot holds.
+    /// Decodes the state from a snapshot.
     ///
     /// # Errors
-    /// If the bytes are not those of a state, say where and why.
+    /// If the bytes are not a valid state. The error gives the position and the cause.
     pub fn from_bytes(bytes: &[u8]) -> Result<State, minicbor::decode::Error> {
         minicbor::decode(bytes)
     }
 
-    /// The version of the program that asked for the feature level, of a snapshot that may not be
-    /// readable otherwise; empty if it is not known.
+    /// Reads `level_version` from a snapshot that this version may be unable to decode; empty if it
+    /// is unknown.
     #[must_use]
     pub fn version_of(bytes: &[u8]) -> String {
         let mut decoder = minicbor::Decoder::new(bytes);
         let mut find = || {
             decoder.array()?;
-            for _ in 0..LEVEL_VERSION {
+            for _ in 0..LEVEL_VERSION_FIELD {
                 decoder.skip()?;
             }
             decoder.str()

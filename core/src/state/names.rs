@@ -1,25 +1,32 @@
-//! Names of objects, for texts that people read.
+//! Human-readable names of objects and actors.
 
 use super::State;
 use crate::command::{Actor, Object};
 
 impl State {
-    /// An object as people call it: `queue gpu`. By its id where it has no name, or is gone.
+    /// The display name of an object, such as `queue gpu`. Uses the id if the object has no name or
+    /// no longer exists.
     #[must_use]
     pub fn name_of(&self, object: Object) -> String {
         let named = match object {
-            Object::Workspace(id) => self.workspaces.get(id).map(|one| ("workspace", &one.name)),
+            Object::Workspace(id) => {
+                self.workspaces.get(id).map(|workspace| ("workspace", &workspace.name))
+            }
             Object::User(id) if self.services.contains(&id) => {
                 return self.name_of(Object::Service(id));
             }
-            Object::User(id) => self.principals.get(id).map(|one| ("user", &one.name)),
-            Object::Pool(id) => self.pools.get(id).map(|one| ("pool", &one.name)),
-            Object::Queue(id) => self.queues.get(id).map(|one| ("queue", &one.name)),
-            Object::Node(id) => self.nodes.get(id).map(|one| ("node", &one.name)),
-            Object::Experiment(id) => self.experiments.get(id).map(|one| ("experiment", &one.name)),
-            Object::Mount(id) => self.mounts.get(id).map(|one| ("volume", &one.name)),
-            Object::Machine(id) => self.machines.get(&id).map(|one| ("machine", &one.name)),
-            Object::Service(id) => self.principals.get(id).map(|one| ("service", &one.name)),
+            Object::User(id) => self.principals.get(id).map(|user| ("user", &user.name)),
+            Object::Pool(id) => self.pools.get(id).map(|pool| ("pool", &pool.name)),
+            Object::Queue(id) => self.queues.get(id).map(|queue| ("queue", &queue.name)),
+            Object::Node(id) => self.nodes.get(id).map(|node| ("node", &node.name)),
+            Object::Experiment(id) => {
+                self.experiments.get(id).map(|experiment| ("experiment", &experiment.name))
+            }
+            Object::Mount(id) => self.mounts.get(id).map(|mount| ("volume", &mount.name)),
+            Object::Machine(id) => self.machines.get(&id).map(|machine| ("machine", &machine.name)),
+            Object::Service(id) => {
+                self.principals.get(id).map(|service| ("service", &service.name))
+            }
             Object::Cluster
             | Object::Token(_)
             | Object::Job(_)
@@ -30,7 +37,7 @@ impl State {
         named.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))
     }
 
-    /// Who asked, as people call them.
+    /// The display name of an actor.
     #[must_use]
     pub fn name_of_actor(&self, actor: Actor) -> String {
         match actor {

@@ -1,4 +1,4 @@
-//! Nodes: what machines have, hold, and owe.
+//! Node records: inventory, health, and the resources in use.
 
 use crate::agent::{AssignmentId, Chain};
 use crate::command::Inventory;
@@ -22,107 +22,112 @@ pub struct Node {
     /// Its pool.
     #[n(1)]
     pub pool: PoolId,
-    /// What its agent found; shared, as it rarely changes.
+    /// The inventory that the agent reported. Shared between clones of the state, as it rarely
+    /// changes.
     #[n(2)]
     pub facts: Shared<Inventory>,
-    /// Whether it is in touch.
+    /// Whether the node is reachable.
     #[n(3)]
     pub state: NodeState,
-    /// Its lease. Raised each time that promises about the old one are lifted.
+    /// The current lease. Incremented whenever the promises not to renew the previous one are
+    /// lifted.
     #[n(4)]
     pub lease: LeaseId,
     /// Version of its desired set.
     #[n(5)]
     pub generation: Generation,
-    /// The last report that was applied.
+    /// The sequence number of the last report that was applied.
     #[n(6)]
     pub reported: Sequence,
-    /// What is held or left behind of CPU, memory and disk.
+    /// The CPU, memory and disk held by allocations and leftovers.
     #[n(7)]
     pub used: Amounts,
-    /// Parts of each device that are held or left behind.
+    /// The parts of each device held by allocations and leftovers.
     #[n(8)]
     pub device_parts: Shared<Vec<u16>>,
-    /// Allocations with a share here.
+    /// The allocations with a share on this node.
     #[n(9)]
     pub allocations: Ordered<AllocationId, ()>,
-    /// Shares of ended attempts whose processes are not seen reaped yet.
+    /// The shares of ended attempts whose processes are not yet known to be reaped.
     #[n(10)]
     pub leftovers: Ordered<AssignmentId, Leftover>,
-    /// When it is to be empty.
+    /// The current or planned drain.
     #[n(11)]
     pub drain: Option<Drain>,
-    /// Taken out of use because attempts of several jobs failed on it in a row.
+    /// Whether the node was taken out of use, for example because several jobs failed on it in a
+    /// row.
     #[n(12)]
     pub cordoned: bool,
-    /// Its agent went away on purpose: until then its silence is no reason to give it up, in
-    /// `cluster_ms`; 0: no.
+    /// The end of the maintenance window, in `cluster_ms`; 0 if there is none. Until then, missed
+    /// heartbeats do not mark the node `Lost`.
     #[n(13)]
     pub maintenance_until_ms: u64,
-    /// Whether its agent is back before that. Ranks may count on the time that was granted.
+    /// Whether the agent is back before the window ends. Ranks may still rely on the whole window.
     #[n(16)]
     pub back: bool,
-    /// Whether the state is older than what the node reported and forgot (it was restored from a
-    /// backup): then the next report may leave a gap.
+    /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
+    /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
     pub resync: bool,
-    /// Latest failures that were the machine's fault: job and time, without a success since.
+    /// The job and time of each recent failure that was the node's fault, since the last success.
     #[n(14)]
     pub failures: Vec<(JobId, u64)>,
-    /// GPUs that operators hold back, by UUID: positions change with a boot.
+    /// The GPUs that operators have drained. They are identified by UUID, because positions can
+    /// change at a reboot.
     #[n(17)]
     #[cbor(default)]
     pub held_back: Vec<HeldBack>,
-    /// Since when and why it is cordoned.
+    /// Since when and why the node is cordoned.
     #[n(18)]
     #[cbor(default)]
     pub cordon: Option<Cordon>,
-    /// Cordons since an attempt succeeded here.
+    /// How often the node was cordoned since an attempt last succeeded on it.
     #[n(19)]
     #[cbor(default)]
     pub cordons: u32,
-    /// The last check that it was asked for.
+    /// The number of the last health check that was requested.
     #[n(20)]
     #[cbor(default)]
     pub check: u32,
-    /// Whether a condition that it told bars new work.
+    /// Whether a health condition, or a missing mount or volume of the pool, bars new work.
     #[n(21)]
     #[cbor(default)]
     pub unwell: bool,
-    /// Whether it has not done the setup of its pool: until then nothing new runs there.
+    /// Whether the node has yet to complete its pool's setup. Until then it gets no new work.
     #[n(22)]
     #[cbor(default)]
     pub setup_due: bool,
-    /// Since when all that ended here by itself has failed, and when the last did, in `cluster_ms`.
+    /// The times of the first and the last failure in the current series, in `cluster_ms`. A
+    /// success ends the series. Only failures that originate on this node count.
     #[n(23)]
     pub failing_ms: Option<(u64, u64)>,
-    /// When it was lost lately together with what it ran, in `cluster_ms`.
+    /// The times of recent losses of the node while it ran jobs, in `cluster_ms`.
     #[n(24)]
     pub losses: Option<Vec<u64>>,
-    /// The boot before this one, and the address that the machine had then.
+    /// The previous boot id, and the node's address at that time.
     #[n(25)]
     pub boot_before: Option<(BootId, Box<str>)>,
-    /// What its provider announces of the machine.
+    /// The cloud's current notice about the node.
     #[n(26)]
     pub notice: Option<Box<Notice>>,
-    /// Allocations of which it is a spare; none: of none.
+    /// The allocations for which the node is a spare; `None` if there are none.
     #[n(27)]
     pub spare_of: Option<Vec<AllocationId>>,
-    /// Its machine; none: it was installed by hand.
+    /// The node's machine; `None` if the node was installed by hand.
     #[n(28)]
     pub machine: Option<MachineId>,
 }
 
-/// A GPU that an operator holds back.
+/// A GPU that an operator has drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HeldBack {
     /// UUID of the GPU or MIG instance.
     #[n(0)]
     pub gpu: Box<str>,
-    /// For people.
+    /// A human-readable reason.
     #[n(1)]
     pub reason: Box<str>,
-    /// Since when, in milliseconds since 1970. For people.
+    /// When the GPU was drained, in milliseconds since 1970. For display only.
     #[n(2)]
     pub since_wall_ms: u64,
 }
@@ -133,27 +138,28 @@ pub struct Cordon {
     /// The stable key of the reason. Show [`Cordon::message`] instead.
     #[n(0)]
     pub reason: Box<str>,
-    /// Since when, in milliseconds since 1970. For people.
+    /// When the node was cordoned, in milliseconds since 1970. For display only.
     #[n(1)]
     pub since_wall_ms: u64,
-    /// When it is next asked to check itself, in `cluster_ms`.
+    /// When the node is next asked for a health check, in `cluster_ms`.
     #[n(2)]
     pub check_at_ms: u64,
-    /// The addresses of two machines that take turns as this node, if that is why.
+    /// The addresses of two machines that share this node's identity, if that is the reason.
     #[n(3)]
     pub machines: Option<[Box<str>; 2]>,
 }
 
 impl Cordon {
-    /// The reason, worded for people.
+    /// The human-readable reason.
     #[must_use]
     pub fn message(&self) -> String {
         crate::detail::cordon::message(&self.reason)
     }
 }
 
-/// The share of an ended attempt whose processes are not seen reaped yet. Granted to nobody, and
-/// kept in the desired set, so that an agent which never heard of it answers for it too.
+/// The share of an ended attempt whose processes are not yet known to be reaped. Its resources are
+/// not granted again. It stays in the desired set, so that even an agent that never received the
+/// assignment reports on it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leftover {
     /// CPU, memory and disk.
@@ -162,7 +168,8 @@ pub struct Leftover {
     /// GPUs.
     #[n(1)]
     pub gpus: GpuGrant,
-    /// Whether the node was given up while it held this: its processes may live on.
+    /// Whether the node was marked `Lost` while it held this share, so that its processes may still
+    /// run.
     #[n(2)]
     pub in_doubt: bool,
     /// The job.
@@ -173,63 +180,64 @@ pub struct Leftover {
     pub chain: Chain,
 }
 
-/// A node that is to be emptied.
+/// A current or planned drain of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Drain {
-    /// From when on nothing may run there, in `cluster_ms`.
+    /// The time from which nothing may run on the node, in `cluster_ms`.
     #[n(0)]
     pub at_ms: u64,
     /// When running attempts are stopped, in `cluster_ms`.
     #[n(1)]
     pub deadline_ms: Option<u64>,
-    /// For people.
+    /// A human-readable reason.
     #[n(2)]
     pub reason: Box<str>,
 }
 
-/// What a provider announces of a machine. Times are in `cluster_ms`.
+/// An event that a cloud has announced for a node. Times are in `cluster_ms`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Notice {
-    /// What becomes of it.
+    /// The effect of the event on the node.
     #[n(0)]
     pub kind: NoticeKind,
-    /// The provider's name for that, for people.
+    /// The cloud's name for the event, for display.
     #[n(1)]
     pub name: Box<str>,
-    /// When it may begin.
+    /// The earliest start of the event.
     #[n(2)]
     pub at_ms: u64,
-    /// From when on nothing may run there; none: the node works on.
+    /// The time from which nothing may run on the node; `None` if the event needs no drain.
     #[n(3)]
     pub drain_ms: Option<u64>,
-    /// When it is forgotten, unless it is told again.
+    /// When the notice expires, unless it is reported again.
     #[n(4)]
     pub kept_ms: u64,
 }
 
 impl Notice {
-    /// The times at which something follows from it.
+    /// The times at which the notice needs a timer.
     pub fn times_ms(&self) -> impl Iterator<Item = u64> {
         self.drain_ms.into_iter().chain([self.at_ms, self.kept_ms])
     }
 }
 
 impl Node {
-    /// From when on nothing may run here, as an operator or a notice has it.
+    /// The time from which nothing may run on the node, because of a drain or a notice.
     #[must_use]
     pub fn drain_ms(&self) -> Option<u64> {
         let announced = self.notice.as_ref().and_then(|notice| notice.drain_ms);
         self.drain.iter().map(|drain| drain.at_ms).chain(announced).min()
     }
 
-    /// When its provider takes the machine away for good.
+    /// When the cloud reclaims the machine permanently.
     #[must_use]
     pub fn taken_ms(&self) -> Option<u64> {
         let gone = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
         gone.map(|notice| notice.at_ms)
     }
 
-    /// Whether that time has come: silence then means that the machine is off.
+    /// Whether the time of the reclaim has come. Missed heartbeats then mean that the machine is
+    /// off.
     #[must_use]
     pub fn is_taken(&self, now_ms: u64) -> bool {
         self.taken_ms().is_some_and(|at_ms| at_ms <= now_ms)
@@ -244,12 +252,12 @@ impl Node {
         self.facts.amounts.saturating_sub(&self.used)
     }
 
-    /// Healthy devices of which nothing is held.
+    /// The healthy devices that are completely free.
     #[must_use]
     pub fn free_devices(&self) -> DeviceSet {
         self.healthy()
             .filter(|(position, _)| self.device_parts[*position] == 0)
-            .map(|d| d.0)
+            .map(|(position, _)| position)
             .collect()
     }
 
@@ -258,8 +266,8 @@ impl Node {
         self.facts.devices.iter().enumerate().filter(|(_, device)| self.may_grant(device))
     }
 
-    /// Whether a device may be granted: its agent finds nothing wrong with it, and no operator
-    /// holds it back.
+    /// Whether a device may be granted: the agent reports it as healthy, and no operator has
+    /// drained it.
     #[must_use]
     pub fn may_grant(&self, device: &GpuDevice) -> bool {
         device.healthy && !self.held_back.iter().any(|held| *held.gpu == *device.uuid)
@@ -276,13 +284,13 @@ impl Node {
         }
     }
 
-    /// Whether its agent is away on purpose at a time.
+    /// Whether the agent is away for maintenance at `now_ms`.
     #[must_use]
     pub fn is_away(&self, now_ms: u64) -> bool {
         self.maintenance_until_ms > now_ms && !self.back
     }
 
-    /// Whether something may be placed here at a time, apart from what is free.
+    /// Whether the node accepts new work at `now_ms`, regardless of its free resources.
     #[must_use]
     pub fn takes_work(&self, now_ms: u64) -> bool {
         self.state == NodeState::Up
@@ -293,19 +301,20 @@ impl Node {
             && self.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
-    /// Whether nothing is held or left behind here.
+    /// Whether the node has no allocations or leftovers, and is not a spare.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.allocations.is_empty() && self.leftovers.is_empty() && self.spare_of.is_none()
     }
 
-    /// Takes a share's resources.
+    /// Marks a share's resources as used.
     ///
     /// # Panics
-    /// If they are not free: whoever grants has checked.
+    /// If they are not free. The caller must check that first.
     pub(crate) fn take(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        // Not the sum against what the machine has: it may tell of less than is held, of a disk
-        // that shrank say, and still take what needs none of that.
+        // Compare the request with what is free, and not the new total with the capacity. A node
+        // may report less than is already held, such as a disk that shrank, and can still take a
+        // share that needs none of that resource.
         let used = self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free()));
         let used = used.filter(|sum| sum.fits(&self.facts.amounts) || !mutant!("shrunk_is_broken"));
         self.used = used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
@@ -319,7 +328,7 @@ impl Node {
         }
     }
 
-    /// Gives a share's resources back.
+    /// Releases a share's resources.
     ///
     /// # Panics
     /// If they were not held.
@@ -331,9 +340,9 @@ impl Node {
         }
         let parts = self.device_parts.make_mut();
         for position in gpus.devices.positions() {
-            let left = parts[position].checked_sub(gpus.parts);
+            let remaining = parts[position].checked_sub(gpus.parts);
             parts[position] =
-                left.unwrap_or_else(|| panic!("GPU {position} of {} freed twice", self.name));
+                remaining.unwrap_or_else(|| panic!("GPU {position} of {} freed twice", self.name));
         }
     }
 }

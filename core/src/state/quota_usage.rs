@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
 use yard_common::{Amounts, PendingReason};
 
-/// What is held at present.
+/// The resources and jobs that count against a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Holding {
     /// CPU, memory and disk.
@@ -20,66 +20,68 @@ pub struct Holding {
     /// Allocations, each of which runs one task at a time.
     #[n(2)]
     pub tasks: u64,
-    /// Jobs that have not ended.
+    /// Unfinished jobs.
     #[n(3)]
     pub jobs: u64,
-    /// What those take of the memory of each member, in bytes. Counted from feature level 3 on;
-    /// without any, a total has the bytes that it had before.
+    /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from feature
+    /// level 3 on. A value of 0 is not encoded, so that the encoding stays that of earlier levels.
     #[n(4)]
     #[cbor(skip_if = "is_none")]
     pub job_bytes: u64,
 }
 
-/// Whether there are no such bytes.
+/// Whether `job_bytes` is 0, and so is omitted from the encoding.
 fn is_none(bytes: &u64) -> bool {
     *bytes == 0
 }
 
 impl Holding {
-    /// The same with more resources, saturating.
+    /// Adds the amounts and GPUs of `added`, saturating. The counts of tasks and jobs are
+    /// unchanged.
     #[must_use]
-    pub fn plus(&self, more: &Holding) -> Holding {
-        let amounts = self.amounts.saturating_add(&more.amounts);
-        Holding { amounts, gpu_parts: self.gpu_parts.saturating_add(more.gpu_parts), ..*self }
+    pub fn plus(&self, added: &Holding) -> Holding {
+        let amounts = self.amounts.saturating_add(&added.amounts);
+        Holding { amounts, gpu_parts: self.gpu_parts.saturating_add(added.gpu_parts), ..*self }
     }
 
-    /// The same with fewer resources, saturating.
+    /// Subtracts the amounts and GPUs of `removed`, saturating. The counts of tasks and jobs are
+    /// unchanged.
     #[must_use]
-    pub fn minus(&self, less: &Holding) -> Holding {
-        let amounts = self.amounts.saturating_sub(&less.amounts);
-        Holding { amounts, gpu_parts: self.gpu_parts.saturating_sub(less.gpu_parts), ..*self }
+    pub fn minus(&self, removed: &Holding) -> Holding {
+        let amounts = self.amounts.saturating_sub(&removed.amounts);
+        Holding { amounts, gpu_parts: self.gpu_parts.saturating_sub(removed.gpu_parts), ..*self }
     }
 
-    /// What is left without a part of it; none if it does not hold that part.
-    fn checked_sub(&self, less: &Holding) -> Option<Holding> {
+    /// Subtracts every field; `None` if any would become negative.
+    fn checked_sub(&self, removed: &Holding) -> Option<Holding> {
         Some(Holding {
-            amounts: self.amounts.checked_sub(&less.amounts)?,
-            gpu_parts: self.gpu_parts.checked_sub(less.gpu_parts)?,
-            tasks: self.tasks.checked_sub(less.tasks)?,
-            jobs: self.jobs.checked_sub(less.jobs)?,
-            job_bytes: self.job_bytes.checked_sub(less.job_bytes)?,
+            amounts: self.amounts.checked_sub(&removed.amounts)?,
+            gpu_parts: self.gpu_parts.checked_sub(removed.gpu_parts)?,
+            tasks: self.tasks.checked_sub(removed.tasks)?,
+            jobs: self.jobs.checked_sub(removed.jobs)?,
+            job_bytes: self.job_bytes.checked_sub(removed.job_bytes)?,
         })
     }
 }
 
-/// Whose total it is.
+/// Identifies a quota total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum HoldingKey {
-    /// Of a queue.
+    /// All jobs of a queue.
     #[n(0)]
     Queue(#[n(0)] QueueId),
-    /// Of a workspace.
+    /// All jobs of a workspace.
     #[n(1)]
     Workspace(#[n(0)] WorkspaceId),
-    /// Of an owner.
+    /// All jobs of an owner.
     #[n(2)]
     Owner(#[n(0)] PrincipalId),
-    /// Of an owner in a queue.
+    /// The jobs of an owner in one queue.
     #[n(3)]
     OwnerInQueue(#[n(0)] QueueId, #[n(1)] PrincipalId),
 }
 
-/// Who a job counts for.
+/// The queue, workspace and owner whose quotas a job counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payers {
     /// Its queue.
@@ -91,7 +93,8 @@ pub struct Payers {
 }
 
 impl Payers {
-    /// Each total that it counts for, with the scope of its limit and the reason that users see.
+    /// Each total that the job counts against, with the scope of its quota and the pending reason
+    /// that users see.
     #[must_use]
     pub fn keys(&self) -> [(HoldingKey, LimitScope, PendingReason); 4] {
         let Payers { queue, workspace, owner } = *self;
@@ -121,32 +124,32 @@ pub struct Holdings {
     limits: Ordered<LimitScope, HolderLimit>,
 }
 
-/// A limit that would be passed: its scope, what it bounds, the bound, and what is held.
+/// A quota that a request would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Excess {
-    /// Whose limit.
+    /// The scope of the quota.
     pub scope: LimitScope,
-    /// As users see it.
+    /// The pending reason that users see.
     pub reason: PendingReason,
-    /// What is bounded: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
+    /// The limited resource: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
     /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. Rejections hash these names.
     pub what: &'static str,
-    /// The bound.
+    /// The value of the quota.
     pub limit: u64,
-    /// What is held already.
+    /// The amount that is already held.
     pub held: u64,
-    /// What was asked for on top.
+    /// The additional amount that was requested.
     pub asked: u64,
 }
 
 impl Holdings {
-    /// What is held.
+    /// The total for a key.
     #[must_use]
     pub fn get(&self, key: HoldingKey) -> Holding {
         self.totals.get(&key).copied().unwrap_or_default()
     }
 
-    /// All totals that are not nothing.
+    /// All non-zero totals.
     pub fn iter(&self) -> impl Iterator<Item = (&HoldingKey, &Holding)> {
         self.totals.iter()
     }
@@ -162,47 +165,47 @@ impl Holdings {
         self.limits.iter()
     }
 
-    /// The first limit that more of this would pass, or nothing. Parts that are not asked for are
-    /// not checked, so that a lowered limit stops only what adds to it.
+    /// The first quota that `requested` would exceed, if any. Resources that are not requested are
+    /// not checked, so that a lowered quota blocks only requests that add to it.
     #[must_use]
-    pub fn excess(&self, payers: &Payers, more: &Holding) -> Option<Excess> {
+    pub fn excess(&self, payers: &Payers, requested: &Holding) -> Option<Excess> {
         if self.limits.is_empty() {
             return None;
         }
-        payers.keys().into_iter().find_map(|key| self.excess_of(key, more))
+        payers.keys().into_iter().find_map(|key| self.excess_of(key, requested))
     }
 
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (HoldingKey, LimitScope, PendingReason),
-        more: &Holding,
+        requested: &Holding,
     ) -> Option<Excess> {
         let limit = self.limits.get(&scope)?;
         let held = self.get(key);
-        let bound = |part: u64| (part > 0).then_some(part);
+        let nonzero = |part: u64| (part > 0).then_some(part);
         let checks = [
             (
                 "cpus",
-                bound(limit.amounts.cpu_milli),
+                nonzero(limit.amounts.cpu_milli),
                 held.amounts.cpu_milli,
-                more.amounts.cpu_milli,
+                requested.amounts.cpu_milli,
             ),
             (
                 "memory",
-                bound(limit.amounts.memory_bytes),
+                nonzero(limit.amounts.memory_bytes),
                 held.amounts.memory_bytes,
-                more.amounts.memory_bytes,
+                requested.amounts.memory_bytes,
             ),
             (
                 "disk",
-                bound(limit.amounts.disk_bytes),
+                nonzero(limit.amounts.disk_bytes),
                 held.amounts.disk_bytes,
-                more.amounts.disk_bytes,
+                requested.amounts.disk_bytes,
             ),
-            ("gpus", limit.gpu_parts, held.gpu_parts, more.gpu_parts),
-            ("tasks", limit.tasks, held.tasks, more.tasks),
-            ("jobs", limit.jobs, held.jobs, more.jobs),
-            ("job_bytes", limit.job_bytes, held.job_bytes, more.job_bytes),
+            ("gpus", limit.gpu_parts, held.gpu_parts, requested.gpu_parts),
+            ("tasks", limit.tasks, held.tasks, requested.tasks),
+            ("jobs", limit.jobs, held.jobs, requested.jobs),
+            ("job_bytes", limit.job_bytes, held.job_bytes, requested.job_bytes),
         ];
         checks.into_iter().find_map(|(what, limit, held, asked)| {
             let limit = limit.filter(|limit| asked > 0 && held.saturating_add(asked) > *limit)?;
@@ -210,47 +213,56 @@ impl Holdings {
         })
     }
 
-    /// The same for what each user may have as long as no operator said otherwise.
+    /// Like [`Holdings::excess`], for the default per-user quotas, which apply unless an operator
+    /// has set others.
     #[must_use]
-    pub fn excess_by_default(&self, owner: PrincipalId, more: &Holding) -> Option<Excess> {
+    pub fn excess_by_default(&self, owner: PrincipalId, requested: &Holding) -> Option<Excess> {
         let scope = LimitScope::Owner(owner);
-        let set = self.limits.get(&scope).copied().unwrap_or_default();
+        let configured = self.limits.get(&scope).copied().unwrap_or_default();
         let held = self.get(HoldingKey::Owner(owner));
         let checks = [
-            ("jobs", set.jobs, OWNER_JOBS_MAX, held.jobs, more.jobs),
-            ("job_bytes", set.job_bytes, OWNER_JOB_BYTES_MAX, held.job_bytes, more.job_bytes),
+            ("jobs", configured.jobs, OWNER_JOBS_MAX, held.jobs, requested.jobs),
+            (
+                "job_bytes",
+                configured.job_bytes,
+                OWNER_JOB_BYTES_MAX,
+                held.job_bytes,
+                requested.job_bytes,
+            ),
         ];
-        checks.into_iter().find_map(|(what, set, limit, held, asked)| {
-            let passed = set.is_none() && asked > 0 && held.saturating_add(asked) > limit;
+        checks.into_iter().find_map(|(what, configured, limit, held, asked)| {
+            let is_exceeded =
+                configured.is_none() && asked > 0 && held.saturating_add(asked) > limit;
             let reason = PendingReason::OwnerLimit;
-            passed.then_some(Excess { scope, reason, what, limit, held, asked })
+            is_exceeded.then_some(Excess { scope, reason, what, limit, held, asked })
         })
     }
 
-    /// The totals of which the limit keeps more from being held, the narrowest one last: what is
-    /// kept of its wider ones would be of no use to a job that its owner's limit stops. Those
-    /// narrower than that come before it, as it needs them too.
+    /// The totals in which to reserve quota for a request that exceeds one; empty if it exceeds
+    /// none. The last is the narrowest total whose quota is exceeded. Narrower totals come before
+    /// it, because the request needs them too. Wider ones are omitted: reserving them would not
+    /// help a job that a narrower quota blocks.
     #[must_use]
-    pub fn to_keep(&self, payers: &Payers, more: &Holding) -> Vec<HoldingKey> {
-        let [queue, owner_here, owner, workspace] = payers.keys();
+    pub fn to_keep(&self, payers: &Payers, requested: &Holding) -> Vec<HoldingKey> {
+        let [queue, owner_in_queue, owner, workspace] = payers.keys();
         let mut keys = Vec::new();
-        for key in [owner_here, owner, workspace, queue] {
+        for key in [owner_in_queue, owner, workspace, queue] {
             keys.push(key.0);
-            if self.excess_of(key, more).is_some() {
+            if self.excess_of(key, requested).is_some() {
                 return keys;
             }
         }
         Vec::new()
     }
 
-    /// One limit, with nothing held.
+    /// Holdings with a single quota and no usage.
     pub(crate) fn under(scope: LimitScope, limit: HolderLimit) -> Holdings {
         let mut holdings = Holdings::default();
         holdings.set_limit(scope, Some(limit));
         holdings
     }
 
-    /// The same limits, with nothing held.
+    /// A copy with the same quotas and no usage.
     #[must_use]
     pub fn emptied(&self) -> Holdings {
         Holdings { totals: Ordered::default(), limits: self.limits.clone() }
@@ -264,55 +276,56 @@ impl Holdings {
         };
     }
 
-    /// Whether the totals of everybody who pays can be counted with more. Nodes may tell of so
-    /// much that a thousand of them pass the numbers that there are.
+    /// Whether `added` can be added to all totals of `payers` without overflow. Nodes may report
+    /// such large amounts that the sum over a thousand nodes overflows.
     #[must_use]
-    pub fn can_add(&self, payers: &Payers, more: &Holding) -> bool {
+    pub fn can_add(&self, payers: &Payers, added: &Holding) -> bool {
         payers.keys().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
-                .is_none_or(|held| held.amounts.checked_add(&more.amounts).is_some())
+                .is_none_or(|held| held.amounts.checked_add(&added.amounts).is_some())
         })
     }
 
-    /// Counts more for everybody who pays.
+    /// Adds to all totals of `payers`.
     ///
     /// # Panics
     /// If a total overflows; check with [`Holdings::can_add`] first.
-    pub fn add(&mut self, payers: &Payers, more: &Holding) {
+    pub fn add(&mut self, payers: &Payers, added: &Holding) {
         for (key, _, _) in payers.keys() {
-            self.add_to(key, more);
+            self.add_to(key, added);
         }
     }
 
-    /// Counts more for one total.
+    /// Adds to one total.
     ///
     /// # Panics
     /// If the total overflows.
-    pub fn add_to(&mut self, key: HoldingKey, more: &Holding) {
+    pub fn add_to(&mut self, key: HoldingKey, added: &Holding) {
         let Some(held) = self.totals.get_mut(&key) else {
-            self.totals.insert(key, *more);
+            self.totals.insert(key, *added);
             return;
         };
-        let amounts = held.amounts.checked_add(&more.amounts);
+        let amounts = held.amounts.checked_add(&added.amounts);
         held.amounts = amounts.expect("asked for with `can_add`");
-        held.gpu_parts += more.gpu_parts;
-        held.tasks += more.tasks;
-        held.jobs += more.jobs;
-        held.job_bytes += more.job_bytes;
+        held.gpu_parts += added.gpu_parts;
+        held.tasks += added.tasks;
+        held.jobs += added.jobs;
+        held.job_bytes += added.job_bytes;
     }
 
-    /// Counts less for everybody who paid.
+    /// Subtracts from all totals of `payers`.
     ///
     /// # Panics
-    /// If more is taken off than was counted.
-    pub(crate) fn take_off(&mut self, payers: &Payers, less: &Holding) {
+    /// If more is subtracted than was added.
+    pub(crate) fn take_off(&mut self, payers: &Payers, removed: &Holding) {
         for (key, _, _) in payers.keys() {
             let held = self.totals.get_mut(&key);
-            let left = held.as_deref().copied().unwrap_or_default().checked_sub(less);
-            let left = left.unwrap_or_else(|| panic!("{key:?} released more than it held"));
+            let remaining = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
+            let remaining =
+                remaining.unwrap_or_else(|| panic!("{key:?} released more than it held"));
             match held {
-                Some(held) if left != Holding::default() => *held = left,
+                Some(held) if remaining != Holding::default() => *held = remaining,
                 Some(_) => drop(self.totals.remove(&key)),
                 None => (),
             }
@@ -325,8 +338,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_user_has_a_bound_until_an_operator_sets_another() {
-        let (ann, mut holdings) = (PrincipalId(1), Holdings::default());
+    fn every_user_has_a_default_quota_until_an_operator_sets_another() {
+        let ann = PrincipalId(1);
+        let mut holdings = Holdings::default();
         let holding = |jobs, job_bytes| Holding { jobs, job_bytes, ..Holding::default() };
         holdings.add_to(HoldingKey::Owner(ann), &holding(OWNER_JOBS_MAX - 1, 0));
         assert_eq!(holdings.excess_by_default(ann, &holding(1, OWNER_JOB_BYTES_MAX)), None);
@@ -342,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_without_bytes_are_as_earlier_members_write_them() {
+    fn totals_without_job_bytes_keep_the_earlier_encoding() {
         let small = Holding { jobs: 1, ..Holding::default() };
         let large = Holding { job_bytes: 5, ..small };
         let bytes = |holding: &Holding| crate::encoding::bytes_of(holding);

@@ -18,28 +18,28 @@ pub struct Shapes {
 struct Interned {
     #[n(0)]
     shape: Shared<Shape>,
-    /// Jobs and allocations that use it.
+    /// The reference count: jobs and allocations that use the shape.
     #[n(1)]
     users: u64,
 }
 
 impl Shapes {
-    /// The shape.
+    /// The shape with this id.
     ///
     /// # Panics
-    /// If nobody uses it any more.
+    /// If the shape is no longer in use.
     #[must_use]
     pub fn get(&self, id: ShapeId) -> &Shared<Shape> {
         &self.records[id].shape
     }
 
-    /// The shape, unless nobody uses it any more.
+    /// The shape with this id, if it is still in use.
     #[must_use]
     pub fn find(&self, id: ShapeId) -> Option<&Shared<Shape>> {
         self.records.get(id).map(|interned| &interned.shape)
     }
 
-    /// All shapes with the number of their users.
+    /// All shapes with their reference counts.
     pub fn iter(&self) -> impl Iterator<Item = (ShapeId, &Shared<Shape>, u64)> {
         self.records.iter().map(|(id, interned)| (id, &interned.shape, interned.users))
     }
@@ -49,7 +49,7 @@ impl Shapes {
         self.by_content.iter().map(|(shape, id)| (shape, *id))
     }
 
-    /// The id of a shape, with one user more.
+    /// Interns a shape, increments its reference count, and returns its id.
     pub fn acquire(&mut self, shape: &Shape) -> ShapeId {
         if let Some(id) = self.by_content.get_by(|probe| (**probe).cmp(shape)).copied() {
             self.records[id].users += 1;
@@ -61,12 +61,12 @@ impl Shapes {
         id
     }
 
-    /// One user more of a shape that is in use.
+    /// Increments the reference count of a shape that is in use.
     pub(crate) fn share(&mut self, id: ShapeId) {
         self.records[id].users += 1;
     }
 
-    /// One user less; the last one takes the shape along.
+    /// Decrements the reference count, and removes the shape when it reaches 0.
     pub(crate) fn release(&mut self, id: ShapeId) {
         let interned = &mut self.records[id];
         interned.users -= 1;

@@ -1,14 +1,14 @@
-//! Hashes of the state, slice by slice, for members to compare.
+//! Hashes of the state, slice by slice, for the consistency check between coordinators.
 //!
-//! The hash over replies and events shows when two members decide differently, and the digest
-//! hashes a record with every command. Neither shows soon that something was damaged in memory
-//! which nobody reads. So members also hash the whole state, slice by slice, and compare slices at
-//! equal positions of the log. Every field of the state is in some slice.
+//! The hash over replies and events detects when two coordinators decide differently, and the
+//! digest hashes a few records with every command. Neither quickly detects memory corruption in
+//! data that is never read. So coordinators also hash the whole state, slice by slice, and compare
+//! slices at equal log positions. Every field of the state is in some slice.
 //!
-//! **Invariant.** What is hashed, and in which order, depends on the feature level alone: members
-//! of two versions hash alike as long as the level is the same. Each way to hash has a number, the
-//! schema, which goes along with every hash, and hashes of two schemas are never compared
-//! (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
+//! **Invariant.** What is hashed, and in which order, depends only on the feature level, so
+//! coordinators of different versions compute equal hashes at the same level. Each hashing scheme
+//! has a number, the schema, which accompanies every hash. Hashes of different schemas are never
+//! compared (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
 
 use super::State;
 use crate::encoding::hash_on;
@@ -16,16 +16,16 @@ use crate::feature;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Dense, FeatureLevel};
 
-/// Jobs are most of a state: they are cut into so many slices, by their ids.
+/// Jobs make up most of the state, so they are split by id into this many slices.
 const JOB_SLICES: u16 = 64;
 
-/// Lists the fields that are a slice each.
+/// Defines one slice for each listed field of the state.
 macro_rules! fields {
     ($($field:ident),+ $(,)?) => {
-        /// Their names, in the order of their slices.
+        /// The names of the fields, in the order of their slices.
         const FIELDS: &[&str] = &[$(stringify!($field)),+];
 
-        /// The hash of one of them.
+        /// The hash of the field at position `nth`.
         fn hash_of_field(state: &State, nth: u16) -> u64 {
             // A new field of the state must be in some slice.
             let State { jobs: _, $($field),+ } = state;
@@ -50,8 +50,8 @@ fields! {
     machine_index, outbox, sharing, spending,
 }
 
-/// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
-/// only ever added, at the end: a later schema goes on where the one before it ends.
+/// For each schema, the feature level that introduced it and the number of fields that it hashes.
+/// Fields are only ever appended, so each schema extends the previous one.
 const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::INITIAL, 35),
     (feature::NODE_FAULTS, 35),
@@ -77,7 +77,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
 /// How the state is hashed at a feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Schema {
-    /// Its number, from 1.
+    /// The schema's number, starting at 1.
     #[n(0)]
     pub number: u16,
     /// How many slices a state has.
@@ -86,17 +86,19 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// That of a level.
+    /// The schema of a feature level.
     #[must_use]
     pub fn of(level: FeatureLevel) -> Schema {
         let known = SCHEMAS.iter().take_while(|(from, _)| *from <= level);
-        let (number, fields) =
-            known.enumerate().last().map_or((0, 0), |(at, (_, fields))| (at as u16 + 1, *fields));
+        let (number, fields) = known
+            .enumerate()
+            .last()
+            .map_or((0, 0), |(index, (_, fields))| (index as u16 + 1, *fields));
         Schema { number, slices: JOB_SLICES + fields }
     }
 }
 
-/// What a slice holds, for people.
+/// The human-readable name of a slice.
 #[must_use]
 pub fn slice_name(slice: u16) -> String {
     match slice.checked_sub(JOB_SLICES) {
@@ -115,7 +117,7 @@ impl State {
     /// The hash of one slice. Equal states have equal hashes.
     ///
     /// # Panics
-    /// If there is no such slice: callers count to that of [`State::schema`].
+    /// If the slice does not exist. [`State::schema`] gives the number of slices.
     #[must_use]
     pub fn slice_hash(&self, slice: u16) -> u64 {
         match slice.checked_sub(JOB_SLICES) {
@@ -125,15 +127,16 @@ impl State {
     }
 
     fn hash_of_jobs(&self, slice: u64) -> u64 {
-        let jobs = self.jobs.next_id().0;
-        let bound = |slice: u64| {
-            let share = u128::from(jobs) * u128::from(slice) / u128::from(JOB_SLICES);
-            u64::try_from(share).unwrap_or(jobs)
+        let next_id = self.jobs.next_id().0;
+        let first_id_of = |slice: u64| {
+            let share = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICES);
+            u64::try_from(share).unwrap_or(next_id)
         };
-        let (from, end) = (bound(slice), bound(slice + 1));
+        let from = first_id_of(slice);
+        let end = first_id_of(slice + 1);
         let first = Dense::from_index(usize::try_from(from).unwrap_or(usize::MAX));
         let within = self.jobs.iter_from(first).take_while(|(id, _)| id.0 < end);
-        within.fold(jobs, |hash, (id, job)| hash_on(hash, &(id, job)))
+        within.fold(next_id, |hash, (id, job)| hash_on(hash, &(id, job)))
     }
 }
 
@@ -147,24 +150,24 @@ mod tests {
     }
 
     /// The names of slices that differ.
-    fn differ(a: &State, b: &State) -> Vec<String> {
+    fn differing_slices(a: &State, b: &State) -> Vec<String> {
         let pairs = hashes(a).into_iter().zip(hashes(b));
-        let odd = pairs.enumerate().filter(|(_, (a, b))| a != b);
-        odd.map(|(nth, _)| slice_name(nth as u16)).collect()
+        let differing = pairs.enumerate().filter(|(_, (a, b))| a != b);
+        differing.map(|(nth, _)| slice_name(nth as u16)).collect()
     }
 
     #[test]
     fn a_field_that_differs_shows_in_its_slice_alone() {
         let state = State::default();
-        assert!(differ(&state, &state.clone()).is_empty());
+        assert!(differing_slices(&state, &state.clone()).is_empty());
         let mut other = state.clone();
         other.applied = LogIndex(7);
-        assert_eq!(differ(&state, &other), ["applied"]);
+        assert_eq!(differing_slices(&state, &other), ["applied"]);
         other = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
-        assert_eq!(differ(&state, &other), ["feature_level"]);
+        assert_eq!(differing_slices(&state, &other), ["feature_level"]);
         let mut other = state.clone();
         other.settings.insert("a".into(), "b".into());
-        assert_eq!(differ(&state, &other), ["settings"]);
+        assert_eq!(differing_slices(&state, &other), ["settings"]);
         assert_eq!(slice_name(state.schema().slices - 1), "level_version");
         assert_eq!(slice_name(63), "jobs, part 64 of 64");
     }

@@ -47,7 +47,8 @@ impl State {
     }
 
     /// The exhausted budget that keeps a pool from spending, or from spending for a workspace. Of
-    /// several, it is the one that lasts longest. A workspace may always use pools without a price.
+    /// several, returns the one with the longest period. A workspace may always use pools without a
+    /// price.
     #[must_use]
     pub fn exhausted_budget(
         &self,
@@ -63,7 +64,9 @@ impl State {
         let scopes = [Some(BudgetScope::Pool(pool)), workspace].into_iter().flatten();
         scopes
             .flat_map(|scope| BudgetPeriod::ALL.map(|period| BudgetKey { scope, period }))
-            .filter(|key| budgets.get(key).is_some_and(|one| one.level == BudgetLevel::Exhausted))
+            .filter(|key| {
+                budgets.get(key).is_some_and(|budget| budget.level == BudgetLevel::Exhausted)
+            })
             .max_by_key(|key| key.period)
     }
 
@@ -82,7 +85,8 @@ impl State {
             let increase = meter.advance(machine.price_micros, part_ms);
             for (payer, time) in meter.divide(increase) {
                 let workspace = payer.and_then(|id| self.workspaces.get(id));
-                let workspace = workspace.map(|one| one.name.clone()).unwrap_or_default();
+                let workspace =
+                    workspace.map(|workspace| workspace.name.clone()).unwrap_or_default();
                 if time != MachineTime::default() {
                     rows.push((CostKey { day, pool: pool.clone(), workspace }, time));
                 }

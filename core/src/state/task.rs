@@ -1,4 +1,4 @@
-//! The tasks of a job: run-length statuses, and counts by state.
+//! The tasks of a job: run-length encoded statuses, and counts by state.
 
 use crate::retry::Tries;
 use crate::table::Runs;
@@ -7,16 +7,16 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, TaskIndex, TaskRange};
 use yard_common::state::TaskState;
 
-/// Status of one task, or of a run of tasks that are alike.
+/// The status of one task, or of a run of consecutive tasks with equal status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskStatus {
-    /// Where it is in its life.
+    /// The task's phase.
     #[n(0)]
     pub phase: Phase,
-    /// The last attempt that was minted; 0: none yet.
+    /// The number of the last attempt; 0 before the first.
     #[n(1)]
     pub attempt: AttemptNumber,
-    /// What it spent of its retry budgets.
+    /// How much of its retry budgets the task has used.
     #[n(2)]
     pub tries: Tries,
     /// Why its last attempt ended.
@@ -24,19 +24,19 @@ pub struct TaskStatus {
     pub cause: Option<ExitCause>,
 }
 
-/// Where a task is in its life. Its [`TaskState`] follows from this.
+/// The lifecycle phase of a task. Its [`TaskState`] follows from this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Phase {
-    /// Kept from being started by its job, or by a task that it waits for.
+    /// Blocked by its job, or by a task that it depends on.
     #[n(0)]
     Blocked,
-    /// In the order of its queue.
+    /// Waits in its queue.
     #[n(1)]
     Queued,
-    /// Waits until this time, in `cluster_ms`.
+    /// Waits for a retry until this time, in `cluster_ms`.
     #[n(2)]
     Backoff(#[n(0)] u64),
-    /// Holds resources; nothing of it has started.
+    /// Holds resources, and has not started yet.
     #[n(3)]
     Preparing(#[n(0)] AllocationId),
     /// Holds resources and has started.
@@ -48,10 +48,10 @@ pub enum Phase {
     /// Every rank exited 0.
     #[n(6)]
     Succeeded,
-    /// No further attempt.
+    /// Failed, with no further attempt.
     #[n(7)]
     Failed,
-    /// Ended by request.
+    /// Cancelled.
     #[n(8)]
     Cancelled,
 }
@@ -73,7 +73,7 @@ impl Phase {
         }
     }
 
-    /// The allocation that it holds.
+    /// The allocation that the task holds.
     #[must_use]
     pub fn allocation(self) -> Option<AllocationId> {
         match self {
@@ -96,19 +96,19 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Tasks in a state.
+    /// The number of tasks in a state.
     #[must_use]
     pub fn of(&self, state: TaskState) -> u32 {
         self.by_state[state as usize]
     }
 
-    /// Tasks that hold resources.
+    /// The number of tasks that hold resources.
     #[must_use]
     pub fn active(&self) -> u32 {
         self.total(TaskState::is_active)
     }
 
-    /// Tasks that have ended for good.
+    /// The number of tasks in a terminal state.
     #[must_use]
     pub fn ended(&self) -> u32 {
         self.total(TaskState::is_terminal)
@@ -126,13 +126,13 @@ pub struct Tasks {
     runs: Runs<TaskStatus>,
     #[n(1)]
     counts: Counts,
-    /// No task before this one is queued: where the search for the next begins.
+    /// No task before this index is queued, so the search for queued tasks starts here.
     #[n(2)]
     queued_from: TaskIndex,
 }
 
 impl Tasks {
-    /// New tasks, all in one phase, never tried.
+    /// New tasks in one phase, without attempts.
     #[must_use]
     pub fn new(range: TaskRange, phase: Phase) -> Tasks {
         let status =
@@ -142,7 +142,7 @@ impl Tasks {
         Tasks { runs: Runs::new(range, status), counts, queued_from: range.first }
     }
 
-    /// The indices.
+    /// The range of task indices.
     #[must_use]
     pub fn range(&self) -> TaskRange {
         self.runs.range()
@@ -154,7 +154,7 @@ impl Tasks {
         &self.counts
     }
 
-    /// Number of runs: what memory grows with.
+    /// The number of runs, which determines the memory use.
     #[must_use]
     pub fn run_count(&self) -> usize {
         self.runs.count()
@@ -166,12 +166,12 @@ impl Tasks {
         self.runs.get(index)
     }
 
-    /// The runs that overlap a range, cut to it.
+    /// The runs that overlap a range, clipped to it.
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         self.runs.within(range)
     }
 
-    /// The first run at or after an index and before another, cut to that range.
+    /// The first run that overlaps `from..end`, clipped to that range.
     pub(crate) fn next_run(
         &self,
         from: TaskIndex,
@@ -192,17 +192,18 @@ impl Tasks {
     /// The runs of queued tasks, in order.
     pub fn queued(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         let range = self.range();
-        let left = (self.queued_from < range.end() && self.counts.of(TaskState::Queued) > 0)
+        let remaining = (self.queued_from < range.end() && self.counts.of(TaskState::Queued) > 0)
             .then(|| TaskRange::between(self.queued_from, range.end()));
-        left.into_iter()
-            .flat_map(|left| self.runs.within(left))
+        remaining
+            .into_iter()
+            .flat_map(|remaining| self.runs.within(remaining))
             .filter(|(_, status)| status.phase == Phase::Queued)
     }
 
-    /// Gives a run of tasks, which are alike now, one status.
+    /// Sets the status of a range of tasks, which must currently have equal statuses.
     ///
     /// # Panics
-    /// If the step from the old to the new state is not legal, or the tasks are not alike.
+    /// If the transition from the old to the new state is invalid, or the tasks' statuses differ.
     pub fn set(&mut self, range: TaskRange, new: TaskStatus) {
         let mut runs = self.runs.within(range);
         let old = runs.next().map(|(run, status)| (run, status.phase.state()));

@@ -1,33 +1,35 @@
-//! How long the tasks of an array take, as an average of the latest.
+//! A moving average of the duration of an array's tasks, which determines the length of chains.
 
 use minicbor::{Decode, Encode};
 use yard_common::limits::{AHEAD_MS, CHAIN_TASKS_MAX};
 
-/// Tasks after which those before them count for half: an array may change its pace.
+/// Beyond this many tasks, the weight of earlier ones is halved, because an array's tasks may
+/// become faster or slower.
 const WINDOW: u32 = 64;
 
-/// What tasks of an array took that ended lately.
+/// The duration of an array's recently finished tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TaskDuration {
-    /// So many of them.
+    /// The number of tasks.
     #[n(0)]
     tasks: u32,
-    /// Took so long, one after the other.
+    /// The sum of their durations.
     #[n(1)]
     took_ms: u64,
 }
 
 impl TaskDuration {
-    /// Tasks have ended that ran in turn, and took so long together.
+    /// Records that `tasks` tasks ran in turn, and took `took_ms` in total.
     pub(crate) fn note(&mut self, tasks: u32, took_ms: u64) {
         if self.tasks.saturating_add(tasks) > WINDOW {
-            (self.tasks, self.took_ms) = (self.tasks / 2, self.took_ms / 2);
+            self.tasks /= 2;
+            self.took_ms /= 2;
         }
         self.tasks = self.tasks.saturating_add(tasks);
         self.took_ms = self.took_ms.saturating_add(took_ms);
     }
 
-    /// Tasks that one place gets at a time: as many as it runs within `AHEAD_MS`, and one at least.
+    /// The maximum length of a chain: as many tasks as run within `AHEAD_MS`, and at least one.
     #[must_use]
     pub fn chain_max(&self) -> u32 {
         let tasks = u64::from(self.tasks).saturating_mul(AHEAD_MS) / self.took_ms.max(1);
@@ -39,29 +41,29 @@ impl TaskDuration {
 mod tests {
     use super::*;
 
-    fn after(ends: &[(u32, u64)]) -> u32 {
+    fn chain_max_after(samples: &[(u32, u64)]) -> u32 {
         let mut task_duration = TaskDuration::default();
-        ends.iter().for_each(|(tasks, took_ms)| task_duration.note(*tasks, *took_ms));
+        samples.iter().for_each(|(tasks, took_ms)| task_duration.note(*tasks, *took_ms));
         task_duration.chain_max()
     }
 
     #[test]
-    fn a_place_gets_work_for_a_second() {
-        assert_eq!(after(&[]), 1, "nothing is known yet");
-        assert_eq!(after(&[(1, 0)]), 256);
-        assert_eq!(after(&[(10, 500)]), 20);
-        assert_eq!(after(&[(1, 600)]), 1);
-        assert_eq!(after(&[(1, u64::MAX), (1, u64::MAX)]), 1);
+    fn a_chain_holds_one_second_of_work() {
+        assert_eq!(chain_max_after(&[]), 1, "nothing is known yet");
+        assert_eq!(chain_max_after(&[(1, 0)]), 256);
+        assert_eq!(chain_max_after(&[(10, 500)]), 20);
+        assert_eq!(chain_max_after(&[(1, 600)]), 1);
+        assert_eq!(chain_max_after(&[(1, u64::MAX), (1, u64::MAX)]), 1);
     }
 
     #[test]
     fn an_array_that_gets_slow_is_noticed_soon() {
         let quick = [(256, 500); 40];
-        assert_eq!(after(&quick), 256);
-        let mut ends = quick.to_vec();
-        ends.extend([(1, 10_000); 4]);
-        assert!(after(&ends) < 10, "{}", after(&ends));
-        ends.extend([(1, 10_000); 100]);
-        assert_eq!(after(&ends), 1);
+        assert_eq!(chain_max_after(&quick), 256);
+        let mut samples = quick.to_vec();
+        samples.extend([(1, 10_000); 4]);
+        assert!(chain_max_after(&samples) < 10, "{}", chain_max_after(&samples));
+        samples.extend([(1, 10_000); 100]);
+        assert_eq!(chain_max_after(&samples), 1);
     }
 }

@@ -1,58 +1,59 @@
-//! Timers: what is due, and when.
+//! Timers of the state machine.
 //!
-//! The leader proposes a tick when the first timer is due; each command lets what is due fire,
-//! so a late tick delays nothing else. A timer whose reason has gone finds nothing to do.
+//! The leader proposes a tick when the first timer is due. Every command fires the timers that are
+//! due, so a late tick delays nothing else. A timer that is no longer needed does nothing when it
+//! fires.
 
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId, TaskIndex, TokenId};
 
-/// What fires.
+/// The event that a timer stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Timer {
-    /// A job's `not_before` has come.
+    /// A job's `not_before` time is reached.
     #[n(0)]
     NotBefore(#[n(0)] JobId),
-    /// Tasks of a job wait no longer, from this one on.
+    /// The backoff of a job's tasks expires, starting at this task.
     #[n(1)]
     Backoff(#[n(0)] JobId, #[n(1)] TaskIndex),
-    /// An allocation has not become ready, or has run for as long as it may.
+    /// An allocation has not become ready in time, or has reached its time limit.
     #[n(2)]
     Deadline(#[n(0)] AllocationId),
-    /// A drain begins, or its deadline has come.
+    /// A drain begins, or reaches its deadline.
     #[n(3)]
     Drain(#[n(0)] NodeId),
-    /// A maintenance lease ends.
+    /// A maintenance window ends.
     #[n(4)]
     Maintenance(#[n(0)] NodeId),
-    /// A token ends.
+    /// A token expires.
     #[n(5)]
     Token(#[n(0)] TokenId),
-    /// A job that another one waited for has ended: look at the waiting one.
+    /// A dependency of this job has finished, so the job's dependencies are checked again.
     #[n(6)]
     Dependency(#[n(0)] JobId),
-    /// A lost node holds attempts of jobs that tolerate silence: until now.
+    /// The attempts of `tolerant` jobs stop waiting for this lost node.
     #[n(7)]
     Tolerance(#[n(0)] NodeId),
-    /// A cordoned node is asked to check itself.
+    /// A cordoned node is asked for a health check.
     #[n(8)]
     Check(#[n(0)] NodeId),
-    /// An attempt has been silent for longer than its job allows.
+    /// An attempt has been stalled for longer than its job allows.
     #[n(9)]
     Stall(#[n(0)] AllocationId),
-    /// It has been the turn of one task for long, and others wait behind it.
+    /// One task has been at the front of a chain for too long, while others wait behind it.
     #[n(10)]
     Turn(#[n(0)] AllocationId),
-    /// A path that nobody was found to have may be forgotten.
+    /// The record of a missing path may have expired.
     #[n(11)]
     Missing,
-    /// A stop has waited for a checkpoint long enough.
+    /// A stop's wait for a checkpoint expires.
     #[n(12)]
     Checkpoint(#[n(0)] AllocationId),
-    /// A node is to be emptied for a notice, its event begins, or the notice is forgotten.
+    /// The drain for a notice begins, its event begins, or the notice expires.
     #[n(13)]
     Notice(#[n(0)] NodeId),
-    /// A repair waits for less than before, or ends.
+    /// A repair relaxes its requirements, or expires.
     #[n(14)]
     Repair(#[n(0)] TaskId),
     /// A drained machine has waited long enough to leave the arbiter set.
@@ -77,7 +78,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// When the next one is due.
+    /// When the next timer is due.
     #[must_use]
     pub fn next_ms(&self) -> Option<u64> {
         self.due.first().map(|((at_ms, _), ())| *at_ms)
@@ -100,7 +101,7 @@ impl Timers {
         self.due.len()
     }
 
-    /// Whether none is set.
+    /// Whether no timer is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.due.is_empty()
@@ -111,12 +112,12 @@ impl Timers {
         self.due.insert((at_ms, timer), ());
     }
 
-    /// Takes a timer back.
+    /// Cancels a timer.
     pub(crate) fn unset(&mut self, at_ms: u64, timer: Timer) {
         self.due.remove(&(at_ms, timer));
     }
 
-    /// Takes the next timer that is due.
+    /// Removes and returns the next timer that is due.
     pub(crate) fn pop(&mut self, now_ms: u64) -> Option<Timer> {
         let (at_ms, timer) = *self.due.first()?.0;
         if at_ms > now_ms {

@@ -1,7 +1,7 @@
-//! Usage roll-ups: what was held for how long, in exact integers.
+//! Usage roll-ups: resources multiplied by the time for which they were held, in exact integers.
 //!
-//! Rows by day, owner, queue and GPU model. Durations are counted in `cluster_ms`, so that a wrong
-//! wall clock bills nobody; the wall clock only says which day it was.
+//! There is one row per day, owner, queue and GPU model. Durations are counted in `cluster_ms`, so
+//! that a wrong wall clock cannot inflate them; the wall clock only determines the day.
 
 use crate::limits::USAGE_ROWS_MAX;
 use crate::table::Ordered;
@@ -9,19 +9,19 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{PrincipalId, QueueId};
 
-/// Milliseconds of a day.
+/// Milliseconds per day.
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 
-/// What a row is about.
+/// The key of a usage row.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct UsageKey {
     /// Days since 1970, UTC.
     #[n(0)]
     pub day: u32,
-    /// Who used it.
+    /// The owner of the jobs.
     #[n(1)]
     pub owner: PrincipalId,
-    /// Through which queue.
+    /// The queue of the jobs.
     #[n(2)]
     pub queue: QueueId,
     /// GPU model; empty without GPUs.
@@ -51,7 +51,7 @@ impl Integral {
     }
 }
 
-/// One row.
+/// The totals of one usage row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Usage {
     /// Thousandths of a CPU times milliseconds.
@@ -63,19 +63,19 @@ pub struct Usage {
     /// Ten-thousandths of a GPU times milliseconds.
     #[n(2)]
     pub gpu_part_ms: Integral,
-    /// Of the GPU time, what attempts held that ended by a fault of the machines.
+    /// The part of the GPU time that was held by attempts that ended in an infrastructure fault.
     #[n(3)]
     pub gpu_part_ms_lost: Integral,
 }
 
-/// What is added in one go.
+/// The resources to charge for a period.
 #[derive(Clone, Copy, Debug)]
 pub struct Held {
     /// CPU and memory.
     pub amounts: Amounts,
     /// GPUs in ten-thousandths.
     pub gpu_parts: u64,
-    /// Whether it was lost to a fault of the machines.
+    /// Whether the attempt ended in an infrastructure fault.
     pub lost: bool,
 }
 
@@ -95,14 +95,15 @@ impl UsageTable {
     /// Adds what was held for the `for_ms` milliseconds that end at `end_wall_ms`, split at
     /// midnight UTC. `key.day` is filled in here.
     pub(crate) fn add(&mut self, key: &UsageKey, held: &Held, for_ms: u64, end_wall_ms: u64) {
-        let (mut left_ms, mut end_ms) = (for_ms, end_wall_ms);
-        // A wall clock before the duration began cannot be split further: the rest is one day's.
-        while left_ms > 0 {
+        let mut remaining_ms = for_ms;
+        let mut end_ms = end_wall_ms;
+        // If the duration reaches back before 1970 by the wall clock, the rest is charged to day 0.
+        while remaining_ms > 0 {
             let since_midnight = (end_ms.max(1) - 1) % DAY_MS + 1;
-            let part_ms = if end_ms == 0 { left_ms } else { left_ms.min(since_midnight) };
+            let part_ms = if end_ms == 0 { remaining_ms } else { remaining_ms.min(since_midnight) };
             let day = u32::try_from(end_ms.max(1).saturating_sub(1) / DAY_MS).unwrap_or(u32::MAX);
             self.add_to(UsageKey { day, ..key.clone() }, held, part_ms);
-            left_ms -= part_ms;
+            remaining_ms -= part_ms;
             end_ms = end_ms.saturating_sub(part_ms);
         }
         while self.rows.len() > USAGE_ROWS_MAX {

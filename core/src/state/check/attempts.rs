@@ -1,4 +1,4 @@
-//! Attempts: what tasks and allocations say of each other, gangs, totals, shapes.
+//! Audits attempts: tasks against allocations, gangs, quota totals and shapes.
 
 use super::{Findings, Rule};
 use crate::state::{Allocation, Holding, HoldingKey, Phase, State};
@@ -6,64 +6,65 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, ShapeId, TaskIndex};
 use yard_common::state::{AttemptState, TaskState};
 
-/// An allocation with the attempts of it that have not ended, by task, each with its position.
-type Held = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
+/// The allocation, attempt number and chain position of each task that has an unfinished attempt.
+type ActiveAttempts = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    let mut held = Held::new();
+    let mut active = ActiveAttempts::new();
     for (id, allocation) in state.allocations.iter() {
         check_chain(id, allocation, findings);
         check_gang(state, id, allocation, findings);
         for (offset, (index, attempt)) in (0u32..).zip(allocation.left().tasks()) {
             let position = allocation.ended + offset;
-            let twice = held.insert((allocation.job, index), (id, attempt, position));
-            findings.expect(Rule::Attempt, twice.is_none(), || {
-                format!("task {}[{index}] has two attempts: {twice:?}, {id}", allocation.job)
+            let duplicate = active.insert((allocation.job, index), (id, attempt, position));
+            findings.expect(Rule::Attempt, duplicate.is_none(), || {
+                format!("task {}[{index}] has two attempts: {duplicate:?}, {id}", allocation.job)
             });
         }
     }
-    check_tasks(state, &held, findings);
+    check_tasks(state, &active, findings);
     check_holdings(state, findings);
     check_shapes(state, findings);
 }
 
-/// Every task holds what its allocation says, and none holds what no allocation says.
-fn check_tasks(state: &State, held: &Held, findings: &mut Findings) {
+/// Tasks and allocations refer to each other consistently.
+fn check_tasks(state: &State, active: &ActiveAttempts, findings: &mut Findings) {
     let rule = Rule::Attempt;
-    let mut found = 0;
+    let mut active_tasks = 0;
     for (id, job) in state.jobs.iter() {
         for (run, status) in job.tasks.iter() {
-            let tried = status.attempt.0 > 0;
+            let has_attempt = status.attempt.0 > 0;
             let started = status.phase.state().is_active() || status.phase == Phase::Succeeded;
-            findings.expect(rule, tried || !started, || {
+            findings.expect(rule, has_attempt || !started, || {
                 format!("tasks {run} of job {id} are {:?} without an attempt", status.phase)
             });
             let Some(allocation) = status.phase.allocation() else { continue };
             for index in run.indices() {
-                found += 1;
-                let kept = held.get(&(id, index)).map(|(id, attempt, _)| (*id, *attempt));
-                let what = || format!("task {id}[{index}], allocation and attempt");
-                findings.same(rule, what, &Some((allocation, status.attempt)), &kept);
-                check_progress(state, id, index, status.phase, held, findings);
+                active_tasks += 1;
+                let in_allocation =
+                    active.get(&(id, index)).map(|(id, attempt, _)| (*id, *attempt));
+                let describe = || format!("task {id}[{index}], allocation and attempt");
+                findings.same(rule, describe, &Some((allocation, status.attempt)), &in_allocation);
+                check_progress(state, id, index, status.phase, active, findings);
             }
         }
     }
-    findings.same(rule, || "tasks that hold resources".into(), &found, &held.len());
+    findings.same(rule, || "tasks that hold resources".into(), &active_tasks, &active.len());
 }
 
-/// Whether a task is as far as its allocation says.
+/// A task's phase agrees with the progress of its allocation.
 fn check_progress(
     state: &State,
     job: JobId,
     index: TaskIndex,
     phase: Phase,
-    held: &Held,
+    active: &ActiveAttempts,
     findings: &mut Findings,
 ) {
-    let Some((id, _, position)) = held.get(&(job, index)) else { return };
+    let Some((id, _, position)) = active.get(&(job, index)) else { return };
     let allocation = &state.allocations[*id];
     let started = *position < allocation.started;
-    let fits = match phase.state() {
+    let is_consistent = match phase.state() {
         TaskState::Preparing => !started,
         TaskState::Running => started,
         TaskState::Stopping => allocation.state == AttemptState::Stopping,
@@ -74,8 +75,9 @@ fn check_progress(
         | TaskState::Failed
         | TaskState::Cancelled => false,
     };
-    findings.expect(Rule::Attempt, fits, || {
-        let (state, started) = (allocation.state, allocation.started);
+    findings.expect(Rule::Attempt, is_consistent, || {
+        let state = allocation.state;
+        let started = allocation.started;
         format!(
             "task {job}[{index}] is {phase:?} at position {position}; \
              allocation {id} is {state}, {started} started"
@@ -83,7 +85,8 @@ fn check_progress(
     });
 }
 
-/// Positions of the chain, and the cause of a stop.
+/// The positions of the chain are in order, and an allocation has a cause exactly if it is
+/// stopping.
 fn check_chain(id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
     let Allocation { chain, len, started, ended, keep, state, cause, .. } = allocation;
     let in_order = ended < len && ended <= started && started <= len && *len <= chain.len();
@@ -91,16 +94,18 @@ fn check_chain(id: AllocationId, allocation: &Allocation, findings: &mut Finding
         format!("allocation {id}: ended {ended}, started {started}, keep {keep}, len {len}")
     });
     let tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
-    let what = || format!("allocation {id}, different tasks");
-    findings.same(Rule::Chain, what, &(chain.len() as usize), &tasks.len());
-    let alone = allocation.shares.len() == 1 || chain.len() == 1;
-    findings.expect(Rule::Chain, alone, || format!("allocation {id}: a gang with a chain"));
-    let fits = match state {
+    let describe = || format!("allocation {id}, different tasks");
+    findings.same(Rule::Chain, describe, &(chain.len() as usize), &tasks.len());
+    let is_single = allocation.shares.len() == 1 || chain.len() == 1;
+    findings.expect(Rule::Chain, is_single, || format!("allocation {id}: a gang with a chain"));
+    let is_consistent = match state {
         AttemptState::Preparing | AttemptState::Running => cause.is_none(),
         AttemptState::Stopping => cause.is_some(),
         AttemptState::Ended => false,
     };
-    findings.expect(Rule::Chain, fits, || format!("allocation {id} is {state} with {cause:?}"));
+    findings.expect(Rule::Chain, is_consistent, || {
+        format!("allocation {id} is {state} with {cause:?}")
+    });
 }
 
 fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
@@ -110,23 +115,24 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, findings
     };
     findings.same(rule, || format!("allocation {id}, shape"), &allocation.shape, &job.shape);
     let groups = &job.plan.shape.groups;
-    let known = allocation.shares.iter().all(|share| usize::from(share.group) < groups.len());
-    findings.expect(rule, known, || format!("allocation {id} has a group too many"));
+    let groups_exist =
+        allocation.shares.iter().all(|share| usize::from(share.group) < groups.len());
+    findings.expect(rule, groups_exist, || format!("allocation {id} has a group too many"));
     for (position, group) in groups.iter().enumerate() {
-        let shares = allocation.shares.iter().filter(|s| usize::from(s.group) == position);
+        let shares = allocation.shares.iter().filter(|share| usize::from(share.group) == position);
         let nodes: Vec<_> = shares.map(|share| share.node).collect();
-        let different: BTreeSet<_> = nodes.iter().collect();
-        let enough = job.plan.running_nodes(position).contains(&(nodes.len() as u32));
-        findings.expect(rule, enough && different.len() == nodes.len(), || {
+        let distinct: BTreeSet<_> = nodes.iter().collect();
+        let has_valid_size = job.plan.running_nodes(position).contains(&(nodes.len() as u32));
+        findings.expect(rule, has_valid_size && distinct.len() == nodes.len(), || {
             format!("allocation {id}, group {}: nodes {nodes:?}", group.name)
         });
     }
 }
 
-/// Totals of queues, workspaces and owners.
+/// The quota totals of queues, workspaces and owners match their jobs and allocations.
 fn check_holdings(state: &State, findings: &mut Findings) {
-    let mut found: BTreeMap<HoldingKey, Holding> = BTreeMap::new();
-    let mut add = |job: JobId, more: Holding| {
+    let mut recomputed: BTreeMap<HoldingKey, Holding> = BTreeMap::new();
+    let mut add = |job: JobId, holding: Holding| {
         let Some(job) = state.jobs.get(job) else { return };
         for key in [
             HoldingKey::Queue(job.queue),
@@ -134,12 +140,12 @@ fn check_holdings(state: &State, findings: &mut Findings) {
             HoldingKey::Owner(job.owner),
             HoldingKey::OwnerInQueue(job.queue, job.owner),
         ] {
-            let held = found.entry(key).or_default();
-            held.amounts = held.amounts.checked_add(&more.amounts).unwrap_or(held.amounts);
-            held.gpu_parts += more.gpu_parts;
-            held.tasks += more.tasks;
-            held.jobs += more.jobs;
-            held.job_bytes += more.job_bytes;
+            let total = recomputed.entry(key).or_default();
+            total.amounts = total.amounts.checked_add(&holding.amounts).unwrap_or(total.amounts);
+            total.gpu_parts += holding.gpu_parts;
+            total.tasks += holding.tasks;
+            total.jobs += holding.jobs;
+            total.job_bytes += holding.job_bytes;
         }
     };
     for (id, job) in state.jobs.iter() {
@@ -156,23 +162,23 @@ fn check_holdings(state: &State, findings: &mut Findings) {
             add(allocation.job, Holding { amounts, gpu_parts, ..Holding::default() });
         }
     }
-    let kept: BTreeMap<_, _> = state.holdings.iter().map(|(key, held)| (*key, *held)).collect();
-    findings.same(Rule::Holdings, || "totals".into(), &kept, &found);
+    let stored: BTreeMap<_, _> = state.holdings.iter().map(|(key, total)| (*key, *total)).collect();
+    findings.same(Rule::Holdings, || "totals".into(), &stored, &recomputed);
 }
 
 fn check_shapes(state: &State, findings: &mut Findings) {
     let rule = Rule::Shapes;
-    let mut found: BTreeMap<ShapeId, u64> = BTreeMap::new();
+    let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
-        *found.entry(job.shape).or_default() += 1;
-        let same = state.shapes.find(job.shape).is_some_and(|shape| **shape == job.plan.shape);
-        findings.expect(rule, same, || format!("shape {} of job {id} is another", job.shape));
+        *recomputed.entry(job.shape).or_default() += 1;
+        let is_same = state.shapes.find(job.shape).is_some_and(|shape| **shape == job.plan.shape);
+        findings.expect(rule, is_same, || format!("shape {} of job {id} is another", job.shape));
     }
     for (_, allocation) in state.allocations.iter() {
-        *found.entry(allocation.shape).or_default() += 1;
+        *recomputed.entry(allocation.shape).or_default() += 1;
     }
-    let kept: BTreeMap<_, _> = state.shapes.iter().map(|(id, _, users)| (id, users)).collect();
-    findings.same(rule, || "users of shapes".into(), &kept, &found);
+    let stored: BTreeMap<_, _> = state.shapes.iter().map(|(id, _, users)| (id, users)).collect();
+    findings.same(rule, || "users of shapes".into(), &stored, &recomputed);
     let by_content: Vec<_> = state.shapes.by_content().collect();
     let mut by_id: Vec<_> = state.shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();

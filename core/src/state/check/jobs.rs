@@ -1,4 +1,4 @@
-//! Jobs: counts, states, order, what they wait for, their ends, and the requests that made them.
+//! Audits jobs: task counts, states, queue order, dependencies, retention and request ids.
 
 use super::{Findings, Rule};
 use crate::command::Actor;
@@ -23,24 +23,24 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
     check_reservations(state, findings);
 }
 
-/// Counts and the hint where queued tasks begin, against the runs.
+/// The task counts and the hint for the first queued task agree with the runs.
 fn check_counts(id: JobId, job: &Job, findings: &mut Findings) {
-    let mut found: BTreeMap<TaskState, u32> = BTreeMap::new();
+    let mut recomputed: BTreeMap<TaskState, u32> = BTreeMap::new();
     let mut next = job.tasks.range().first;
     for (run, status) in job.tasks.iter() {
         findings.same(Rule::TaskCounts, || format!("job {id}, begin of run"), &run.first, &next);
         next = run.end();
-        *found.entry(status.phase.state()).or_default() += run.len;
+        *recomputed.entry(status.phase.state()).or_default() += run.len;
     }
     let end = job.tasks.range().end();
     findings.same(Rule::TaskCounts, || format!("job {id}, end of its runs"), &end, &next);
     for task in TaskState::ALL {
-        let kept = job.tasks.counts().of(*task);
-        let found = found.get(task).copied().unwrap_or(0);
-        findings.same(Rule::TaskCounts, || format!("job {id}, {task} tasks"), &kept, &found);
+        let stored = job.tasks.counts().of(*task);
+        let recomputed = recomputed.get(task).copied().unwrap_or(0);
+        findings.same(Rule::TaskCounts, || format!("job {id}, {task} tasks"), &stored, &recomputed);
     }
     let listed: u32 = job.tasks.queued().map(|(run, _)| run.len).sum();
-    let queued = found.get(&TaskState::Queued).copied().unwrap_or(0);
+    let queued = recomputed.get(&TaskState::Queued).copied().unwrap_or(0);
     findings.same(Rule::TaskCounts, || format!("job {id}, queued tasks"), &listed, &queued);
     findings.same(Rule::TaskCounts, || format!("job {id}, range"), &job.tasks.range(), &{
         job.plan.tasks()
@@ -50,48 +50,49 @@ fn check_counts(id: JobId, job: &Job, findings: &mut Findings) {
 fn check_end(state: &State, id: JobId, job: &Job, findings: &mut Findings) {
     let rule = Rule::JobState;
     findings.same(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
-    let over = job.tasks.iter().all(|(_, status)| status.phase.state().is_terminal());
-    findings.same(rule, || format!("job {id}, end"), &job.ended.is_some(), &over);
-    findings.same(rule, || format!("job {id}, terminal"), &job.state.is_terminal(), &over);
-    let of_job = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
-    let held = of_job.count() as u32;
-    findings.same(rule, || format!("job {id}, allocations"), &job.allocations, &held);
-    if over {
-        findings.same(rule, || format!("ended job {id}, allocations"), &held, &0);
+    let is_finished = job.tasks.iter().all(|(_, status)| status.phase.state().is_terminal());
+    findings.same(rule, || format!("job {id}, end"), &job.ended.is_some(), &is_finished);
+    findings.same(rule, || format!("job {id}, terminal"), &job.state.is_terminal(), &is_finished);
+    let job_allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
+    let allocation_count = job_allocations.count() as u32;
+    findings.same(rule, || format!("job {id}, allocations"), &job.allocations, &allocation_count);
+    if is_finished {
+        findings.same(rule, || format!("ended job {id}, allocations"), &allocation_count, &0);
         findings.same(rule, || format!("ended job {id}"), &job.waits, &Waits::default());
     }
 }
 
-/// The count of jobs that a job waits for as a whole.
+/// A job's count of unfinished dependencies is correct.
 fn check_waiting(state: &State, id: JobId, job: &Job, findings: &mut Findings) {
-    // The end of a job is looked at by a timer; one that is due may still wait for its turn.
+    // A timer processes the end of a dependency, and a timer that is due may not have fired yet.
     let due = |(at_ms, timer)| at_ms <= state.now_ms() && timer == Timer::Dependency(id);
     if job.state.is_terminal() || state.timers.iter().any(due) {
         return;
     }
-    let open = job.plan.after.whole().filter(|(other, _)| is_open(state, *other));
-    let open = open.count() as u32;
-    findings.same(Rule::Dependents, || format!("job {id} waits for"), &job.waits.jobs, &open);
+    let unfinished = job.plan.after.whole().filter(|(other, _)| is_unfinished(state, *other));
+    let unfinished = unfinished.count() as u32;
+    findings.same(Rule::Dependents, || format!("job {id} waits for"), &job.waits.jobs, &unfinished);
 }
 
-fn is_open(state: &State, id: JobId) -> bool {
+fn is_unfinished(state: &State, id: JobId) -> bool {
     state.jobs.get(id).is_some_and(|job| !job.state.is_terminal())
 }
 
-/// Tasks that are kept back are so for a reason.
+/// No task is queued while its job waits, and every blocked task has a reason.
 fn check_blocked(state: &State, id: JobId, job: &Job, findings: &mut Findings) {
     let waits = job.waits.any();
     for (run, status) in job.tasks.iter() {
         if waits {
             let pending = matches!(status.phase, Phase::Queued | Phase::Backoff(_));
-            let what = || format!("tasks {run} of job {id} queued, but it waits: {:?}", job.waits);
-            findings.expect(Rule::Blocked, !pending, what);
+            let describe =
+                || format!("tasks {run} of job {id} queued, but it waits: {:?}", job.waits);
+            findings.expect(Rule::Blocked, !pending, describe);
         } else if status.phase == Phase::Blocked {
-            let idle = run
+            let unexplained = run
                 .indices()
                 .find(|index| !job.awaits_search(*index) && !waits_by_index(state, job, *index));
-            let what = || format!("task {idle:?} of job {id} waits for nothing");
-            findings.expect(Rule::Blocked, idle.is_none(), what);
+            let describe = || format!("task {unexplained:?} of job {id} waits for nothing");
+            findings.expect(Rule::Blocked, unexplained.is_none(), describe);
         }
     }
 }
@@ -122,20 +123,20 @@ fn waits_by_index(state: &State, job: &Job, index: TaskIndex) -> bool {
 
 fn check_pending(state: &State, findings: &mut Findings) {
     let queued = |job: &Job| job.tasks.iter().any(|(_, status)| status.phase == Phase::Queued);
-    let found = state.jobs.iter().filter(|(_, job)| queued(job));
-    let found: BTreeSet<PendingKey> = found.map(|(id, job)| job.place(id)).collect();
-    let kept: BTreeSet<PendingKey> = state.pending.iter().map(|(key, ())| *key).collect();
-    findings.same(Rule::Pending, || "order of the queues".into(), &kept, &found);
+    let recomputed = state.jobs.iter().filter(|(_, job)| queued(job));
+    let recomputed: BTreeSet<PendingKey> = recomputed.map(|(id, job)| job.place(id)).collect();
+    let stored: BTreeSet<PendingKey> = state.pending.iter().map(|(key, ())| *key).collect();
+    findings.same(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
 }
 
 fn check_dependents(state: &State, findings: &mut Findings) {
     let unfinished = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    let found: BTreeSet<(JobId, JobId)> = unfinished
+    let recomputed: BTreeSet<(JobId, JobId)> = unfinished
         .flat_map(|(id, job)| job.plan.after.all().map(move |other| (other, id)))
         .collect();
-    let kept: BTreeSet<_> = state.dependents.iter().map(|(key, ())| *key).collect();
-    findings.same(Rule::Dependents, || "who waits for whom".into(), &kept, &found);
-    for (other, id) in found {
+    let stored: BTreeSet<_> = state.dependents.iter().map(|(key, ())| *key).collect();
+    findings.same(Rule::Dependents, || "who waits for whom".into(), &stored, &recomputed);
+    for (other, id) in recomputed {
         let exists = state.jobs.contains(other);
         findings.expect(Rule::Dependents, exists, || {
             format!("job {id} waits for job {other}, which is forgotten")
@@ -145,34 +146,35 @@ fn check_dependents(state: &State, findings: &mut Findings) {
 
 fn check_ended(state: &State, findings: &mut Findings) {
     let ended = |(id, job): (JobId, &Job)| Some((job.ended?.cluster_ms, id));
-    let found: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(ended).collect();
-    let kept: BTreeSet<_> = state.ended.iter().map(|(key, ())| *key).collect();
-    findings.same(Rule::Ended, || "ended jobs".into(), &kept, &found);
+    let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(ended).collect();
+    let stored: BTreeSet<_> = state.ended.iter().map(|(key, ())| *key).collect();
+    findings.same(Rule::Ended, || "ended jobs".into(), &stored, &recomputed);
     check_past(state, findings);
 }
 
-/// Ended jobs that nobody waits for, by owner.
+/// The per-owner index holds exactly the finished jobs that no job depends on.
 fn check_past(state: &State, findings: &mut Findings) {
-    let counted = state.feature_level >= feature::USER_QUOTAS;
+    let is_indexed = state.feature_level >= feature::USER_QUOTAS;
     let awaited: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
-    let past = state.jobs.iter().filter(|(id, _)| counted && !awaited.contains(id));
+    let past = state.jobs.iter().filter(|(id, _)| is_indexed && !awaited.contains(id));
     let key = |(id, job): (JobId, &Job)| {
         Some(((job.owner, job.ended?.cluster_ms, id), job.weight_once_ended()))
     };
-    let found: BTreeMap<_, u64> = past.filter_map(key).collect();
-    let kept: BTreeMap<_, u64> = state.past.iter().map(|(key, weight)| (*key, *weight)).collect();
-    findings.same(Rule::Ended, || "ended jobs by owner".into(), &kept, &found);
+    let recomputed: BTreeMap<_, u64> = past.filter_map(key).collect();
+    let stored: BTreeMap<_, u64> = state.past.iter().map(|(key, weight)| (*key, *weight)).collect();
+    findings.same(Rule::Ended, || "ended jobs by owner".into(), &stored, &recomputed);
     let adds_up = state.past.adds_up();
     findings.expect(Rule::Ended, adds_up, || "what owners have does not add up".into());
 }
 
 fn check_dedup(state: &State, findings: &mut Findings) {
     for (id, job) in state.jobs.iter() {
-        let made = state.dedup.get(Actor::User(job.owner), job.request);
-        let leads = made.is_some_and(|answer| answer.made == Made::Job(id));
-        findings.expect(Rule::Dedup, leads, || format!("the request of job {id} is forgotten"));
+        let stored_answer = state.dedup.get(Actor::User(job.owner), job.request);
+        let maps_to_job = stored_answer.is_some_and(|answer| answer.made == Made::Job(id));
+        findings
+            .expect(Rule::Dedup, maps_to_job, || format!("the request of job {id} is forgotten"));
     }
-    let mut aged = BTreeSet::new();
+    let mut recomputed = BTreeSet::new();
     for ((actor, request), answer) in state.dedup.iter() {
         match &answer.made {
             Made::Job(job) => {
@@ -182,16 +184,16 @@ fn check_dedup(state: &State, findings: &mut Findings) {
                 });
             }
             Made::Other(at_ms, _) => {
-                aged.insert((*at_ms, *actor, *request));
+                recomputed.insert((*at_ms, *actor, *request));
             }
         }
     }
-    let kept: BTreeSet<_> = state.dedup.by_age().copied().collect();
-    findings.same(Rule::Dedup, || "answers by age".into(), &kept, &aged);
+    let stored: BTreeSet<_> = state.dedup.by_age().copied().collect();
+    findings.same(Rule::Dedup, || "answers by age".into(), &stored, &recomputed);
     if let Some(by_owner) = state.dedup.by_owner() {
-        let kept = by_owner.iter().map(|((actor, at_ms, request), _)| (*at_ms, *actor, *request));
-        let what = || "answers by who asked".into();
-        findings.same(Rule::Dedup, what, &kept.collect(), &aged);
+        let stored = by_owner.iter().map(|((actor, at_ms, request), _)| (*at_ms, *actor, *request));
+        let describe = || "answers by who asked".into();
+        findings.same(Rule::Dedup, describe, &stored.collect(), &recomputed);
         let adds_up = by_owner.adds_up();
         findings.expect(Rule::Dedup, adds_up, || "answers by who asked do not add up".into());
     }

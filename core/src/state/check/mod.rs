@@ -1,7 +1,7 @@
-//! The audit of the whole state: slow, obvious, and independent of how apply keeps its books.
+//! The audit of the whole state: slow, obvious, and independent of the bookkeeping in apply.
 //!
-//! Every count, index and total is found anew from the records and compared with what is kept.
-//! Tests and the simulator call it after each command. One file per group of rules.
+//! Every count, index and total is recomputed from the records and compared with the stored value.
+//! Tests and the simulator run the audit after each command. Each file has one group of rules.
 
 mod attempts;
 mod jobs;
@@ -20,7 +20,7 @@ use std::fmt;
 pub struct Violation {
     /// Which rule.
     pub rule: Rule,
-    /// Where, with what is kept and what was found.
+    /// The location of the violation, with the stored and the recomputed value.
     pub what: String,
 }
 
@@ -30,54 +30,56 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The rules, by what they are about.
+/// The invariants of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// Counts of the tasks of a job are those of its runs, which cover its indices.
+    /// A job's task counts match its runs, which cover all its indices.
     TaskCounts,
-    /// The state of a job follows from its tasks; it has an end exactly if its tasks have ended,
-    /// and holds nothing then.
+    /// A job's state follows from its tasks. The job has an end time exactly if all its tasks have
+    /// finished, and then holds no resources.
     JobState,
-    /// A job is in the order of its queue exactly if it has a queued task.
+    /// A job is in the pending index exactly if it has a queued task.
     Pending,
-    /// No task is queued while its job waits; no task is blocked for nothing.
+    /// No task is queued while its job waits, and no task is blocked without a reason.
     Blocked,
-    /// Each task that holds resources is in the chain of one allocation, in the part that has not
-    /// ended, under its present attempt; and the other way round.
+    /// Each task that holds resources is in the unfinished part of exactly one allocation's chain,
+    /// with its current attempt number; and vice versa.
     Attempt,
-    /// Positions of a chain are in order, and an allocation has a cause exactly if it stops.
+    /// The positions of a chain are in order, and an allocation has a cause exactly if it is
+    /// stopping.
     Chain,
-    /// Each group of a gang has as many different machines as it asks for.
+    /// Each group of a gang has as many distinct nodes as it requests.
     Gang,
-    /// Nodes list exactly what is on them, and hold exactly the sum of it.
+    /// Each node lists exactly its allocations, and its usage is the sum of the resources held on
+    /// it.
     NodeBooks,
-    /// No device is held by more than one whole.
+    /// No device is allocated beyond its capacity.
     Devices,
-    /// Pools count their nodes, and know the smallest of them.
+    /// Each pool's node count, smallest node and node sizes match its nodes.
     Pools,
-    /// Totals are those of allocations and of jobs that have not ended.
+    /// The quota totals match the allocations and the unfinished jobs.
     Holdings,
-    /// Shapes count the jobs and allocations that use them.
+    /// The reference count of each shape matches the jobs and allocations that use it.
     Shapes,
-    /// The request of each job leads to it, and no answer leads nowhere.
+    /// Each job's request id maps to that job, and no stored reply refers to a missing job.
     Dedup,
-    /// Whatever waits for a time has its timer.
+    /// Every deadline has its timer.
     Timers,
-    /// Who waits for whom is what jobs that have not ended say.
+    /// The dependency index matches the dependencies of unfinished jobs.
     Dependents,
-    /// Ended jobs are listed by the time of their end.
+    /// Finished jobs are indexed by their end time.
     Ended,
-    /// Each name leads to the one record that has it.
+    /// Each name maps to the one record that has it.
     Names,
-    /// Holders count what they hold.
+    /// Workspaces, queues and experiments count their contents correctly.
     HolderCounts,
-    /// What is named exists.
+    /// Every referenced object exists.
     References,
-    /// Promises and repairs are for tasks that wait, promises on nodes that exist.
+    /// Promises and repairs belong to pending tasks, and promised nodes exist.
     Reservations,
     /// An enabled user is admin of the whole cluster.
     Admin,
-    /// No member has a number above the highest one that was given.
+    /// No coordinator has an id above the highest one that was assigned.
     Members,
     /// Services have principals without roles, and each managed pool has a provider.
     Services,
@@ -116,7 +118,7 @@ impl Rule {
 }
 
 impl State {
-    /// Every rule that the state breaks; none, if all is well.
+    /// Returns all violations; an empty list if the state is consistent.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
         let mut findings = Findings::default();
@@ -132,26 +134,28 @@ impl State {
     }
 }
 
-/// What was found so far.
+/// The violations found so far.
 #[derive(Default)]
 struct Findings(Vec<Violation>);
 
 impl Findings {
-    /// Notes a violation unless the rule holds here.
-    fn expect(&mut self, rule: Rule, holds: bool, what: impl FnOnce() -> String) {
+    /// Records a violation unless `holds` is true.
+    fn expect(&mut self, rule: Rule, holds: bool, describe: impl FnOnce() -> String) {
         if !holds {
-            self.0.push(Violation { rule, what: what() });
+            self.0.push(Violation { rule, what: describe() });
         }
     }
 
-    /// Notes a violation unless what is kept is what was found.
+    /// Records a violation unless the stored value equals the recomputed one.
     fn same<T: PartialEq + fmt::Debug>(
         &mut self,
         rule: Rule,
-        what: impl FnOnce() -> String,
-        kept: &T,
-        found: &T,
+        describe: impl FnOnce() -> String,
+        stored: &T,
+        recomputed: &T,
     ) {
-        self.expect(rule, kept == found, || format!("{}: kept {kept:?}, found {found:?}", what()));
+        self.expect(rule, stored == recomputed, || {
+            format!("{}: kept {stored:?}, found {recomputed:?}", describe())
+        });
     }
 }

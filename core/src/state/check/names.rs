@@ -1,4 +1,4 @@
-//! Names, counts of holders, and whether what is named exists.
+//! Audits name indexes, the counts of workspaces, queues and experiments, and references.
 
 use super::{Findings, Rule};
 use crate::command::{LimitScope, Role, Scope};
@@ -10,44 +10,50 @@ use std::fmt::Debug;
 use yard_common::id::{Dense, WorkspaceId};
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    check_named("workspace", &state.workspaces, |it| &it.name, findings);
-    check_named("user", &state.principals, |it| &it.name, findings);
-    check_named("pool", &state.pools, |it| &it.name, findings);
-    check_named("queue", &state.queues, |it| &it.name, findings);
-    check_named("node", &state.nodes, |it| &it.name, findings);
-    let kept: BTreeMap<_, _> = state.experiment_names.iter().map(|(k, id)| (k, *id)).collect();
+    check_named("workspace", &state.workspaces, |workspace| &workspace.name, findings);
+    check_named("user", &state.principals, |user| &user.name, findings);
+    check_named("pool", &state.pools, |pool| &pool.name, findings);
+    check_named("queue", &state.queues, |queue| &queue.name, findings);
+    check_named("node", &state.nodes, |node| &node.name, findings);
+    let stored: BTreeMap<_, _> =
+        state.experiment_names.iter().map(|(key, id)| (key, *id)).collect();
     let experiments: Vec<_> = state.experiments.iter().collect();
-    let names = experiments.iter().map(|(id, it)| ((it.workspace, it.name.clone()), *id));
+    let names = experiments
+        .iter()
+        .map(|(id, experiment)| ((experiment.workspace, experiment.name.clone()), *id));
     let names: Vec<_> = names.collect();
-    let found = names.iter().map(|(key, id)| (key, *id)).collect();
-    findings.same(Rule::Names, || "experiments".into(), &kept, &found);
-    let kept: BTreeMap<_, _> = state.mount_names.iter().map(|(k, id)| (k, *id)).collect();
-    let names = state.mounts.iter().map(|(id, it)| ((it.workspace, it.name.clone()), id));
+    let recomputed = names.iter().map(|(key, id)| (key, *id)).collect();
+    findings.same(Rule::Names, || "experiments".into(), &stored, &recomputed);
+    let stored: BTreeMap<_, _> = state.mount_names.iter().map(|(key, id)| (key, *id)).collect();
+    let names = state.mounts.iter().map(|(id, mount)| ((mount.workspace, mount.name.clone()), id));
     let names: Vec<_> = names.collect();
-    let found = names.iter().map(|(key, id)| (key, *id)).collect();
-    findings.same(Rule::Names, || "volumes".into(), &kept, &found);
+    let recomputed = names.iter().map(|(key, id)| (key, *id)).collect();
+    findings.same(Rule::Names, || "volumes".into(), &stored, &recomputed);
     check_counts(state, findings);
     check_users(state, findings);
     check_references(state, findings);
     for (id, _) in state.members.iter() {
-        let given = id.0 <= state.member_last;
+        let was_assigned = id.0 <= state.member_last;
         let last = state.member_last;
-        findings.expect(Rule::Members, given, || format!("member {id}, and the last was {last}"));
+        findings.expect(Rule::Members, was_assigned, || {
+            format!("member {id}, and the last was {last}")
+        });
     }
 }
 
-/// Each name leads to the one record that has it.
+/// Each name maps to the one record that has it.
 fn check_named<K: Dense + Debug, T: Clone>(
-    what: &str,
+    kind: &str,
     table: &Named<K, T>,
     name_of: impl Fn(&T) -> &str,
     findings: &mut Findings,
 ) {
-    let kept: BTreeMap<&str, K> = table.names().collect();
-    let found: BTreeMap<&str, K> = table.iter().map(|(id, it)| (name_of(it), id)).collect();
-    findings.same(Rule::Names, || format!("{what}s by name"), &kept, &found);
-    let what = || format!("names of {what}s");
-    findings.same(Rule::Names, what, &found.len(), &table.len());
+    let stored: BTreeMap<&str, K> = table.names().collect();
+    let recomputed: BTreeMap<&str, K> =
+        table.iter().map(|(id, record)| (name_of(record), id)).collect();
+    findings.same(Rule::Names, || format!("{kind}s by name"), &stored, &recomputed);
+    let describe = || format!("names of {kind}s");
+    findings.same(Rule::Names, describe, &recomputed.len(), &table.len());
 }
 
 fn check_counts(state: &State, findings: &mut Findings) {
@@ -55,11 +61,12 @@ fn check_counts(state: &State, findings: &mut Findings) {
     for (id, workspace) in state.workspaces.iter() {
         let jobs = state.jobs.iter().filter(|(_, job)| job.workspace == id).count() as u64;
         findings.same(rule, || format!("workspace {id}, jobs"), &workspace.jobs, &jobs);
-        let experiments = state.experiments.iter().filter(|(_, it)| it.workspace == id).count();
-        let mounts = state.mounts.iter().filter(|(_, it)| it.workspace == id).count();
+        let experiments =
+            state.experiments.iter().filter(|(_, experiment)| experiment.workspace == id).count();
+        let mounts = state.mounts.iter().filter(|(_, mount)| mount.workspace == id).count();
         let secrets = state.secrets.iter().filter(|(key, _)| key.workspace == id).count();
-        let holds = (experiments + mounts + secrets) as u64;
-        findings.same(rule, || format!("workspace {id}, holds"), &workspace.holds, &holds);
+        let contents = (experiments + mounts + secrets) as u64;
+        findings.same(rule, || format!("workspace {id}, holds"), &workspace.holds, &contents);
     }
     for (id, queue) in state.queues.iter() {
         let jobs = state.jobs.iter().filter(|(_, job)| job.queue == id).count() as u64;
@@ -77,11 +84,11 @@ fn check_users(state: &State, findings: &mut Findings) {
     let has_admin = admins.next().is_some();
     findings.expect(Rule::Admin, state.cluster.is_none() || has_admin, || "none is left".into());
     for (id, user) in state.principals.iter() {
-        let places: BTreeSet<_> = user.grants.iter().map(|grant| grant.workspace).collect();
-        findings.expect(Rule::References, places.len() == user.grants.len(), || {
+        let scopes: BTreeSet<_> = user.grants.iter().map(|grant| grant.workspace).collect();
+        findings.expect(Rule::References, scopes.len() == user.grants.len(), || {
             format!("user {id} has two roles in one place")
         });
-        for workspace in places.into_iter().flatten() {
+        for workspace in scopes.into_iter().flatten() {
             expect_workspace(state, workspace, || format!("a role of user {id}"), findings);
         }
     }
@@ -90,32 +97,36 @@ fn check_users(state: &State, findings: &mut Findings) {
 fn expect_workspace(
     state: &State,
     id: WorkspaceId,
-    what: impl FnOnce() -> String,
+    describe: impl FnOnce() -> String,
     findings: &mut Findings,
 ) {
     let exists = state.workspaces.get(id).is_some();
-    findings.expect(Rule::References, exists, || format!("{}: workspace {id} is gone", what()));
+    findings.expect(Rule::References, exists, || format!("{}: workspace {id} is gone", describe()));
 }
 
 fn check_references(state: &State, findings: &mut Findings) {
     let rule = Rule::References;
     for (id, job) in state.jobs.iter() {
         expect_workspace(state, job.workspace, || format!("job {id}"), findings);
-        let queue = state.queues.get(job.queue).is_some();
-        findings.expect(rule, queue, || format!("job {id}: queue {} is gone", job.queue));
-        let owner = state.principals.get(job.owner).is_some();
-        findings.expect(rule, owner, || format!("job {id}: owner {} is gone", job.owner));
-        let workspace = |experiment| state.experiments.get(experiment).map(|it| it.workspace);
-        let same = job.experiment.is_none_or(|it| workspace(it) == Some(job.workspace));
-        findings.expect(rule, same, || format!("job {id}: experiment of another workspace"));
+        let has_queue = state.queues.get(job.queue).is_some();
+        findings.expect(rule, has_queue, || format!("job {id}: queue {} is gone", job.queue));
+        let has_owner = state.principals.get(job.owner).is_some();
+        findings.expect(rule, has_owner, || format!("job {id}: owner {} is gone", job.owner));
+        let workspace_of = |id| state.experiments.get(id).map(|experiment| experiment.workspace);
+        let in_same_workspace =
+            job.experiment.is_none_or(|experiment| workspace_of(experiment) == Some(job.workspace));
+        findings.expect(rule, in_same_workspace, || {
+            format!("job {id}: experiment of another workspace")
+        });
         let mut shapes = std::iter::once(&job.plan.shape).chain(&job.plan.any_of);
-        let gone = |pool| state.pools.get(pool).is_none();
-        let lost = shapes.any(|shape| shape.pool.is_some_and(gone)) && !job.state.is_terminal();
-        findings.expect(rule, !lost, || format!("job {id} names a pool that is gone"));
+        let is_missing = |pool| state.pools.get(pool).is_none();
+        let is_dangling =
+            shapes.any(|shape| shape.pool.is_some_and(is_missing)) && !job.state.is_terminal();
+        findings.expect(rule, !is_dangling, || format!("job {id} names a pool that is gone"));
     }
     for (id, queue) in state.queues.iter() {
-        let gone = queue.set.pools.iter().find(|pool| state.pools.get(**pool).is_none());
-        findings.expect(rule, gone.is_none(), || format!("queue {id} names {gone:?}: gone"));
+        let missing = queue.set.pools.iter().find(|pool| state.pools.get(**pool).is_none());
+        findings.expect(rule, missing.is_none(), || format!("queue {id} names {missing:?}: gone"));
     }
     for (scope, _) in state.holdings.limits() {
         let exists = match *scope {

@@ -1,4 +1,4 @@
-//! Nodes and pools: what machines list, and what they hold.
+//! Audits nodes and pools: allocation lists, resource totals and node sizes.
 
 use super::{Findings, Rule};
 use crate::feature;
@@ -29,23 +29,24 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
     check_pools(state, findings);
 }
 
-/// A node lists exactly the allocations with a share on it; what is left behind is of none.
+/// A node lists exactly the allocations that have a share on it, and no leftover belongs to a live
+/// allocation.
 fn check_lists(state: &State, id: NodeId, node: &Node, findings: &mut Findings) {
-    let here = state
+    let on_node = state
         .allocations
         .iter()
         .filter(|(_, allocation)| allocation.shares.iter().any(|share| share.node == id));
-    let found: BTreeSet<AllocationId> = here.map(|(allocation, _)| allocation).collect();
-    let kept: BTreeSet<_> = node.allocations.iter().map(|(id, ())| *id).collect();
-    findings.same(Rule::NodeBooks, || format!("node {id}, allocations"), &kept, &found);
-    for (left, _) in node.leftovers.iter() {
-        let lives = state.allocations.contains(left.allocation);
-        findings.expect(Rule::NodeBooks, !lives, || {
-            format!("node {id}: allocation {} was left behind, but lives", left.allocation)
+    let recomputed: BTreeSet<AllocationId> = on_node.map(|(allocation, _)| allocation).collect();
+    let stored: BTreeSet<_> = node.allocations.iter().map(|(id, ())| *id).collect();
+    findings.same(Rule::NodeBooks, || format!("node {id}, allocations"), &stored, &recomputed);
+    for (leftover, _) in node.leftovers.iter() {
+        let is_live = state.allocations.contains(leftover.allocation);
+        findings.expect(Rule::NodeBooks, !is_live, || {
+            format!("node {id}: allocation {} was left behind, but lives", leftover.allocation)
         });
     }
-    let unwell = state.pools[node.pool].is_unwell(&node.facts);
-    findings.same(Rule::NodeBooks, || format!("node {id}, unhealthy"), &node.unwell, &unwell);
+    let is_unhealthy = state.pools[node.pool].is_unwell(&node.facts);
+    findings.same(Rule::NodeBooks, || format!("node {id}, unhealthy"), &node.unwell, &is_unhealthy);
     let due = state.pools[node.pool].is_setup_due(&node.facts, node.machine.is_some());
     findings.same(Rule::NodeBooks, || format!("node {id}, setup"), &node.setup_due, &due);
     findings.expect(Rule::NodeBooks, node.state != NodeState::Removed, || {
@@ -53,21 +54,21 @@ fn check_lists(state: &State, id: NodeId, node: &Node, findings: &mut Findings) 
     });
 }
 
-/// What is used is the sum of all shares and of all that was left behind.
+/// A node's usage is the sum of its shares, leftovers and spares.
 fn check_sums(state: &State, id: NodeId, node: &Node, findings: &mut Findings) {
     let shares = state.allocations.iter().flat_map(|(_, allocation)| &allocation.shares);
-    let here = shares.filter(|share| share.node == id).map(|share| (share.amounts, share.gpus));
-    let left = node.leftovers.iter().map(|(_, left)| (left.amounts, left.gpus));
+    let shares = shares.filter(|share| share.node == id).map(|share| (share.amounts, share.gpus));
+    let leftovers = node.leftovers.iter().map(|(_, leftover)| (leftover.amounts, leftover.gpus));
     let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
     let spares = spares.filter(|spare| spare.node == id).map(|spare| (spare.amounts, spare.gpus));
-    let holds: Vec<(Amounts, GpuGrant)> = here.chain(left).chain(spares).collect();
-    let used = holds.iter().try_fold(Amounts::ZERO, |sum, (amounts, _)| sum.checked_add(amounts));
+    let held: Vec<(Amounts, GpuGrant)> = shares.chain(leftovers).chain(spares).collect();
+    let used = held.iter().try_fold(Amounts::ZERO, |sum, (amounts, _)| sum.checked_add(amounts));
     findings.same(Rule::NodeBooks, || format!("node {id}, used"), &Some(node.used), &used);
     let devices = node.facts.devices.len();
-    let what = || format!("node {id}, devices");
-    findings.same(Rule::Devices, what, &node.device_parts.len(), &devices);
+    let describe = || format!("node {id}, devices");
+    findings.same(Rule::Devices, describe, &node.device_parts.len(), &devices);
     let mut parts = vec![0u32; devices];
-    for (_, gpus) in &holds {
+    for (_, gpus) in &held {
         for position in gpus.devices.positions() {
             match parts.get_mut(position) {
                 Some(sum) => *sum += u32::from(gpus.parts),
@@ -77,30 +78,31 @@ fn check_sums(state: &State, id: NodeId, node: &Node, findings: &mut Findings) {
             }
         }
     }
-    let kept: Vec<u32> = node.device_parts.iter().map(|parts| u32::from(*parts)).collect();
-    findings.same(Rule::Devices, || format!("node {id}, parts of devices"), &kept, &parts);
-    let most = parts.iter().max().copied().unwrap_or(0);
-    findings.expect(Rule::Devices, most <= u32::from(GPU_PARTS), || {
-        format!("node {id}: {most} parts of a device are held")
+    let stored: Vec<u32> = node.device_parts.iter().map(|parts| u32::from(*parts)).collect();
+    findings.same(Rule::Devices, || format!("node {id}, parts of devices"), &stored, &parts);
+    let parts_max = parts.iter().max().copied().unwrap_or(0);
+    findings.expect(Rule::Devices, parts_max <= u32::from(GPU_PARTS), || {
+        format!("node {id}: {parts_max} parts of a device are held")
     });
 }
 
 fn check_pools(state: &State, findings: &mut Findings) {
     for (id, pool) in state.pools.iter() {
         let nodes: Vec<_> = state.nodes.iter().filter(|(_, node)| node.pool == id).collect();
-        let what = || format!("pool {id}, nodes");
-        findings.same(Rule::Pools, what, &(pool.nodes as usize), &nodes.len());
-        let shapes = state.managed_pools.get(&id).into_iter().flat_map(|it| it.known_resources());
-        let all: Vec<_> =
-            (nodes.iter().map(|(_, it)| (it.facts.amounts, it.facts.devices.clone())))
+        let describe = || format!("pool {id}, nodes");
+        findings.same(Rule::Pools, describe, &(pool.nodes as usize), &nodes.len());
+        let shapes =
+            state.managed_pools.get(&id).into_iter().flat_map(|managed| managed.known_resources());
+        let resources: Vec<_> =
+            (nodes.iter().map(|(_, node)| (node.facts.amounts, node.facts.devices.clone())))
                 .chain(shapes.map(|shape| (shape.amounts, shape.devices())))
                 .collect();
-        let floor = all.iter().fold(None, |floor, (amounts, devices)| {
+        let floor = resources.iter().fold(None, |floor, (amounts, devices)| {
             Some(Floor::with(floor, amounts, devices.len() as u32))
         });
         findings.same(Rule::Pools, || format!("pool {id}, smallest node"), &pool.floor, &floor);
         let mut sizes = Vec::new();
-        for (amounts, devices) in &all {
+        for (amounts, devices) in &resources {
             Size::add(&mut sizes, amounts, devices);
         }
         let sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(sizes);

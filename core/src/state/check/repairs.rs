@@ -1,4 +1,4 @@
-//! Repairs and spares: for whom they are, and that each has an end.
+//! Audits repairs and spares: each belongs to a task or an allocation, and each repair expires.
 
 use super::{Findings, Rule};
 use crate::limits::REPAIRS_MAX;
@@ -24,36 +24,44 @@ fn check_repairs(state: &State, findings: &mut Findings) {
         findings.expect(rule, sizes.is_none_or(|sizes| sizes.contains(&repair.size)), || {
             format!("task {task} is to run on {} nodes", repair.size)
         });
-        let ends = state.timers.contains(repair.until_ms(), Timer::Repair(*task));
-        findings.expect(Rule::Timers, ends, || format!("task {task} keeps its nodes for ever"));
+        let has_timer = state.timers.contains(repair.until_ms(), Timer::Repair(*task));
+        findings
+            .expect(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
     }
 }
 
 fn check_spares(state: &State, findings: &mut Findings) {
-    let (mut flexible, mut found) = (BTreeSet::new(), Vec::new());
+    let mut flexible = BTreeSet::new();
+    let mut recomputed = Vec::new();
     for (id, allocation) in state.allocations.iter() {
         let sizing = state.jobs.get(allocation.job).and_then(|job| job.plan.sizing);
         flexible.extend(sizing.map(|_| id));
-        let (sizing, spares) = (sizing.unwrap_or_default(), allocation.spares());
-        // What it grows by, it holds only while it stops.
-        let is_within = spares.len() <= sizing.spares as usize || allocation.cause.is_some();
-        let is_apart = spares.iter().all(|it| allocation.share_of(it.node, sizing.group).is_none());
-        findings.expect(Rule::Gang, is_within && is_apart, || {
+        let sizing = sizing.unwrap_or_default();
+        let spares = allocation.spares();
+        // An allocation holds extra spares, onto which it will grow, only while it is stopping.
+        let is_within_limit = spares.len() <= sizing.spares as usize || allocation.cause.is_some();
+        let is_disjoint =
+            spares.iter().all(|spare| allocation.share_of(spare.node, sizing.group).is_none());
+        findings.expect(Rule::Gang, is_within_limit && is_disjoint, || {
             format!("allocation {id} has the spares {spares:?}")
         });
         for spare in spares {
-            let is_there = state.nodes.get(spare.node).is_some_and(|n| n.state != NodeState::Lost);
-            findings.expect(Rule::NodeBooks, is_there, || {
+            let is_present =
+                state.nodes.get(spare.node).is_some_and(|node| node.state != NodeState::Lost);
+            findings.expect(Rule::NodeBooks, is_present, || {
                 format!("spare {} of allocation {id} is gone", spare.node)
             });
-            found.push((spare.node, id));
+            recomputed.push((spare.node, id));
         }
     }
-    let kept: BTreeSet<AllocationId> = state.flexible.iter().map(|(id, ())| *id).collect();
-    findings.same(Rule::Gang, || "allocations that may get more nodes".into(), &kept, &flexible);
-    let kept = state.nodes.iter().flat_map(|(id, n)| n.spare_of().iter().map(move |of| (id, *of)));
-    let mut kept: Vec<_> = kept.collect();
-    kept.sort_unstable();
-    found.sort_unstable();
-    findings.same(Rule::NodeBooks, || "spares".into(), &kept, &found);
+    let stored: BTreeSet<AllocationId> = state.flexible.iter().map(|(id, ())| *id).collect();
+    findings.same(Rule::Gang, || "allocations that may get more nodes".into(), &stored, &flexible);
+    let stored = state
+        .nodes
+        .iter()
+        .flat_map(|(id, node)| node.spare_of().iter().map(move |allocation| (id, *allocation)));
+    let mut stored: Vec<_> = stored.collect();
+    stored.sort_unstable();
+    recomputed.sort_unstable();
+    findings.same(Rule::NodeBooks, || "spares".into(), &stored, &recomputed);
 }

@@ -1,4 +1,5 @@
-//! Fair-share accounts match the running attempts, and holds and reservations refer to what exists.
+//! Audits sharing: fair-share accounts match the running attempts, and holds and reservations refer
+//! to existing objects.
 
 use super::{Findings, Rule};
 use crate::feature;
@@ -7,7 +8,8 @@ use crate::state::State;
 use std::collections::BTreeMap;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    let (rule, sharing) = (Rule::Reservations, &state.sharing);
+    let rule = Rule::Reservations;
+    let sharing = &state.sharing;
     let mut running = BTreeMap::new();
     for (_, allocation) in state.allocations.iter() {
         let Some(job) = state.jobs.get(allocation.job) else { continue };

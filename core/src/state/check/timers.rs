@@ -1,4 +1,4 @@
-//! Timers: whatever waits for a time has one. One without a reason does no harm.
+//! Audits timers: every deadline has one. A superfluous timer is harmless.
 
 use super::{Findings, Rule};
 use crate::state::{Allocation, Job, Phase, Share, State, Timer};
@@ -13,8 +13,8 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         }
         for (run, status) in job.tasks.iter() {
             if let Phase::Backoff(until_ms) = status.phase {
-                let ends = backoff_ends(state, id, job, run, until_ms);
-                findings.expect(Rule::Timers, ends, || {
+                let has_timer = has_backoff_timer(state, id, job, run, until_ms);
+                findings.expect(Rule::Timers, has_timer, || {
                     format!("tasks {run} of job {id} wait until {until_ms} without a timer")
                 });
             }
@@ -27,7 +27,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         if let Some(since_ms) = allocation.turn_ms.filter(|_| allocation.has_tail()) {
             expect_timer(state, since_ms + AHEAD_MS, Timer::Turn(id), findings);
         }
-        check_silence(state, id, allocation, findings);
+        check_stall(state, id, allocation, findings);
         check_stop(state, id, allocation, findings);
         let may_hang = allocation.state == AttemptState::Preparing;
         findings.expect(Rule::Timers, !may_hang || allocation.deadline_ms.is_some(), || {
@@ -45,32 +45,28 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
     }
 }
 
-/// What is silent, and is to end for it, has a timer; nothing else has one.
-fn check_silence(
-    state: &State,
-    id: AllocationId,
-    allocation: &Allocation,
-    findings: &mut Findings,
-) {
+/// An allocation has a stall deadline exactly if it is stalled and its job has a stall limit.
+fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
     let kill_ms = state.jobs.get(allocation.job).and_then(|job| job.plan.stall_kill_ms);
-    let ends = allocation.silent_since_ms().is_some() && kill_ms.is_some();
-    findings.expect(Rule::Timers, ends == allocation.stall_ms.is_some(), || {
-        let (since_ms, at_ms) = (allocation.silent_since_ms(), allocation.stall_ms);
+    let needs_deadline = allocation.silent_since_ms().is_some() && kill_ms.is_some();
+    findings.expect(Rule::Timers, needs_deadline == allocation.stall_ms.is_some(), || {
+        let since_ms = allocation.silent_since_ms();
+        let at_ms = allocation.stall_ms;
         format!("allocation {id} is silent since {since_ms:?}, and ends at {at_ms:?}")
     });
     if let Some(at_ms) = allocation.stall_ms {
         expect_timer(state, at_ms, Timer::Stall(id), findings);
     }
-    let fits = |share: &Share| {
+    let is_consistent = |share: &Share| {
         share.silent_ms.is_none()
             || share.state == AssignmentState::Running && allocation.state != AttemptState::Stopping
     };
-    findings.expect(Rule::Timers, allocation.shares.iter().all(fits), || {
+    findings.expect(Rule::Timers, allocation.shares.iter().all(is_consistent), || {
         format!("allocation {id} is silent, and does not run")
     });
 }
 
-/// A stop that waits for a checkpoint has a timer, within all of its bounds.
+/// A stop that waits for a checkpoint has a timer, and its deadlines are in order.
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
     let Some(times) = allocation.stop_times() else { return };
     let in_order = times.wait.is_none_or(|wait| {
@@ -81,8 +77,9 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, findings
         format!("allocation {id} is {} with {times:?}", allocation.state)
     });
     if let Some(wait) = times.wait {
-        let is_whole = allocation.shares.iter().all(|share| share.state != AssignmentState::Gone);
-        findings.expect(Rule::Timers, is_whole && allocation.cancelled.is_empty(), || {
+        let has_all_nodes =
+            allocation.shares.iter().all(|share| share.state != AssignmentState::Gone);
+        findings.expect(Rule::Timers, has_all_nodes && allocation.cancelled.is_empty(), || {
             format!("allocation {id} is cancelled or has lost a node, and waits for a checkpoint")
         });
         expect_timer(state, wait.until_ms, Timer::Checkpoint(id), findings);
@@ -90,17 +87,17 @@ fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, findings
 }
 
 fn expect_timer(state: &State, at_ms: u64, timer: Timer, findings: &mut Findings) {
-    let set = state.timers.contains(at_ms, timer);
-    findings.expect(Rule::Timers, set, || format!("{timer:?} is not set for {at_ms}"));
+    let is_set = state.timers.contains(at_ms, timer);
+    findings.expect(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
 }
 
-/// Whether a timer ends the wait of this run: it is set for the time, begins at the run or before
-/// it, and meets only tasks on the way that wait no longer than until then.
-fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u64) -> bool {
+/// Whether a timer ends the backoff of this run. The timer must be set for `until_ms` and start at
+/// or before the run, and all tasks from there to the run's end must be due by then.
+fn has_backoff_timer(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u64) -> bool {
     let due = |phase: Phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= until_ms);
     let reaches = |first: TaskIndex| {
-        let way = TaskRange::between(first, run.end());
-        job.tasks.within(way).all(|(_, status)| due(status.phase))
+        let covered = TaskRange::between(first, run.end());
+        job.tasks.within(covered).all(|(_, status)| due(status.phase))
     };
     state.timers.iter().any(|(at_ms, timer)| match timer {
         Timer::Backoff(job, first) => {
@@ -145,13 +142,14 @@ fn check_node(state: &State, id: NodeId, findings: &mut Findings) {
     for at_ms in announced.filter(|at_ms| *at_ms > state.now_ms()) {
         expect_timer(state, at_ms, Timer::Notice(id), findings);
     }
-    if let Some(cordon) = node.cordon.as_ref().filter(|one| one.check_at_ms > state.now_ms()) {
+    if let Some(cordon) = node.cordon.as_ref().filter(|cordon| cordon.check_at_ms > state.now_ms())
+    {
         expect_timer(state, cordon.check_at_ms, Timer::Check(id), findings);
     }
     let shares = state.allocations.iter().flat_map(|(_, allocation)| &allocation.shares);
     let mut running = shares.filter(|share| share.node == id && !share.is_over());
     if node.state == NodeState::Lost && running.next().is_some() {
-        let set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
-        findings.expect(Rule::Timers, set, || format!("lost node {id} is waited for for ever"));
+        let is_set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
+        findings.expect(Rule::Timers, is_set, || format!("lost node {id} is waited for for ever"));
     }
 }
