@@ -1,7 +1,7 @@
 //! Why a node was cordoned: the keys that the state stores, and the messages that they stand for.
 //!
-//! The state has room for the key only, so [`message`] decodes it. The constants and
-//! [`cause_key`] are a stored format, and never change.
+//! The state stores only the key, so [`message`] decodes it. The constants and [`cause_key`] are a
+//! stored format, and never change.
 
 use yard_common::ExitCause;
 use yard_common::id::JobId;
@@ -47,24 +47,24 @@ fn with_signal_name(cause: &str) -> String {
     }
 }
 
-/// Attempts of several jobs failed through the node's fault.
-pub(crate) fn failed(jobs: &[JobId], last: ExitCause) -> String {
-    encode(FAILED, &jobs_key(jobs), &cause_key(last))
+/// The key for attempts of several jobs that failed through the node's fault.
+pub(crate) fn failed(jobs: &[JobId], last_cause: ExitCause) -> String {
+    encode(FAILED, &jobs_key(jobs), &cause_key(last_cause))
 }
 
-/// Attempts of several jobs failed on the node, and succeeded on others.
-pub(crate) fn failed_only_here(jobs: &[JobId], last: ExitCause) -> String {
-    encode(FAILED_ONLY_HERE, &jobs_key(jobs), &cause_key(last))
+/// The key for attempts of several jobs that failed on the node, and succeeded on others.
+pub(crate) fn failed_only_here(jobs: &[JobId], last_cause: ExitCause) -> String {
+    encode(FAILED_ONLY_HERE, &jobs_key(jobs), &cause_key(last_cause))
 }
 
-/// The node was lost repeatedly while it ran jobs.
+/// The key for a node that was lost repeatedly while it ran jobs.
 pub(crate) fn lost_repeatedly(count: usize, minutes: u64) -> String {
     encode(LOST, &count.to_string(), &minutes.to_string())
 }
 
-/// The machines at two addresses share one node identity.
-pub(crate) fn cloned(one: &str, other: &str) -> String {
-    encode(CLONED, one, other)
+/// The key for two machines that share one node identity.
+pub(crate) fn cloned(first_address: &str, second_address: &str) -> String {
+    encode(CLONED, first_address, second_address)
 }
 
 fn encode([before, between, after]: Format, first: &str, second: &str) -> String {
@@ -79,7 +79,8 @@ fn jobs_key(jobs: &[JobId]) -> String {
     jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Independent of the cause's `Display`, which may be reworded. Variant names are released.
+/// The text of a cause in a key. It does not use the cause's `Display`, which may be reworded. The
+/// names of the variants are a released format.
 fn cause_key(cause: ExitCause) -> String {
     match cause {
         ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),

@@ -129,11 +129,15 @@ impl State {
         };
         match object {
             Object::Workspace(id) => {
-                named("workspace", self.workspaces.get(id).map(|it| &*it.name), id.0)
+                named("workspace", self.workspaces.get(id).map(|workspace| &*workspace.name), id.0)
             }
-            Object::User(id) => named("user", self.principals.get(id).map(|it| &*it.name), id.0),
-            Object::Pool(id) => named("pool", self.pools.get(id).map(|it| &*it.name), id.0),
-            Object::Queue(id) => named("queue", self.queues.get(id).map(|it| &*it.name), id.0),
+            Object::User(id) => {
+                named("user", self.principals.get(id).map(|user| &*user.name), id.0)
+            }
+            Object::Pool(id) => named("pool", self.pools.get(id).map(|pool| &*pool.name), id.0),
+            Object::Queue(id) => {
+                named("queue", self.queues.get(id).map(|queue| &*queue.name), id.0)
+            }
             Object::Cluster
             | Object::Token(_)
             | Object::Mount(_)

@@ -44,7 +44,8 @@ fn samples() -> [(Rejection, Released); 6] {
     let quota = "bytes of jobs of each user in queue gpu that have not ended, and of those that \
                  they wait for (1GiB; an operator can raise it: yard queue set gpu --each-user \
                  --job-bytes-max)";
-    let (what, limit) = (job_bytes_quota_per_user("queue", "gpu", Bytes(1 << 30)), 1 << 30);
+    let what = job_bytes_quota_per_user("queue", "gpu", Bytes(1 << 30));
+    let limit = 1 << 30;
     let range = tasks_out_of_range(TaskRange::one(9), TaskRange::between(0, 4));
     let problem = "9 is not within 0-3".into();
     [
@@ -107,7 +108,8 @@ fn apply_hashes_a_rejection_as_released() {
         stamp: Stamp { cluster_ms: 1, wall_ms: 1 },
         request: None,
     };
-    let (cluster, admin) = (ClusterId::from_u128(1), "admin".into());
+    let cluster = ClusterId::from_u128(1);
+    let admin = "admin".into();
     for command in [Cluster::LeaderStarted, Cluster::Initialise { cluster, admin, unix: None }] {
         let applied =
             state.apply(LogIndex(1), &envelope(Actor::Leader), &Command::Cluster(command));
