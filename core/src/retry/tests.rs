@@ -1,3 +1,5 @@
+//! Tests of retry budgets, retry rules and backoff.
+
 use super::*;
 use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
@@ -39,7 +41,7 @@ enum Charged {
     Reclaim,
 }
 
-/// At the level of today.
+/// Decides at the highest feature level.
 fn decide(cause: ExitCause, policy: &RetryPolicy, tries: Tries) -> Verdict {
     super::decide(crate::command::FEATURE_LEVEL_MAX, cause, policy, tries)
 }
@@ -53,7 +55,7 @@ fn rule(on: CausePattern, limit: u16) -> RetryRule {
 }
 
 #[test]
-fn every_cause_meets_its_own_budget() {
+fn every_cause_is_charged_to_its_own_budget() {
     for &(cause, charged) in CAUSES {
         for (infra, user, preempted) in
             [(0, 0, Some(0)), (1, 0, Some(0)), (0, 1, Some(0)), (0, 0, Some(1)), (1, 1, None)]
@@ -101,50 +103,50 @@ fn the_defaults_are_those_of_the_job_file() {
 }
 
 #[test]
-fn a_rule_stands_in_for_the_class_budget() {
+fn a_rule_replaces_the_class_budget() {
     let mut policy = policy(20, 1, None);
     policy.rules = vec![
         rule(CausePattern::Kind(ExitCause::Exited(0)), 0),
         rule(CausePattern::Kind(ExitCause::OutOfMemory), 1),
         rule(CausePattern::Exactly(ExitCause::Exited(75)), 2),
     ];
-    let none = Tries::default();
-    assert_eq!(decide(ExitCause::Exited(1), &policy, none), Verdict::End(TaskEnd::Failed));
-    // The exact rule goes before the one of its kind, wherever it stands in the list.
-    let mut tries = none;
-    for wait in [10_000, 20_000] {
+    let no_tries = Tries::default();
+    assert_eq!(decide(ExitCause::Exited(1), &policy, no_tries), Verdict::End(TaskEnd::Failed));
+    // An exact rule takes precedence over a rule for the kind, regardless of their order.
+    let mut tries = no_tries;
+    for expected_ms in [10_000, 20_000] {
         let Verdict::Retry { after_ms, tries: after } =
             decide(ExitCause::Exited(75), &policy, tries)
         else {
             panic!("the rule allows two");
         };
-        assert_eq!(after_ms, wait);
+        assert_eq!(after_ms, expected_ms);
         tries = after;
     }
-    assert_eq!(tries, Tries { rules: [0, 0, 2, 0, 0, 0, 0, 0], ..none });
+    assert_eq!(tries, Tries { rules: [0, 0, 2, 0, 0, 0, 0, 0], ..no_tries });
     assert_eq!(decide(ExitCause::Exited(75), &policy, tries), Verdict::End(TaskEnd::Failed));
-    // Another cause of the same class has the class budget untouched.
+    // Another cause of the same class still has the whole class budget.
     assert!(matches!(decide(ExitCause::Stalled, &policy, tries), Verdict::Retry { .. }));
-    let spent = Tries { rules: [0, 1, 0, 0, 0, 0, 0, 0], ..none };
+    let spent = Tries { rules: [0, 1, 0, 0, 0, 0, 0, 0], ..no_tries };
     assert_eq!(decide(ExitCause::OutOfMemory, &policy, spent), Verdict::End(TaskEnd::Failed));
 }
 
 #[test]
-fn nobody_waits_for_a_machine_that_is_lost() {
+fn a_lost_node_is_retried_without_backoff() {
     let policy = RetryPolicy::default();
-    let after = |level, cause| {
+    let backoff_ms = |level, cause| {
         let verdict = super::decide(FeatureLevel(level), cause, &policy, Tries::default());
         let Verdict::Retry { after_ms, tries } = verdict else { panic!("{verdict:?}") };
         assert_eq!(tries.infra, 1);
         after_ms
     };
-    assert_eq!(after(1, ExitCause::NodeLost), 0);
-    assert_eq!(after(0, ExitCause::NodeLost), 10_000, "as members of the first level decide");
-    assert_eq!(after(1, ExitCause::GpuFault(79)), 10_000);
+    assert_eq!(backoff_ms(1, ExitCause::NodeLost), 0);
+    assert_eq!(backoff_ms(0, ExitCause::NodeLost), 10_000, "level 0 still backs off");
+    assert_eq!(backoff_ms(1, ExitCause::GpuFault(79)), 10_000);
 }
 
 #[test]
-fn no_rule_overrules_an_end_or_a_request() {
+fn rules_do_not_apply_to_final_causes_or_requested_stops() {
     let mut policy = policy(20, 20, None);
     let causes = [
         ExitCause::Exited(0),
@@ -203,7 +205,9 @@ fn a_task_waits_for_the_key_of_its_secret_without_using_up_the_infra_budget() {
 
 #[test]
 fn expired_registry_credentials_back_off_without_using_up_the_infra_budget() {
-    let (policy, mut tries, mut waits) = (RetryPolicy::default(), Tries::default(), Vec::new());
+    let policy = RetryPolicy::default();
+    let mut tries = Tries::default();
+    let mut waits = Vec::new();
     for _ in 0..100 {
         let Verdict::Retry { after_ms, tries: after } = decide(CREDENTIALS_EXPIRED, &policy, tries)
         else {
@@ -228,9 +232,8 @@ fn any_cause() -> impl Strategy<Value = ExitCause> {
 }
 
 fn any_policy() -> impl Strategy<Value = RetryPolicy> {
-    let on = (any_cause(), any::<bool>()).prop_map(|(cause, exact)| match exact {
-        true => CausePattern::Exactly(cause),
-        false => CausePattern::Kind(cause),
+    let on = (any_cause(), any::<bool>()).prop_map(|(cause, exact)| {
+        if exact { CausePattern::Exactly(cause) } else { CausePattern::Kind(cause) }
     });
     let rules = prop::collection::vec((on, 0u16..4), 0..=RETRY_RULES_MAX);
     let preempted = prop::option::of(0u16..4);
@@ -246,7 +249,7 @@ fn any_policy() -> impl Strategy<Value = RetryPolicy> {
     })
 }
 
-/// Lists every counter beside its limit.
+/// Pairs every counter with its limit.
 fn counters(tries: Tries, policy: &RetryPolicy) -> Vec<(u16, u16)> {
     let mut counters = vec![
         (tries.infra, policy.infra),
@@ -259,8 +262,8 @@ fn counters(tries: Tries, policy: &RetryPolicy) -> Vec<(u16, u16)> {
 }
 
 proptest! {
-    /// Goal: no sequence of causes passes a budget, each retry spends one try of one budget, and
-    /// the waits of one budget rise from the minimum to the maximum.
+    /// No sequence of causes exceeds a budget, each retry spends one try of one budget, and the
+    /// backoff of each budget rises from the minimum to the maximum.
     #[test]
     fn budgets_hold_and_waits_rise(
         policy in any_policy(),
@@ -275,7 +278,7 @@ proptest! {
             let before = counters(tries, &policy);
             let now = counters(after, &policy);
             let spent: Vec<usize> = (0..now.len()).filter(|i| now[*i] != before[*i]).collect();
-            // A gang that grows has asked for its stop, as a user does.
+            // A resize is treated like a stop that a user requested.
             match if cause == ExitCause::Resized { Fault::Request } else { cause.fault() } {
                 Fault::Request => {
                     prop_assert!(spent.is_empty());
@@ -305,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    fn a_policy_survives_its_bytes(policy in any_policy()) {
+    fn a_policy_round_trips_through_cbor(policy in any_policy()) {
         let bytes = minicbor::to_vec(&policy).unwrap();
         prop_assert_eq!(minicbor::decode::<RetryPolicy>(&bytes).unwrap(), policy);
     }
