@@ -1,7 +1,7 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! Inputs only note what is new. [`Agent::advance`] then looks at each assignment as it is and
-//! takes whatever step is due, so that it does not matter in which order things came.
+//! An input only records new facts. [`Agent::advance`] then takes whichever step is due for each
+//! assignment in its current state, so the order of the inputs does not matter.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::machine::{Action, Input, Lease, ShimEvent};
@@ -17,296 +17,306 @@ use yard_common::cause::LostReason;
 use yard_common::id::Sequence;
 use yard_common::state::AssignmentState;
 
-/// What one agent knows and decides. See the [module](super) for the rules that it keeps.
+/// The state machine of one agent. See the [module](super) for its invariants.
 #[derive(Clone, Debug)]
 pub struct Agent {
-    pub(super) kept: PersistentState,
+    pub(super) persistent: PersistentState,
     lease: Option<Lease>,
-    /// Whether a leader has said since the start that it knows no more of this node than the agent
-    /// does. Before, nothing is begun: what is kept may be older than the truth, and long done.
+    /// Whether a leader has confirmed, since the agent started, that it has received no reports
+    /// beyond those in the persistent state. Until then nothing is prepared or started: the
+    /// persistent state may be stale, and list work that finished long ago.
     is_confirmed: bool,
     /// The last report that was sent on this connection.
-    sent: Sequence,
-    /// The timer that was asked for last, until it goes off.
+    last_sent: Sequence,
+    /// The time of the last requested timer, until it fires.
     timer_ms: Option<u64>,
     pub(super) now_ms: u64,
 }
 
-/// What one step has gathered.
+/// The state changes and actions that one step accumulates.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct Effects {
     pub(super) changes: Vec<Change>,
     pub(super) touched: BTreeSet<AssignmentId>,
-    /// Those that became ready, which nobody waits for: their shims tell it again.
+    /// Assignments that became ready and need no `Ready` report. Their shims repeat the event.
     ready: BTreeSet<AssignmentId>,
-    pub(super) orders: Vec<Action>,
-    /// Whether the changes must not be lost, whatever they are.
+    pub(super) actions: Vec<Action>,
+    /// Whether the changes must be flushed, even if they are recoverable.
     flush: bool,
 }
 
 impl Agent {
-    /// An agent that remembers this, and has heard nothing since.
-    pub(super) fn new(kept: PersistentState, lease: Option<Lease>, now_ms: u64) -> Agent {
-        let sent = kept.last;
-        Agent { kept, lease, is_confirmed: false, sent, timer_ms: None, now_ms }
+    /// An agent with this persistent state, which has not connected to a leader yet.
+    pub(super) fn new(persistent: PersistentState, lease: Option<Lease>, now_ms: u64) -> Agent {
+        let last_sent = persistent.last;
+        Agent { persistent, lease, is_confirmed: false, last_sent, timer_ms: None, now_ms }
     }
 
-    /// What the agent has on disk once the `Persist` or `Note` of the last list is done.
+    /// The state that is on disk once the `Persist` or `Note` of the last step is done.
     #[must_use]
     pub fn kept(&self) -> &PersistentState {
-        &self.kept
+        &self.persistent
     }
 
-    /// Takes an input in, at this time of the boot clock, and decides.
+    /// Handles an input at `now_ms` on the boot clock, and returns the actions to perform.
     ///
     /// # Panics
-    /// If a shim breaks its contract: counts that fall, a task that started after its recall.
+    /// If a shim breaks its contract: a count decreases, or a task starts after its recall.
     pub fn step(&mut self, input: Input, now_ms: u64) -> Vec<Action> {
-        if let Input::Connected(heard) = input
-            && self.kept.is_older_than(heard)
+        if let Input::Connected(last_received) = input
+            && self.persistent.is_older_than(last_received)
         {
-            return vec![Action::BeginAnew(heard)];
+            return vec![Action::BeginAnew(last_received)];
         }
         self.now_ms = self.now_ms.max(now_ms);
-        let mut turn = Turn::default();
-        // A machine that was frozen must see what ran out meanwhile before it hears what is new.
-        self.expire(&mut turn);
+        let mut effects = Effects::default();
+        // After a freeze of the node, expired deadlines must take effect before any new input.
+        self.expire(&mut effects);
         match input {
-            Input::Desired(desired) => self.reconcile(desired, &mut turn),
-            Input::Shim(id, event) => self.on_shim(id, &event, &mut turn),
-            // One that nobody answered yet has no deadline that could be over.
+            Input::Desired(desired) => self.reconcile(desired, &mut effects),
+            Input::Shim(id, event) => self.on_shim(id, &event, &mut effects),
+            // A lease that no coordinator has renewed yet has no deadline that could expire.
             Input::Lease(lease) => self.lease = Some(lease).filter(|lease| lease.strict_ms > 0),
-            Input::Connected(heard) => self.connect(heard, &mut turn),
-            Input::Acknowledged(up_to) => self.acknowledge(up_to, &mut turn),
+            Input::Connected(last_received) => self.connect(last_received, &mut effects),
+            Input::Acknowledged(up_to) => self.acknowledge(up_to, &mut effects),
             Input::Tick => self.timer_ms = self.timer_ms.filter(|at_ms| *at_ms > self.now_ms),
-            Input::Fault { id, xid, ends } => self.on_fault(id, xid, ends, &mut turn),
-            Input::Full(id) => self.on_full(id, &mut turn),
-            Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut turn),
-            Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut turn),
-            Input::Progress(id, progress) => self.on_progress(id, progress, &mut turn),
-            Input::Silence { id, position, news } => {
-                self.on_silence(id, position, news, &mut turn);
+            Input::Fault { id, xid, ends } => self.on_fault(id, xid, ends, &mut effects),
+            Input::Full(id) => self.on_disk_full(id, &mut effects),
+            Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
+            Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
+            Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
+            Input::Silence { id, position, news: stall } => {
+                self.on_stall_report(id, position, stall, &mut effects);
             }
         }
-        self.finish(turn)
+        self.finish(effects)
     }
 
-    /// Takes every step that is due and lists the actions, the writing first.
-    pub(super) fn finish(&mut self, mut turn: Turn) -> Vec<Action> {
-        let ids: Vec<AssignmentId> = self.kept.records.keys().copied().collect();
+    /// Takes every step that is due and returns the actions, with the disk write first.
+    pub(super) fn finish(&mut self, mut effects: Effects) -> Vec<Action> {
+        let ids: Vec<AssignmentId> = self.persistent.records.keys().copied().collect();
         for id in ids {
-            self.advance(id, &mut turn);
+            self.advance(id, &mut effects);
         }
-        self.forget(&mut turn);
-        for id in std::mem::take(&mut turn.touched) {
-            turn.changes.push(match self.kept.records.get(&id) {
+        self.drop_finished_records(&mut effects);
+        for id in std::mem::take(&mut effects.touched) {
+            effects.changes.push(match self.persistent.records.get(&id) {
                 Some(record) => Change::Recorded(record.clone()),
                 None => Change::Forgotten(id),
             });
         }
         if !self.is_confirmed {
-            // They are given again when it is.
-            turn.orders.retain(|order| !matches!(order, Action::Prepare(_)));
+            // `connect` issues these actions again once the state is confirmed.
+            effects.actions.retain(|order| !matches!(order, Action::Prepare(_)));
         }
         let mut actions = Vec::new();
-        if !turn.changes.is_empty() {
-            // A flush is what a short job waits for, so there is none for what is heard again.
-            let write = if turn.is_light() { Action::Note } else { Action::Persist };
-            actions.push(write(turn.changes));
+        if !effects.changes.is_empty() {
+            // A flush delays short jobs, so it is skipped for changes that can be recovered.
+            let write = if effects.is_recoverable() { Action::Note } else { Action::Persist };
+            actions.push(write(effects.changes));
         }
-        actions.append(&mut turn.orders);
-        self.send_more(&mut actions);
+        actions.append(&mut effects.actions);
+        self.send_pending_reports(&mut actions);
         self.set_timer(&mut actions);
         actions
     }
 
     /// Takes the step of one assignment that is due, if any.
-    fn advance(&mut self, id: AssignmentId, turn: &mut Turn) {
+    fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
-        let waits = self.waits_for_former_life(id);
-        let has_room = self.kept.outbox.len() < AGENT_OUTBOX_MAX;
+        let is_blocked = self.waits_for_older_incarnation(id);
+        let outbox_has_space = self.persistent.outbox.len() < AGENT_OUTBOX_MAX;
         let is_confirmed = self.is_confirmed;
-        let (now_ms, lease) = (self.now_ms, self.lease);
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let now_ms = self.now_ms;
+        let lease = self.lease;
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && record.order < Order::Start && record.assignment.keep < record.len {
-            // A disk that was put back may know of a start that left no trace here.
+            // After a disk rollback, the record may show a start that left no trace on the node.
             let recalled = record.on_cut(record.assignment.keep.max(record.started));
-            self.report(id, recalled, turn);
+            self.report(id, recalled, effects);
         }
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && record.ended == record.len {
-            record.on_all_ended();
-            turn.touched.insert(id);
+            record.on_chain_finished();
+            effects.touched.insert(id);
         }
         match (record.state, record.stop) {
             (AssignmentState::Reaped, _) => {}
-            (AssignmentState::Exited | AssignmentState::Gone, _) => turn.kill(record),
-            (_, Some(_)) if record.order == Order::Nothing => self.reaped(id, turn),
+            (AssignmentState::Exited | AssignmentState::Gone, _) => effects.kill(record),
+            (_, Some(_)) if record.order == Order::Nothing => self.reaped(id, effects),
             (_, Some(stop)) => {
                 if now_ms >= stop.kill_at_ms {
-                    turn.kill(record);
+                    effects.kill(record);
                 } else if record.signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
-                    turn.order(id, Action::SignalStop(id));
+                    effects.order(id, Action::SignalStop(id));
                 }
             }
             (_, None) => {
-                let starts = match record.assignment.phase {
+                let should_start = match record.assignment.phase {
                     DesiredPhase::Start | DesiredPhase::Run => may_start,
                     DesiredPhase::Prepare | DesiredPhase::Stop { .. } => false,
                 };
-                // What is made after its deadline is killed at once, and costs its task a try.
-                let lasts = lease
+                // A shim created after its deadline is killed immediately, costing a retry.
+                let is_before_deadline = lease
                     .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
                     || mutant!("made_to_be_killed");
-                let has_room = has_room && lasts;
-                if record.order == Order::Nothing && has_room && !waits && is_confirmed {
+                let may_prepare = outbox_has_space && is_before_deadline;
+                if record.order == Order::Nothing && may_prepare && !is_blocked && is_confirmed {
                     record.order = Order::Prepare;
-                    turn.order(id, Action::Prepare(id));
+                    effects.order(id, Action::Prepare(id));
                 }
-                if record.order == Order::Prepare && starts {
+                if record.order == Order::Prepare && should_start {
                     record.order = Order::Start;
-                    turn.order(id, Action::Start { id, len: record.len });
+                    effects.order(id, Action::Start { id, len: record.len });
                 }
             }
         }
     }
 
-    /// Drops the records that have nothing left to remember. A reaped assignment that the set
-    /// still has is kept, so that it does not look new.
-    fn forget(&mut self, turn: &mut Turn) {
-        self.kept.records.retain(|id, record| {
+    /// Drops the records of reaped assignments that have left the desired set. While the set lists
+    /// an assignment, its record stays, so that it is not mistaken for a new one.
+    fn drop_finished_records(&mut self, effects: &mut Effects) {
+        self.persistent.records.retain(|id, record| {
             let done = record.state == AssignmentState::Reaped && !record.wanted;
             if done {
-                turn.touched.insert(*id);
+                effects.touched.insert(*id);
             }
             !done
         });
     }
 
-    /// Whether something of a former life of the cluster is still here. A cluster that was restored
-    /// may know nothing of it, and grant what it holds.
-    fn waits_for_former_life(&self, id: AssignmentId) -> bool {
-        let first = self.kept.fence.incarnation.first_number();
-        let former = |id: &AssignmentId| id.allocation.0 < first;
-        !former(&id) && { self.kept.records.iter() }
-            .take_while(|(id, _)| former(id))
+    /// Whether `id` must wait until the assignments of older incarnations are reaped. A restored
+    /// cluster may not know them, and may allocate the resources that they hold.
+    fn waits_for_older_incarnation(&self, id: AssignmentId) -> bool {
+        let first_allocation = self.persistent.fence.incarnation.first_number();
+        let is_older = |id: &AssignmentId| id.allocation.0 < first_allocation;
+        !is_older(&id) && { self.persistent.records.iter() }
+            .take_while(|(id, _)| is_older(id))
             .any(|(_, record)| record.state != AssignmentState::Reaped)
     }
 
-    /// Whether a rank may start now: a majority answers for the very lease that the set which
-    /// wants it was minted under.
+    /// Whether a rank may start now: the lease under which the desired set was created is the one
+    /// that a majority has renewed, and it has not expired.
     fn may_start(&self) -> bool {
-        let held = |lease: Lease| lease.id == self.kept.lease && self.now_ms < lease.strict_ms;
-        self.is_confirmed && self.lease.is_some_and(held)
+        let is_valid =
+            |lease: Lease| lease.id == self.persistent.lease && self.now_ms < lease.strict_ms;
+        self.is_confirmed && self.lease.is_some_and(is_valid)
     }
 
-    /// Ends what has outlived its deadline.
-    pub(super) fn expire(&mut self, turn: &mut Turn) {
+    /// Stops the assignments whose lease deadline has passed.
+    pub(super) fn expire(&mut self, effects: &mut Effects) {
         let Some(lease) = self.lease else { return };
         let now_ms = self.now_ms;
-        for (id, record) in &mut self.kept.records {
-            let runs = record.is_live() && record.order > Order::Nothing && !record.killed;
-            if runs && now_ms >= record.assignment.deadline_ms(&lease) {
+        for (id, record) in &mut self.persistent.records {
+            let is_active = record.is_live() && record.order > Order::Nothing && !record.killed;
+            if is_active && now_ms >= record.assignment.deadline_ms(&lease) {
                 record.stop_at(ExitCause::Lost(LostReason::LeaseExpired), now_ms, false);
-                turn.touched.insert(*id);
+                effects.touched.insert(*id);
             }
         }
     }
 
-    /// Notes what a shim says.
-    fn on_shim(&mut self, id: AssignmentId, event: &ShimEvent, turn: &mut Turn) {
+    /// Records an event from a shim.
+    fn on_shim(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
         let now_ms = self.now_ms;
-        let Some(record) = self.kept.records.get_mut(&id) else {
-            // Left over from a record that is gone: it was killed when it was found.
+        let Some(record) = self.persistent.records.get_mut(&id) else {
+            // The shim has no record: `Agent::restore` found it and ordered its kill.
             if *event == ShimEvent::Reaped {
-                turn.orders.push(Action::Release(id));
+                effects.actions.push(Action::Release(id));
             }
             return;
         };
         if record.state == AssignmentState::Reaped {
             return;
         }
-        turn.touched.insert(id);
+        effects.touched.insert(id);
         let live = record.is_live();
         let reports: Vec<ReportKind> = match event {
             ShimEvent::Prepared => {
-                let waits = record.on_prepared();
-                if waits.is_none() {
-                    turn.ready.insert(id);
+                let ready_report = record.on_prepared();
+                if ready_report.is_none() {
+                    effects.ready.insert(id);
                 }
-                waits.into_iter().collect()
+                ready_report.into_iter().collect()
             }
-            // Under a stop, the failure is that of the stop.
+            // During a stop, the cause of the stop takes precedence over the failure.
             ShimEvent::Failed(cause) if live && record.stop.is_none() => record.on_failed(*cause),
             ShimEvent::Failed(_) => Vec::new(),
             ShimEvent::Started(count) => record.on_started(*count).into_iter().collect(),
             ShimEvent::Ended { first, endings } => {
                 record.on_ended(*first, endings).into_iter().collect()
             }
-            // The answer to a recall may cross with a failure that took the whole chain along.
+            // The reply to a recall may race with a failure that ended the whole chain.
             ShimEvent::Cut(len) if live => record.on_cut(*len).into_iter().collect(),
             ShimEvent::Cut(_) => Vec::new(),
             ShimEvent::Died { started } => {
                 if live {
                     record.started = record.started.max((*started).min(record.len));
-                    let unknown = match mutant!("unknown_is_success") {
-                        true => ExitCause::Exited(0),
-                        false => ExitCause::Lost(LostReason::Shim),
+                    let cause = if mutant!("unknown_is_success") {
+                        ExitCause::Exited(0)
+                    } else {
+                        ExitCause::Lost(LostReason::Shim)
                     };
-                    record.stop_at(unknown, now_ms, false);
+                    record.stop_at(cause, now_ms, false);
                 }
                 Vec::new()
             }
-            ShimEvent::Reaped => return self.reaped(id, turn),
+            ShimEvent::Reaped => return self.reaped(id, effects),
         };
-        self.report(id, reports, turn);
+        self.report(id, reports, effects);
     }
 
     /// A GPU of an assignment has failed.
-    fn on_fault(&mut self, id: AssignmentId, xid: u32, ends: bool, turn: &mut Turn) {
+    fn on_fault(&mut self, id: AssignmentId, xid: u32, is_fatal: bool, effects: &mut Effects) {
         let now_ms = self.now_ms;
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if !record.is_live() || record.order == Order::Nothing {
             return;
         }
-        // The first fault is the reason of those that follow.
-        let first = *record.fault.get_or_insert(xid);
-        if ends {
-            record.stop_at(ExitCause::GpuFault(first), now_ms, false);
+        // Later faults are consequences of the first one.
+        let first_xid = *record.fault.get_or_insert(xid);
+        if is_fatal {
+            record.stop_at(ExitCause::GpuFault(first_xid), now_ms, false);
         }
-        turn.touched.insert(id);
+        effects.touched.insert(id);
     }
 
-    /// An assignment uses more of the disk than it may. That is told for as long as it is so.
-    fn on_full(&mut self, id: AssignmentId, turn: &mut Turn) {
+    /// Kills an assignment that exceeds its disk limit. The input repeats while it does.
+    fn on_disk_full(&mut self, id: AssignmentId, effects: &mut Effects) {
         let now_ms = self.now_ms;
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && record.order > Order::Nothing && !record.killed {
             record.stop_at(ExitCause::DiskFull, now_ms, false);
-            turn.touched.insert(id);
+            effects.touched.insert(id);
         }
     }
 
-    /// Ranks fell silent, or do something again. While the coordinator does not listen, this is
-    /// left out before anything else is: it is seen again.
-    fn on_silence(&mut self, id: AssignmentId, position: u32, news: StallReport, turn: &mut Turn) {
-        if self.kept.outbox.len() >= AGENT_OUTBOX_MAX / 2 {
+    /// Reports that ranks have stalled or resumed. When the outbox backs up, these reports are the
+    /// first to be dropped, since the condition is detected again.
+    fn on_stall_report(
+        &mut self,
+        id: AssignmentId,
+        position: u32,
+        stall: StallReport,
+        effects: &mut Effects,
+    ) {
+        if self.persistent.outbox.len() >= AGENT_OUTBOX_MAX / 2 {
             return;
         }
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
-        if let Some(report) = record.on_silence(position, news) {
-            self.report(id, [report], turn);
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
+        if let Some(report) = record.on_stall_report(position, stall) {
+            self.report(id, [report], effects);
         }
     }
 
-    /// No process of the assignment is left.
-    pub(super) fn reaped(&mut self, id: AssignmentId, turn: &mut Turn) {
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+    /// Handles an assignment whose last process is gone.
+    pub(super) fn reaped(&mut self, id: AssignmentId, effects: &mut Effects) {
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         let reports = record.on_reaped();
         if record.order > Order::Nothing {
-            turn.orders.push(Action::Release(id));
+            effects.actions.push(Action::Release(id));
         }
-        self.report(id, reports, turn);
+        self.report(id, reports, effects);
     }
 
     /// Puts reports into the outbox. They are sent when they are on disk.
@@ -314,66 +324,68 @@ impl Agent {
         &mut self,
         assignment: AssignmentId,
         kinds: impl IntoIterator<Item = ReportKind>,
-        turn: &mut Turn,
+        effects: &mut Effects,
     ) {
-        turn.touched.insert(assignment);
+        effects.touched.insert(assignment);
         for what in kinds {
-            let report = Report { sequence: Sequence(self.kept.last.0 + 1), assignment, what };
-            turn.change(&mut self.kept, Change::Reported(report));
+            let report =
+                Report { sequence: Sequence(self.persistent.last.0 + 1), assignment, what };
+            effects.change(&mut self.persistent, Change::Reported(report));
         }
     }
 
-    /// A stream to the leader is open, who has heard reports up to this one.
-    fn connect(&mut self, heard: Sequence, turn: &mut Turn) {
-        if self.kept.unconfirmed.is_some() || heard > self.acknowledged() {
-            let doubtful = self.checkpoints_up_to(heard);
-            turn.change(&mut self.kept, Change::Acknowledged(heard));
-            doubtful.iter().for_each(|(id, report)| self.report_checkpoint(*id, report, turn));
-            // On disk before anything that was made meanwhile is sent.
-            turn.flush = true;
+    /// Handles a new control stream, whose leader has received reports up to `last_received`.
+    fn connect(&mut self, last_received: Sequence, effects: &mut Effects) {
+        if self.persistent.unconfirmed.is_some() || last_received > self.acknowledged() {
+            let uncertain = self.checkpoints_up_to(last_received);
+            effects.change(&mut self.persistent, Change::Acknowledged(last_received));
+            uncertain.iter().for_each(|(id, report)| self.report_checkpoint(*id, report, effects));
+            // Flush the confirmation before sending any report created in the meantime.
+            effects.flush = true;
         }
-        self.sent = self.acknowledged();
+        self.last_sent = self.acknowledged();
         if !self.is_confirmed {
             self.is_confirmed = true;
-            let waiting = self.kept.records.values().filter(|record| record.waits_for_shim());
-            turn.orders.extend(waiting.map(|record| Action::Prepare(record.id())));
+            let waiting = self.persistent.records.values().filter(|record| record.waits_for_shim());
+            effects.actions.extend(waiting.map(|record| Action::Prepare(record.id())));
         }
     }
 
-    /// The last report that needs no sending any more.
+    /// The sequence number of the last acknowledged report.
     fn acknowledged(&self) -> Sequence {
-        match self.kept.outbox.front() {
+        match self.persistent.outbox.front() {
             Some(first) => Sequence(first.sequence.0 - 1),
-            None => self.kept.last,
+            None => self.persistent.last,
         }
     }
 
-    fn acknowledge(&mut self, up_to: Sequence, turn: &mut Turn) {
-        // Before the leader has said what it heard, it is meant for an earlier start of the agent.
+    fn acknowledge(&mut self, up_to: Sequence, effects: &mut Effects) {
+        // Before the confirmation, an acknowledgement is meant for an earlier run of the agent.
         if self.is_confirmed && up_to > self.acknowledged() {
-            turn.change(&mut self.kept, Change::Acknowledged(up_to));
+            effects.change(&mut self.persistent, Change::Acknowledged(up_to));
         }
     }
 
-    /// Sends what is due, in order, a bounded number ahead of the acknowledgements.
-    fn send_more(&mut self, actions: &mut Vec<Action>) {
+    /// Sends unsent reports in order, at most `AGENT_SENDS_MAX` beyond the last acknowledged one.
+    fn send_pending_reports(&mut self, actions: &mut Vec<Action>) {
         if !self.is_confirmed {
             return;
         }
         let limit = self.acknowledged().0.saturating_add(AGENT_SENDS_MAX);
-        let sent = self.sent;
-        let due = self.kept.outbox.iter().skip_while(|report| report.sequence <= sent);
+        let last_sent = self.last_sent;
+        let due = self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
         for report in due.take_while(|report| report.sequence.0 <= limit) {
-            self.sent = report.sequence;
+            self.last_sent = report.sequence;
             actions.push(Action::Send(report.clone()));
         }
     }
 
-    /// Asks for a tick at the next deadline, unless one is due before it anyway.
+    /// Requests a tick at the next deadline, unless an earlier tick is already pending.
     fn set_timer(&mut self, actions: &mut Vec<Action>) {
-        let waiting = self.kept.records.values();
-        let waiting = waiting.filter(|r| r.is_live() && r.order > Order::Nothing && !r.killed);
-        let deadlines = waiting.filter_map(|record| {
+        let active = self.persistent.records.values();
+        let active = active
+            .filter(|record| record.is_live() && record.order > Order::Nothing && !record.killed);
+        let deadlines = active.filter_map(|record| {
             let kill_ms = record.stop.map(|stop| stop.kill_at_ms);
             let lease_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
             kill_ms.into_iter().chain(lease_ms).chain(record.signal_at_ms).min()
@@ -386,11 +398,11 @@ impl Agent {
     }
 }
 
-impl Turn {
-    /// Whether all that changed comes again if a loss of power takes it: acknowledgements, since
-    /// the reports are then sent again, and shims that are ready, since nothing is started.
-    fn is_light(&self) -> bool {
-        let light = |change: &Change| match change {
+impl Effects {
+    /// Whether every change would be repeated after a power loss. This holds for acknowledgements,
+    /// since the reports are then resent, and for ready shims, since nothing has started.
+    fn is_recoverable(&self) -> bool {
+        let recoverable = |change: &Change| match change {
             Change::Acknowledged(_) => true,
             Change::Recorded(record) => self.ready.contains(&record.id()),
             Change::Booted(_)
@@ -398,19 +410,19 @@ impl Turn {
             | Change::Forgotten(_)
             | Change::Reported(_) => false,
         };
-        !self.flush && self.orders.is_empty() && self.changes.iter().all(light)
+        !self.flush && self.actions.is_empty() && self.changes.iter().all(recoverable)
     }
 
-    /// Orders a change of what is kept, and makes it.
-    pub(super) fn change(&mut self, kept: &mut PersistentState, change: Change) {
-        kept.apply(change.clone());
+    /// Applies a change to the persistent state, and queues it for writing.
+    pub(super) fn change(&mut self, persistent: &mut PersistentState, change: Change) {
+        persistent.apply(change.clone());
         self.changes.push(change);
     }
 
-    /// Orders the machine to do something that the record says it was told.
+    /// Queues an action for a shim, and marks the record as changed so that it is written first.
     pub(super) fn order(&mut self, id: AssignmentId, action: Action) {
         self.touched.insert(id);
-        self.orders.push(action);
+        self.actions.push(action);
     }
 
     /// Orders the kill, once.

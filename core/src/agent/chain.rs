@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
 
-/// Neighbouring tasks of a chain with the same attempt number.
+/// Consecutive tasks of a chain with the same attempt number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ChainLink {
     /// The tasks, in the order in which they run.
@@ -36,7 +36,7 @@ impl Chain {
         self.0.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len))
     }
 
-    /// Whether no task is left.
+    /// Whether the chain has no tasks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -47,13 +47,13 @@ impl Chain {
         self.0.iter().flat_map(|link| link.tasks.indices().map(|task| (task, link.attempt)))
     }
 
-    /// The tasks of the positions `from .. to`. What lies past the end is left out.
+    /// The tasks at the positions `from .. to`. Positions past the end are ignored.
     #[must_use]
     pub fn slice(&self, from: u32, to: u32) -> Chain {
         Chain(self.links(from, to).collect())
     }
 
-    /// The links of the positions `from .. to`, cut to them.
+    /// The links that cover the positions `from .. to`, trimmed to that range.
     fn links(&self, from: u32, to: u32) -> impl Iterator<Item = ChainLink> + '_ {
         let mut position = 0u32;
         self.0.iter().filter_map(move |link| {
@@ -68,7 +68,7 @@ impl Chain {
         })
     }
 
-    /// Whether these links are the tasks of the positions from one on.
+    /// Whether `links` are the tasks of this chain that start at position `from`.
     #[must_use]
     pub fn has(&self, from: u32, links: &[ChainLink]) -> bool {
         let len = links.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len));
@@ -112,7 +112,7 @@ mod tests {
     proptest! {
         /// The oracle is the plain list of tasks.
         #[test]
-        fn a_slice_is_that_of_the_plain_list(
+        fn a_slice_matches_the_slice_of_a_plain_list(
             chain in any_chain(),
             from in 0u32..30,
             to in 0u32..30,

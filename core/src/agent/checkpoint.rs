@@ -1,10 +1,11 @@
-//! Checkpoints on their way from a job to the coordinator, and the word back that they are there.
+//! Forwards a job's checkpoint reports to the coordinator, and tracks their acknowledgement.
 //!
-//! A shim numbers the checkpoints of its job, and tells the next one when the one before is
-//! published. So an assignment has one report on its way, however often its job reports and however
-//! long nobody leads; and one more when it ends, or its agent comes back.
+//! A shim numbers the checkpoints of its job, and reports the next one only after the previous one
+//! is published. So an assignment has one report in flight, however often its job reports and
+//! however long the cluster has no leader. One more may follow when the assignment ends or its
+//! agent restarts.
 
-use super::automaton::{Agent, Turn};
+use super::automaton::{Agent, Effects};
 use super::desired::{AssignmentId, DesiredPhase};
 use super::persistent_state::PersistentState;
 use super::record::Record;
@@ -20,74 +21,74 @@ pub struct CheckpointReport {
     /// Counts the reports of one assignment, from 1.
     #[n(0)]
     pub number: u64,
-    /// Where it is.
+    /// The location of the checkpoint.
     #[n(1)]
     pub uri: Box<str>,
-    /// How far the job had come.
+    /// The job's training step.
     #[n(2)]
     pub step: u64,
-    /// Whether the job had been asked for it by a stop.
+    /// Whether the job wrote it in response to the checkpoint request of a stop.
     #[n(3)]
     pub answers_stop: bool,
 }
 
 impl Agent {
-    /// Passes a checkpoint on, unless that was done before.
+    /// Reports a checkpoint, unless it was already reported.
     pub(super) fn on_checkpoint(
         &mut self,
         id: AssignmentId,
         report: &CheckpointReport,
-        turn: &mut Turn,
+        effects: &mut Effects,
     ) {
-        let told = self.kept.records.get(&id).and_then(|record| record.checkpoint);
-        if told.is_none_or(|(number, _)| number < report.number) {
-            self.report_checkpoint(id, report, turn);
+        let last_reported = self.persistent.records.get(&id).and_then(|record| record.checkpoint);
+        if last_reported.is_none_or(|(number, _)| number < report.number) {
+            self.report_checkpoint(id, report, effects);
         }
     }
 
-    /// The last checkpoints of assignments that wait for their acknowledgement, up to this report.
-    /// A new stream acknowledges them before its first desired set, so nobody knows whether they
-    /// were taken: they are reported once more.
+    /// The latest checkpoint of each assignment, if its report is in the outbox at or before
+    /// `last`. A new stream acknowledges these reports before its first desired set, so the agent
+    /// cannot know whether they were accepted, and reports them again.
     pub(super) fn checkpoints_up_to(
         &self,
         last: Sequence,
     ) -> Vec<(AssignmentId, CheckpointReport)> {
-        let heard = self.kept.outbox.iter().take_while(|report| report.sequence <= last);
-        let checkpoint = |one: &Report| {
-            let ReportKind::Checkpoint(report) = &one.what else { return None };
-            let (_, sequence) = self.kept.records.get(&one.assignment)?.checkpoint?;
-            (sequence == one.sequence).then(|| (one.assignment, report.clone()))
+        let received = self.persistent.outbox.iter().take_while(|report| report.sequence <= last);
+        let checkpoint = |entry: &Report| {
+            let ReportKind::Checkpoint(report) = &entry.what else { return None };
+            let (_, sequence) = self.persistent.records.get(&entry.assignment)?.checkpoint?;
+            (sequence == entry.sequence).then(|| (entry.assignment, report.clone()))
         };
-        heard.filter_map(checkpoint).collect()
+        received.filter_map(checkpoint).collect()
     }
 
-    /// Reports a checkpoint of an attempt that still counts.
+    /// Reports a checkpoint, unless its attempt has ended or was replaced.
     pub(super) fn report_checkpoint(
         &mut self,
         id: AssignmentId,
         report: &CheckpointReport,
-        turn: &mut Turn,
+        effects: &mut Effects,
     ) {
-        let sequence = Sequence(self.kept.last.0 + 1);
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let sequence = Sequence(self.persistent.last.0 + 1);
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && !record.is_replaced() {
             record.checkpoint = Some((report.number, sequence));
-            self.report(id, [ReportKind::Checkpoint(report.clone())], turn);
+            self.report(id, [ReportKind::Checkpoint(report.clone())], effects);
         }
     }
 
-    /// Passes on that a checkpoint is being written. While the coordinator does not listen, this is
-    /// left out before anything else is.
-    pub(super) fn on_checkpoint_progress(&mut self, id: AssignmentId, turn: &mut Turn) {
-        let has_room = self.kept.outbox.len() < AGENT_OUTBOX_MAX / 2;
-        if has_room && self.kept.records.get(&id).is_some_and(Record::is_live) {
-            self.report(id, [ReportKind::CheckpointProgress], turn);
+    /// Reports that a checkpoint is being written. When the outbox backs up, these reports are the
+    /// first to be dropped.
+    pub(super) fn on_checkpoint_progress(&mut self, id: AssignmentId, effects: &mut Effects) {
+        let outbox_has_space = self.persistent.outbox.len() < AGENT_OUTBOX_MAX / 2;
+        if outbox_has_space && self.persistent.records.get(&id).is_some_and(Record::is_live) {
+            self.report(id, [ReportKind::CheckpointProgress], effects);
         }
     }
 }
 
 impl Record {
-    /// Whether its attempt has ended for the coordinator.
+    /// Whether the coordinator considers the attempt ended.
     fn is_replaced(&self) -> bool {
         let phase = self.assignment.phase;
         !self.wanted
@@ -98,8 +99,8 @@ impl Record {
 impl PersistentState {
     /// The number of an assignment's last checkpoint, once it is published.
     ///
-    /// A report that was refused is acknowledged as well. But the leader sends the desired set
-    /// before each acknowledgement, so by then it is known here that the attempt has ended.
+    /// A rejected report is acknowledged too. But the leader sends the desired set before each
+    /// acknowledgement, so by then the agent knows that the attempt has ended.
     #[must_use]
     pub fn published(&self, record: &Record) -> Option<u64> {
         let (number, sequence) = record.checkpoint?;

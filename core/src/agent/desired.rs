@@ -11,19 +11,19 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, Generation, Incarnation, JobId, LeaseId};
 use yard_common::limits::{CHAIN_TASKS_MAX, DURATION_MS_MAX, NODE_ASSIGNMENTS_MAX};
 
-/// Which desired set: minted in apply, rises only, across restores of the cluster too.
+/// The version of a desired set. Apply assigns it, and it only increases, even across restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Fence {
-    /// The life of the cluster.
+    /// The incarnation of the cluster.
     #[n(0)]
     pub incarnation: Incarnation,
-    /// The set within that life.
+    /// The version within that incarnation.
     #[n(1)]
     pub generation: Generation,
 }
 
 impl Fence {
-    /// Below every fence that is ever minted.
+    /// Lower than the fence of any desired set.
     pub const NONE: Fence = Fence { incarnation: Incarnation(0), generation: Generation(0) };
 }
 
@@ -33,25 +33,25 @@ impl fmt::Display for Fence {
     }
 }
 
-/// Everything that one node shall hold. What is not in the set is released: nothing of it may
-/// remain on the node.
+/// All assignments that one node must hold. An assignment that is not in the set is released:
+/// nothing of it may remain on the node.
 ///
-/// The coordinator keeps an assignment in the set, as `Stop` if need be, until it has heard
-/// `Reaped`: an agent that never saw the assignment answers that too, but of what it never saw
-/// and no longer sees it can tell nothing.
+/// The coordinator keeps an assignment in the set, as `Stop` if necessary, until it has received
+/// `Reaped`. An agent reports that even for an assignment that it first sees as `Stop`, but it
+/// cannot report on one that was in none of the sets it received.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Desired {
     /// The set's own fence. The agent ignores a set that is not above the last one it obeyed.
     #[n(0)]
     pub fence: Fence,
-    /// The node's lease when the set was minted. Ranks start under this lease only: a set from
-    /// before the node was given up starts nothing after its return.
+    /// The node's lease when the set was created. Ranks start only under this lease, so a set from
+    /// before the node was marked `Lost` starts nothing after the node returns.
     #[n(1)]
     pub lease: LeaseId,
     /// The assignments, each id once.
     #[n(2)]
     pub assignments: Vec<DesiredAssignment>,
-    /// The last check of itself that the node is asked for; 0: none yet.
+    /// The number of the last health check requested of the node; 0 if there was none.
     #[n(3)]
     #[cbor(default)]
     pub check: u32,
@@ -61,7 +61,7 @@ pub struct Desired {
 /// `57` or, beyond the first group, `57/1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct AssignmentId {
-    /// The allocation that it belongs to. Never used again, also not after a restore.
+    /// The allocation that it belongs to. The id is never reused, even after a restore.
     #[n(0)]
     pub allocation: AllocationId,
     /// The group of the task.
@@ -81,35 +81,36 @@ impl fmt::Display for AssignmentId {
 /// One assignment, as the coordinator wants it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DesiredAssignment {
-    /// Which.
+    /// The id of the assignment.
     #[n(0)]
     pub id: AssignmentId,
     /// The job whose tasks run.
     #[n(1)]
     pub job: JobId,
-    /// The tasks that run in turn. It stays as it is in every set that has the assignment.
+    /// The tasks that run in turn. The chain is the same in every set that has the assignment.
     #[n(2)]
     pub chain: Chain,
-    /// Tasks of the chain that have started or may still start. A later set may lower it, which
-    /// recalls the tail as far as it has not started. What was recalled stays so.
+    /// The number of tasks of the chain that have started or may still start. A later set may lower
+    /// it, which recalls the unstarted tasks beyond it. A recall is final.
     #[n(3)]
     pub keep: u32,
-    /// How far it shall go.
+    /// The phase that the assignment must reach.
     #[n(4)]
     pub phase: DesiredPhase,
-    /// Which deadline its processes must not outlive when the node is out of touch.
+    /// Selects the deadline for its processes when the node is partitioned.
     #[n(5)]
     pub isolation: Isolation,
-    /// How long each of its tasks may run. The node keeps to it by its own clock, so that an
-    /// outage of the coordinators lets nothing run longer. None: there is no limit, or only the
-    /// coordinators keep it.
+    /// The time limit of each task. The node enforces it by its own clock, so it also holds during
+    /// an outage of the coordinators. `None` if there is no limit, or if only the coordinators
+    /// enforce it.
     #[n(6)]
     pub time_limit_ms: Option<u64>,
-    /// By how much the lease of its job is longer than that of the node; none: it is not.
+    /// How much longer the job's lease is than the node's; `None` if it is not longer.
     #[n(7)]
     pub lease_extra_ms: Option<u64>,
-    /// Under a stop: the ranks are asked for a checkpoint, and the stop signal is held back until a
-    /// set comes without this, at most for so many milliseconds. The grace counts from the signal.
+    /// During a stop, requests a checkpoint from the ranks. The stop signal is delayed until a set
+    /// arrives without this field, for at most this many milliseconds. The grace period starts with
+    /// the signal.
     #[n(8)]
     pub checkpoint_ms: Option<u64>,
     /// What a trial or a batch worker may do next.
@@ -117,15 +118,15 @@ pub struct DesiredAssignment {
     pub permit: Option<Box<Permit>>,
 }
 
-/// How long an attempt goes on while its node is out of touch. The holder of the node's lease
-/// computes the deadlines, see [`Lease`](super::Lease).
+/// How long an attempt keeps running while its node is partitioned. The node's lease holder
+/// computes the deadlines; see [`Lease`](super::Lease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Isolation {
-    /// To the end of the lease, and no instruction longer.
+    /// Until the lease expires, and no longer.
     #[n(0)]
     Strict,
-    /// Beyond the lease, so that an outage of the whole control plane touches no job.
+    /// Beyond the lease, so that an outage of the whole control plane affects no job.
     #[n(1)]
     Fenced,
     /// For hours: the job cannot restart.
@@ -133,7 +134,7 @@ pub enum Isolation {
     Tolerant,
 }
 
-/// How far an assignment shall go.
+/// The phase that an assignment must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DesiredPhase {
     /// Prepare, report `Ready`, and wait for the rest of the gang.
@@ -142,13 +143,13 @@ pub enum DesiredPhase {
     /// The gang is ready: start the ranks.
     #[n(1)]
     Start,
-    /// There is no gang to wait for: prepare, and start at once.
+    /// There is no gang to wait for: prepare, and start immediately.
     #[n(2)]
     Run,
-    /// Stop the ranks: the stop signal, and after the grace the kill. The tail is recalled.
+    /// Send the stop signal, and kill the ranks after the grace period. Recalls unstarted tasks.
     #[n(3)]
     Stop {
-        /// Why. What ends after the signal ends with this cause.
+        /// The exit cause of every task that exits after the signal.
         #[n(0)]
         cause: ExitCause,
         /// Time between signal and kill, in milliseconds. A later, shorter one wins.
@@ -157,7 +158,7 @@ pub enum DesiredPhase {
     },
 }
 
-/// A desired set that breaks a bound. It is refused before the agent sees it.
+/// A limit that a desired set violates. Such a set is rejected before the automaton sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DesiredError {
     /// Too many assignments.
@@ -167,18 +168,18 @@ pub enum DesiredError {
     TooMany {
         /// The set.
         fence: Fence,
-        /// How many it has.
+        /// The number of assignments.
         found: usize,
     },
-    /// One id twice.
+    /// An assignment id is listed twice.
     #[error("assignments: {0} is listed twice; merge the entries")]
     Twice(AssignmentId),
-    /// No task, or too many.
+    /// A chain has no tasks, or too many.
     #[error("chain: assignment {id} has {found} tasks; give 1 to {CHAIN_TASKS_MAX}")]
     ChainLength {
         /// The assignment.
         id: AssignmentId,
-        /// How many it has.
+        /// The number of tasks.
         found: u32,
     },
     /// More tasks to keep than there are.
@@ -186,28 +187,28 @@ pub enum DesiredError {
     Keep {
         /// The assignment.
         id: AssignmentId,
-        /// How many it keeps.
+        /// The value of `keep`.
         found: u32,
-        /// How many there are.
+        /// The length of the chain.
         len: u32,
     },
-    /// A time past every bound.
+    /// A duration exceeds the limit.
     #[error("{field}: {found} ms for assignment {id}; give at most {DURATION_MS_MAX}")]
     TooLong {
-        /// Which time.
+        /// The name of the field.
         field: &'static str,
         /// The assignment.
         id: AssignmentId,
-        /// The time.
+        /// The duration, in milliseconds.
         found: u64,
     },
 }
 
 impl Desired {
-    /// Whether the set keeps the bounds. Whoever decodes a set checks it before it is obeyed.
+    /// Checks the limits. The code that decodes a set must call this before the set is obeyed.
     ///
     /// # Errors
-    /// The first bound that is broken.
+    /// The first limit that is violated.
     pub fn check(&self) -> Result<(), DesiredError> {
         if self.assignments.len() > NODE_ASSIGNMENTS_MAX {
             let found = self.assignments.len();
@@ -225,7 +226,7 @@ impl Desired {
 }
 
 impl DesiredAssignment {
-    /// When its processes must be dead.
+    /// The time on the boot clock by which the assignment's processes must be dead.
     #[must_use]
     pub fn deadline_ms(&self, lease: &Lease) -> u64 {
         lease.deadline_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
@@ -234,7 +235,10 @@ impl DesiredAssignment {
     fn check(&self) -> Result<(), DesiredError> {
         let id = self.id;
         let found = self.chain.len();
-        if found == 0 || found > CHAIN_TASKS_MAX || self.chain.0.iter().any(|l| l.tasks.len == 0) {
+        if found == 0
+            || found > CHAIN_TASKS_MAX
+            || self.chain.0.iter().any(|link| link.tasks.len == 0)
+        {
             return Err(DesiredError::ChainLength { id, found });
         }
         if self.keep > found {
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_within_its_bounds_is_good_and_survives_its_bytes() {
+    fn a_set_within_the_limits_is_valid_and_round_trips() {
         let desired = desired(NODE_ASSIGNMENTS_MAX as u64);
         desired.check().unwrap();
         let bytes = minicbor::to_vec(&desired).unwrap();
@@ -288,31 +292,33 @@ mod tests {
 
     #[test]
     fn an_error_names_field_value_and_fix() {
-        let text = |desired: &Desired| desired.check().unwrap_err().to_string();
+        let error_text = |desired: &Desired| desired.check().unwrap_err().to_string();
         assert_eq!(
-            text(&desired(1_025)),
+            error_text(&desired(1_025)),
             "assignments: 1025 in set i1-g9, at most 1024; place fewer there"
         );
-        let mut twice = desired(2);
-        twice.assignments[1].id = twice.assignments[0].id;
-        assert_eq!(text(&twice), "assignments: 0 is listed twice; merge the entries");
+        let mut duplicate = desired(2);
+        duplicate.assignments[1].id = duplicate.assignments[0].id;
+        assert_eq!(error_text(&duplicate), "assignments: 0 is listed twice; merge the entries");
         let mut empty = desired(1);
         empty.assignments[0].chain = Chain::default();
-        assert_eq!(text(&empty), "chain: assignment 0 has 0 tasks; give 1 to 256");
-        let mut hollow = desired(1);
-        hollow.assignments[0].chain.0[0].tasks = TaskRange { first: 0, len: 0 };
-        assert!(hollow.check().is_err());
-        let mut kept = desired(1);
-        kept.assignments[0].keep = 2;
+        assert_eq!(error_text(&empty), "chain: assignment 0 has 0 tasks; give 1 to 256");
+        let mut empty_link = desired(1);
+        empty_link.assignments[0].chain.0[0].tasks = TaskRange { first: 0, len: 0 };
+        assert!(empty_link.check().is_err());
+        let mut excess_keep = desired(1);
+        excess_keep.assignments[0].keep = 2;
         assert_eq!(
-            text(&kept),
+            error_text(&excess_keep),
             "keep: 2 for assignment 0; give at most the length of its chain, 1"
         );
         let mut long = desired(1);
         long.assignments[0].id.group = 2;
         long.assignments[0].phase =
             DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: u64::MAX };
-        assert!(text(&long).starts_with("grace_ms: 18446744073709551615 ms for assignment 0/2;"));
+        assert!(
+            error_text(&long).starts_with("grace_ms: 18446744073709551615 ms for assignment 0/2;")
+        );
     }
 
     #[test]

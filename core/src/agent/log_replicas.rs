@@ -1,13 +1,13 @@
-//! Placement of log replicas: which members keep a copy of what the ranks of a job write.
+//! Placement of log replicas: which coordinators keep a copy of a job's logs.
 
 use yard_common::id::{JobId, MemberId};
 
-/// The members in the order in which they are to keep copies of a job's output; the first
-/// `LOG_REPLICAS` do. Whoever looks for a copy asks all of them in this order, as members may have
-/// come and gone since it was made.
+/// Orders the coordinators by preference for a job's log replicas; the first `LOG_REPLICAS` keep
+/// one. A reader asks all of them in this order, since the membership may have changed after the
+/// replicas were written.
 ///
-/// Each member has a score for each job, so that jobs spread over the members, and few copies are
-/// elsewhere after a change (rendezvous hashing: Thaler, Ravishankar 1998).
+/// Each coordinator has a score for each job, so jobs spread evenly, and a membership change
+/// affects few replicas (rendezvous hashing: Thaler, Ravishankar 1998).
 #[must_use]
 pub fn log_replica_members(
     job: JobId,
@@ -34,20 +34,24 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn jobs_spread_over_the_members_and_stay_where_they_are() {
+    fn jobs_spread_evenly_and_keep_their_order_when_members_change() {
         let members = |count: u64| (1..=count).map(MemberId);
-        let mut firsts = BTreeMap::new();
+        let mut first_choices = BTreeMap::new();
         for job in (1..=3_000).map(JobId) {
-            let held = log_replica_members(job, members(3));
-            assert_eq!(held.len(), 3);
-            *firsts.entry(held[0]).or_insert(0) += 1;
-            // Whoever is left keeps the order; one more member comes in between.
-            let fewer = log_replica_members(job, members(3).filter(|member| *member != held[0]));
-            assert_eq!(fewer, held[1..]);
-            let mut more = log_replica_members(job, members(4));
-            more.retain(|member| *member != MemberId(4));
-            assert_eq!(more, held);
+            let order = log_replica_members(job, members(3));
+            assert_eq!(order.len(), 3);
+            *first_choices.entry(order[0]).or_insert(0) += 1;
+            // Removing or adding a member does not change the order of the others.
+            let after_removal =
+                log_replica_members(job, members(3).filter(|member| *member != order[0]));
+            assert_eq!(after_removal, order[1..]);
+            let mut after_addition = log_replica_members(job, members(4));
+            after_addition.retain(|member| *member != MemberId(4));
+            assert_eq!(after_addition, order);
         }
-        assert!(firsts.values().all(|count| (900..1_100).contains(count)), "{firsts:?}");
+        assert!(
+            first_choices.values().all(|count| (900..1_100).contains(count)),
+            "{first_choices:?}"
+        );
     }
 }

@@ -1,15 +1,15 @@
-//! Inputs and actions: what passes between the automaton and its driver, and what a machine shows.
+//! The interface between the automaton and its driver: inputs, actions and observed shims.
 //!
 //! The contract of the driver:
-//! 1. It performs the actions of a list in order. A `Persist` is on disk before anything after
-//!    it is done. It may die between any two; after that it calls `Agent::restore`.
-//! 2. An order to the machine that is given twice has the effect of one.
-//! 3. A shim writes down, durably, what it is about to start before it starts it, and each wait
-//!    status before it reaps the process. It starts the next task of its chain only while the
-//!    strict deadline of the lease lies ahead, and kills at the deadline of its isolation by
-//!    itself if nobody else does.
-//! 4. The events of one shim come in the order in which they happened; repeats are fine.
-//! 5. What is `Found` is asked after the orders of an earlier agent can no longer arrive.
+//! 1. It performs the actions of a list in order. A `Persist` is on disk before any later action is
+//!    performed. The driver may crash between any two actions, and then calls `Agent::restore`.
+//! 2. Actions on shims are idempotent.
+//! 3. A shim durably records each task before it starts it, and each wait status before it reaps
+//!    the process. It starts the next task of its chain only before the strict deadline of the
+//!    lease. At the deadline of its isolation it kills the ranks itself, unless they were already
+//!    killed.
+//! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
+//! 5. The driver collects [`Found`] only once the actions of an earlier agent can no longer arrive.
 
 use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, Desired, Isolation};
@@ -20,45 +20,44 @@ use crate::stall::StallReport;
 use yard_common::ExitCause;
 use yard_common::id::{LeaseId, Sequence};
 
-/// What an agent learns.
+/// An input of the automaton.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A desired set came from the coordinator; `Desired::check` found nothing wrong with it.
+    /// A desired set from the coordinator, which has passed `Desired::check`.
     Desired(Desired),
-    /// A shim reports.
+    /// An event from a shim.
     Shim(AssignmentId, ShimEvent),
-    /// A majority of members answered a renewal, or a maintenance lease was committed.
+    /// A majority of the coordinators answered a renewal, or a maintenance lease was committed.
     Lease(Lease),
-    /// A control stream is open to the leader, who has heard reports up to this one: whatever came
-    /// after it is sent again. Nothing is begun before the first of these.
+    /// A control stream to the leader has opened. The leader has received reports up to this one,
+    /// and later ones are resent. Nothing is prepared or started before the first such input.
     Connected(Sequence),
     /// The coordinator has committed every report up to this one.
     Acknowledged(Sequence),
-    /// A timer that was asked for went off.
+    /// A requested timer has fired.
     Tick,
     /// A GPU that the assignment holds has failed.
     Fault {
-        /// Which.
+        /// The assignment.
         id: AssignmentId,
-        /// The driver's number for it.
+        /// The GPU driver's Xid error code.
         xid: u32,
-        /// Whether what runs is ended for it. If not, it is blamed if what runs fails.
+        /// Whether the fault kills the running task. If not, it is blamed if the task fails.
         ends: bool,
     },
-    /// The job of an assignment has reported a checkpoint; repeats are fine. It comes before the
-    /// end of the task.
+    /// The job has reported a checkpoint. This precedes the exit of the task, and may repeat.
     Checkpoint(AssignmentId, CheckpointReport),
-    /// It has reported that it gets on with one.
+    /// The job has reported progress in writing a checkpoint.
     CheckpointProgress(AssignmentId),
-    /// The assignment uses more of the disk than it may, and ends for it.
+    /// The assignment exceeds its disk limit, and must be killed.
     Full(AssignmentId),
-    /// The ranks of an assignment fell silent, or do something again.
+    /// The ranks of an assignment have stalled or resumed.
     Silence {
-        /// Which.
+        /// The assignment.
         id: AssignmentId,
         /// The position of the task in the chain.
         position: u32,
-        /// What is new.
+        /// The new activity status.
         news: StallReport,
     },
     /// A trial or a batch worker has made progress.
@@ -71,23 +70,23 @@ pub enum Input {
 pub struct Lease {
     /// Which lease is being renewed.
     pub id: LeaseId,
-    /// End of the lease itself: nothing starts from then on, and `strict` ranks are dead.
+    /// The expiry of the lease itself: from then on nothing starts, and `strict` ranks are dead.
     pub strict_ms: u64,
-    /// Self-kill of `fenced` ranks.
+    /// When the node kills its `fenced` ranks.
     pub fenced_ms: u64,
-    /// Self-kill of `tolerant` ranks.
+    /// When the node kills its `tolerant` ranks.
     pub tolerant_ms: u64,
-    /// End of the committed maintenance lease, 0 without one. Nothing is killed before it, as
-    /// the members have promised not to give the node up.
+    /// The expiry of the committed maintenance lease; 0 without one. Nothing is killed before it,
+    /// since the coordinators have promised not to mark the node `Lost`.
     pub maintenance_ms: u64,
-    /// How long before a self-kill ranks get their stop signal, at most.
+    /// The longest time by which the stop signal precedes a kill at these deadlines.
     pub grace_ms: u64,
 }
 
 impl Lease {
-    /// The deadlines that hold once these were told, where others held before. The end of the lease
-    /// never moves back within one boot. The self-kills do with a later answer, which knows of more
-    /// coordinators; what comes late takes nothing back.
+    /// Merges these newly received deadlines with the earlier ones. The expiry of the lease never
+    /// moves back within one boot. The kill deadlines may move back with a later answer, which
+    /// knows of more coordinators, but a delayed answer never shortens them.
     #[must_use]
     pub fn after(self, before: Lease) -> Lease {
         let is_later = self.strict_ms >= before.strict_ms;
@@ -102,132 +101,135 @@ impl Lease {
         }
     }
 
-    /// When processes of this isolation must be dead; `extra_ms`: by so much the lease of their
-    /// job is longer than that of the node.
+    /// When processes with this isolation must be dead. `extra_ms` is how much longer their job's
+    /// lease is than the node's.
     #[must_use]
     pub fn deadline_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
-        let of_class = match isolation {
+        let base_ms = match isolation {
             Isolation::Strict => self.strict_ms,
             Isolation::Fenced => self.fenced_ms,
             Isolation::Tolerant => self.tolerant_ms,
         };
-        of_class.saturating_add(extra_ms).max(self.maintenance_ms)
+        base_ms.saturating_add(extra_ms).max(self.maintenance_ms)
     }
 
-    /// When they get their stop signal, if their job has this grace. Never while the lease is held;
-    /// and `strict` ones have no time for it, unless their job has a lease of its own.
+    /// When those processes get their stop signal, given the job's `grace_ms`. This is never before
+    /// the lease expires, so `strict` ranks get no grace period unless their job has its own lease.
     #[must_use]
     pub fn signal_ms(&self, isolation: Isolation, extra_ms: u64, grace_ms: u64) -> u64 {
-        let room_ms = match isolation {
+        let grace_max_ms = match isolation {
             Isolation::Strict => self.grace_ms.min(extra_ms / 4),
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms,
         };
         let deadline_ms = self.deadline_ms(isolation, extra_ms);
-        deadline_ms.saturating_sub(grace_ms.min(room_ms)).max(self.strict_ms)
+        deadline_ms.saturating_sub(grace_ms.min(grace_max_ms)).max(self.strict_ms)
     }
 }
 
-/// What a shim tells its agent. Counts are of positions of the chain, from its begin.
+/// An event that a shim sends to its agent. Counts are from the start of the chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShimEvent {
     /// Code, mounts, image and checks are done.
     Prepared,
-    /// It gave up before any rank started, and why.
+    /// The shim failed with this cause before any rank started.
     Failed(ExitCause),
-    /// So many tasks have started, those that have ended included.
+    /// This many tasks have started, including those that have exited.
     Started(u32),
-    /// So many tasks ended before these, which ended now.
+    /// Consecutive tasks have exited.
     Ended {
         /// Position of the first of them.
         first: u32,
-        /// In order.
+        /// How each task exited, in order.
         endings: Vec<Ending>,
     },
     /// The chain is cut: this many tasks have started or may still start, no more.
     Cut(u32),
-    /// The shim is dead and its cgroup has no guardian. This many tasks may have started.
+    /// The shim has died, leaving its cgroup unsupervised.
     Died {
-        /// What its record shows; the whole chain if the record cannot be read.
+        /// The number of tasks that may have started, according to the shim's record. The whole
+        /// chain if the record is unreadable.
         started: u32,
     },
-    /// No process of the assignment is left. Everything that it had to say was said before.
+    /// No process of the assignment remains. This is the shim's last event.
     Reaped,
 }
 
 /// How one task of a chain ended on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// What the kernel said of the rank to blame, or that every rank succeeded.
+    /// The wait status of the rank to blame, or success if every rank succeeded.
     pub status: ExitCause,
-    /// Whether the end came after the stop signal or the kill. Whoever was stopped ends with the
-    /// cause of the stop, also if it saved its work and left with 0.
+    /// Whether the task exited after the stop signal or the kill. Such a task gets the cause of the
+    /// stop, even if it saved its work and exited with 0.
     pub stopped: bool,
     /// The local rank to blame.
     pub rank: Option<u32>,
 }
 
-/// What an agent does next, in the order of its list.
+/// An action that the driver performs, in the order of the returned list.
 #[must_use]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Write these changes to disk as one: all of them or none. Only ever the first of a list.
+    /// Write these changes to disk atomically. Always the first action of its list.
     Persist(Vec<Change>),
-    /// Write them so that they survive the agent, and go to disk with the next `Persist` at the
-    /// latest; a loss of power may take them. In the place of a `Persist`.
+    /// Replaces `Persist` where no flush is needed. The changes survive an agent crash, and are
+    /// flushed with the next `Persist` at the latest; a power loss may discard them.
     Note(Vec<Change>),
     /// Create the shim, and prepare.
     Prepare(AssignmentId),
     /// Run the first `len` tasks of the chain in turn, once prepared.
     Start {
-        /// Which.
+        /// The assignment.
         id: AssignmentId,
         /// Tasks of the chain to run.
         len: u32,
     },
     /// Start no task at position `len` or beyond, and answer `Cut`.
     Cut {
-        /// Which.
+        /// The assignment.
         id: AssignmentId,
         /// Tasks of the chain to keep.
         len: u32,
     },
     /// Send the stop signal to the ranks, start no further task, and answer `Cut`.
     SignalStop(AssignmentId),
-    /// Kill every process, start no further task, and answer `Reaped` when none is left; also
-    /// where there is no shim.
+    /// Kill every process, start no further task, and answer `Reaped` when none remains, even if
+    /// there is no shim.
     Kill(AssignmentId),
-    /// Remove everything that the assignment has left on the machine, its records too.
+    /// Remove everything that the assignment has left on the node, including the shim's records.
     Release(AssignmentId),
     /// Send the report if connected.
     Send(Report),
-    /// Give a `Tick` at this time, or right after it if it has passed.
+    /// Deliver a `Tick` at this time, or immediately if it has passed.
     SetTimer(u64),
-    /// What is kept is older than what the coordinator has heard, up to this report: it may hold
-    /// what has ended long ago, and lack what runs. End this agent and all that runs here, tell the
-    /// coordinator that the machine is as after a boot, which ends every attempt on it, and begin
-    /// with [`PersistentState::new`](super::PersistentState::new) after this report. Only ever
-    /// alone in its list.
+    /// The persistent state is stale: the coordinator has received reports up to this one, which it
+    /// lacks. The state may list work that finished long ago, and omit work that is running.
+    ///
+    /// Stop this agent and everything that runs on the node. Report the node to the coordinator as
+    /// rebooted, which ends every attempt on it. Then restart from
+    /// [`PersistentState::new`](super::PersistentState::new), with this report as the last one.
+    /// Always the only action of its list.
     BeginAnew(Sequence),
 }
 
-/// A shim as found on the machine when the agent starts: what its records and its cgroup show.
+/// The state of a shim when the agent starts, according to its records and its cgroup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Which.
+    /// The assignment.
     pub id: AssignmentId,
     /// Whether the shim runs.
     pub alive: bool,
     /// Whether it has finished preparing.
     pub prepared: bool,
-    /// Whether it has got the start.
+    /// Whether it has received `Action::Start`.
     pub start_given: bool,
     /// Tasks that have started, or may have if its record cannot be read.
     pub started: u32,
-    /// Tasks that have started or may still start, once the start is given.
+    /// Tasks that have started or may still start. Valid only if `start_given` is set.
     pub len: u32,
     /// How tasks ended, from the first position on.
     pub endings: Vec<Ending>,
-    /// Why it gave up before any rank started.
+    /// The cause, if it failed before any rank started.
     pub failed: Option<ExitCause>,
     /// The last checkpoint that its job has reported.
     pub checkpoint: Option<CheckpointReport>,

@@ -1,5 +1,5 @@
-//! What one agent does next, as a pure automaton: desired set in, observed machine in, actions
-//! out. The agent process and the simulator drive the same code.
+//! The agent's decisions, as a pure automaton: it takes the desired set and the observed state of
+//! the node, and returns actions. The agent process and the simulator drive the same code.
 //!
 //! ```text
 //!   coordinator --Desired--> +-------+ --Prepare, Start, Cut, SignalStop, Kill--> shims
@@ -7,30 +7,30 @@
 //!          lease --Lease---> +-------+ --Persist--> disk, before anything that follows from it
 //! ```
 //!
-//! Each assignment goes `Preparing -> Ready -> Running -> Exited -> Reaped`. The rules, in every
-//! interleaving of crashes, repeats, delays and reboots:
-//! - **Fences.** A set is obeyed only if it is above the last one obeyed, and that is on disk
-//!   first. The fence of the node covers that of the task: both are minted in apply, so a set
-//!   beyond the fence never brings back an attempt that a higher one replaced. Of two attempts of
-//!   a task in one set the lower yields.
-//! - **Once.** A task of a chain starts at most once per assignment. The order is on disk before
-//!   the shim gets it; without a living witness that it was never given, what it covered is lost
-//!   and not started again.
-//! - **Lease.** Nothing starts but under the lease that the set was minted under, before its
-//!   strict deadline. What outlives the deadline of its isolation is killed, and reported as
-//!   `Lost(LeaseExpired)` when the coordinator can hear it.
-//! - **Exits.** The status that the kernel gave is reported exactly. `Lost` and the causes of a
-//!   kill are reported only once no process is left, since a new attempt may follow at once.
-//! - **Reports.** Each is on disk before it is sent, and is sent again, in order, until it is
-//!   acknowledged. Each task of a chain is told of exactly once as exited or recalled; `Reaped`
-//!   is the last word on an assignment.
-//! - **Release.** What the set no longer has is killed, reaped, cleaned up and forgotten.
-//! - **Lives.** Once a cluster was restored from a backup, nothing of its new life is prepared
-//!   before all of the former ones is reaped: the coordinator may not know what it grants twice.
-//!
-//! - **Memory.** What tells an unstarted task from a lost one is the record on disk. So an agent
-//!   asks a leader first what it has heard of the node. If that is more than the disk knows, the
-//!   disk was put back to an earlier time, and everything begins anew: [`Action::BeginAnew`].
+//! Each assignment moves through `Preparing -> Ready -> Running -> Exited -> Reaped`. These
+//! invariants hold in every interleaving of crashes, duplicates, delays and reboots:
+//! - **Fences.** A set is obeyed only if its fence is above that of the last one obeyed, and the
+//!   new fence is on disk first. The node's fence covers the task's attempt number: apply assigns
+//!   both, so a set with a higher fence never brings back an attempt that a higher attempt
+//!   replaced. If one set has two attempts of a task, the lower one is stopped.
+//! - **At most once.** A task of a chain starts at most once per assignment. The start order is on
+//!   disk before the shim receives it. Unless a live shim proves that the order never arrived, the
+//!   tasks that it covered are lost and not started again.
+//! - **Lease.** A task starts only under the lease with which the set was created, and before its
+//!   strict deadline. Ranks that outlive the deadline of their isolation are killed, and reported
+//!   as `Lost(LeaseExpired)` once the coordinator is reachable.
+//! - **Exits.** The kernel's wait status is reported exactly. `Lost` and the causes of a kill are
+//!   reported only once no process remains, since a new attempt may follow immediately.
+//! - **Reports.** Each report is on disk before it is sent, and is resent, in order, until it is
+//!   acknowledged. Each task of a chain is reported exactly once as exited or recalled. `Reaped` is
+//!   the last report on an assignment.
+//! - **Release.** An assignment that leaves the set is killed, reaped, cleaned up and forgotten.
+//! - **Incarnations.** After a restore from a backup, no assignment of the new incarnation is
+//!   prepared until those of all older ones are reaped: the coordinator may unknowingly allocate
+//!   their resources again.
+//! - **Stale state.** Only the record on disk distinguishes an unstarted task from a lost one. So
+//!   an agent first asks a leader which reports it has received from the node. If the leader has
+//!   more than the disk, the disk was rolled back, and the agent resets: [`Action::BeginAnew`].
 
 mod automaton;
 mod chain;

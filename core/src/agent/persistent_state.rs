@@ -8,10 +8,10 @@ use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{BootId, LeaseId, Sequence};
 
-/// Everything that an agent must find again when it starts.
+/// The state that an agent must recover after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PersistentState {
-    /// The boot of the machine in which it was written last.
+    /// The boot in which this state was last written.
     #[n(0)]
     pub boot: BootId,
     /// The last set that was obeyed.
@@ -26,24 +26,24 @@ pub struct PersistentState {
     /// Reports that are not acknowledged, in order.
     #[n(4)]
     pub outbox: VecDeque<Report>,
-    /// The last report ever made.
+    /// The sequence number of the last report created.
     #[n(5)]
     pub last: Sequence,
-    /// The last report that was made before an agent started, until a leader has confirmed that it
-    /// has heard of none after it. Those that were made since may have numbers of others, if what
-    /// is kept is older than the truth.
+    /// The last report created before the agent started, until a leader confirms that it has
+    /// received no later one. If this state is stale, reports created since the start may reuse the
+    /// sequence numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]
     pub unconfirmed: Option<Sequence>,
 }
 
-/// One change of what is kept.
+/// One change to the persistent state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Change {
-    /// The machine has booted anew.
+    /// The node has rebooted.
     #[n(0)]
     Booted(#[n(0)] BootId),
-    /// A set is obeyed from here on.
+    /// The agent obeys a new desired set.
     #[n(1)]
     Obeyed {
         /// Its fence.
@@ -56,22 +56,22 @@ pub enum Change {
     /// The record is new, or has changed.
     #[n(2)]
     Recorded(#[n(0)] Record),
-    /// Nothing of the assignment is left, and nobody wants it.
+    /// The assignment is reaped, and has left the desired set.
     #[n(3)]
     Forgotten(#[n(0)] AssignmentId),
-    /// A report was made.
+    /// A report was added to the outbox.
     #[n(4)]
     Reported(#[n(0)] Report),
-    /// Reports up to this one have reached the coordinator, which knows of none after the last.
+    /// The coordinator has received the reports up to this one, and has none beyond `last`.
     #[n(5)]
     Acknowledged(#[n(0)] Sequence),
 }
 
 impl PersistentState {
-    /// What an agent keeps that has just joined.
+    /// The state of an agent that has just joined.
     ///
-    /// One whose memory is lost, or older than the truth, starts here too, with the `last` report
-    /// that the coordinator has heard; see [`Action::BeginAnew`](super::Action::BeginAnew).
+    /// An agent whose state is lost or stale also starts from here, with the `last` report that the
+    /// coordinator has received; see [`Action::BeginAnew`](super::Action::BeginAnew).
     #[must_use]
     pub fn new(boot: BootId, fence: Fence, last: Sequence) -> PersistentState {
         PersistentState {
@@ -85,16 +85,17 @@ impl PersistentState {
         }
     }
 
-    /// An agent starts with this. To be on disk before it makes any report.
+    /// Marks the state as unconfirmed when an agent starts. The mark must be on disk before the
+    /// agent creates any report.
     pub fn begin(&mut self) {
         self.unconfirmed.get_or_insert(self.last);
     }
 
-    /// Whether a coordinator that has heard reports up to this one knows more than is kept: the
-    /// disk was put back to an earlier time, or forgot what it had flushed.
-    pub(super) fn is_older_than(&self, heard: Sequence) -> bool {
-        // The bug: an agent goes on with whatever it finds.
-        heard > self.unconfirmed.unwrap_or(self.last) && !mutant!("old_memory_trusted")
+    /// Whether this state is stale, given the last report that the coordinator has received. The
+    /// disk was then rolled back, or has lost flushed writes.
+    pub(super) fn is_older_than(&self, last_received: Sequence) -> bool {
+        // The mutant trusts whatever state the agent finds.
+        last_received > self.unconfirmed.unwrap_or(self.last) && !mutant!("old_memory_trusted")
     }
 
     /// Applies one change. The driver replays the changes that are on disk in order.
@@ -103,7 +104,8 @@ impl PersistentState {
             Change::Booted(boot) => self.boot = boot,
             Change::Obeyed { fence, lease } => {
                 assert!(fence > self.fence, "set {fence} is not above {}", self.fence);
-                (self.fence, self.lease) = (fence, lease);
+                self.fence = fence;
+                self.lease = lease;
             }
             Change::Recorded(record) => {
                 self.records.insert(record.id(), record);
@@ -112,7 +114,8 @@ impl PersistentState {
                 self.records.remove(&id);
             }
             Change::Reported(report) => {
-                let (sequence, last) = (report.sequence, self.last);
+                let sequence = report.sequence;
+                let last = self.last;
                 assert!(sequence > last, "report {sequence} comes after {last}");
                 self.last = sequence;
                 self.outbox.push_back(report);
@@ -133,27 +136,27 @@ mod tests {
     use crate::agent::ReportKind;
     use yard_common::id::AllocationId;
 
-    /// A restored disk makes reports of what it finds, with the numbers of those that were heard.
+    /// After a disk rollback, new reports reuse sequence numbers that the leader has received.
     #[test]
-    fn reports_that_nobody_heard_do_not_hide_that_a_disk_is_older() {
+    fn unsent_reports_do_not_hide_a_stale_disk() {
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
-        let mut kept = PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(10));
+        let mut persistent = PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(10));
         for _ in 0..2 {
-            kept.begin();
+            persistent.begin();
             for _ in 0..5 {
-                let sequence = Sequence(kept.last.0 + 1);
-                kept.apply(Change::Reported(Report {
+                let sequence = Sequence(persistent.last.0 + 1);
+                persistent.apply(Change::Reported(Report {
                     sequence,
                     assignment,
                     what: ReportKind::Reaped,
                 }));
             }
         }
-        assert!(!kept.is_older_than(Sequence(10)));
-        assert!(kept.is_older_than(Sequence(12)));
-        // Once a leader has confirmed it, they are the agent's own.
-        kept.apply(Change::Acknowledged(Sequence(10)));
-        assert!(!kept.is_older_than(Sequence(20)));
-        assert!(kept.is_older_than(Sequence(21)));
+        assert!(!persistent.is_older_than(Sequence(10)));
+        assert!(persistent.is_older_than(Sequence(12)));
+        // After a leader's confirmation, the new reports count as part of the state.
+        persistent.apply(Change::Acknowledged(Sequence(10)));
+        assert!(!persistent.is_older_than(Sequence(20)));
+        assert!(persistent.is_older_than(Sequence(21)));
     }
 }

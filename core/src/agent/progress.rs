@@ -3,7 +3,7 @@
 //! **Invariant:** both directions are cumulative, so a message may be repeated, or replaced by a
 //! later one. A task's last progress is reported before its exit.
 
-use super::automaton::{Agent, Turn};
+use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
 use super::record::Record;
 use super::report::ReportKind;
@@ -34,10 +34,16 @@ pub enum Permit {
 }
 
 impl Agent {
-    /// The outbox cannot overflow: a trial has few rungs, and a worker needs a grant to proceed.
-    pub(super) fn on_progress(&mut self, id: AssignmentId, progress: Progress, turn: &mut Turn) {
-        if self.kept.records.get(&id).is_some_and(Record::is_live) {
-            self.report(id, [ReportKind::Progress(progress)], turn);
+    /// Reports the progress of a live assignment. The outbox cannot overflow: a trial has few
+    /// rungs, and a worker needs a grant to proceed.
+    pub(super) fn on_progress(
+        &mut self,
+        id: AssignmentId,
+        progress: Progress,
+        effects: &mut Effects,
+    ) {
+        if self.persistent.records.get(&id).is_some_and(Record::is_live) {
+            self.report(id, [ReportKind::Progress(progress)], effects);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Reconciles what an agent is about to do with a newer desired set.
+//! Reconciles an agent's records with a newer desired set.
 
-use super::automaton::{Agent, Turn};
+use super::automaton::{Agent, Effects};
 use super::desired::{AssignmentId, Desired, DesiredAssignment, DesiredPhase};
 use super::machine::Action;
 use super::persistent_state::Change;
@@ -14,91 +14,103 @@ use yard_common::id::{AttemptNumber, JobId, TaskRange};
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Takes over a desired set, unless one that is as new was obeyed before.
-    pub(super) fn reconcile(&mut self, desired: Desired, turn: &mut Turn) {
-        if desired.fence <= self.kept.fence && !mutant!("fence_ignored") {
+    /// Applies a desired set, unless its fence is not above that of the last one obeyed.
+    pub(super) fn reconcile(&mut self, desired: Desired, effects: &mut Effects) {
+        if desired.fence <= self.persistent.fence && !mutant!("fence_ignored") {
             return;
         }
-        let (fence, lease) = (desired.fence, desired.lease);
-        (self.kept.fence, self.kept.lease) = (fence, lease);
-        turn.changes.push(Change::Obeyed { fence, lease });
+        let fence = desired.fence;
+        let lease = desired.lease;
+        self.persistent.fence = fence;
+        self.persistent.lease = lease;
+        effects.changes.push(Change::Obeyed { fence, lease });
         let mut wanted: BTreeMap<AssignmentId, DesiredAssignment> =
             desired.assignments.into_iter().map(|assignment| (assignment.id, assignment)).collect();
         let now_ms = self.now_ms;
-        for (id, record) in &mut self.kept.records {
-            turn.touched.insert(*id);
+        for (id, record) in &mut self.persistent.records {
+            effects.touched.insert(*id);
             match wanted.remove(id) {
-                Some(assignment) => want(record, assignment, now_ms, turn),
+                Some(assignment) => update_record(record, assignment, now_ms, effects),
                 None => {
                     record.wanted = false;
-                    release(record, now_ms, turn);
+                    release(record, now_ms, effects);
                 }
             }
         }
         for (id, assignment) in wanted {
-            turn.touched.insert(id);
+            effects.touched.insert(id);
             let mut record = Record::new(assignment.clone());
             match assignment.phase {
                 DesiredPhase::Prepare | DesiredPhase::Run => {}
                 DesiredPhase::Start => {
-                    // It was ready once, so it was here, and it may have started: the memory of
-                    // it is gone. What cannot be known is lost, and never starts twice.
+                    // The assignment was ready on this node once and may have started, but its
+                    // record is gone. Treat it as lost, so that it never starts twice.
                     record.order = Order::Start;
                     record.started = record.len;
                     record.stop_at(ExitCause::Lost(LostReason::Unknown), now_ms, false);
                 }
                 DesiredPhase::Stop { cause, grace_ms } => {
-                    ask_to_stop(&mut record, cause, grace_ms, now_ms, turn);
+                    ask_to_stop(&mut record, cause, grace_ms, now_ms, effects);
                 }
             }
-            self.kept.records.insert(id, record);
+            self.persistent.records.insert(id, record);
         }
         for id in self.superseded() {
-            if let Some(record) = self.kept.records.get_mut(&id) {
-                release(record, now_ms, turn);
+            if let Some(record) = self.persistent.records.get_mut(&id) {
+                release(record, now_ms, effects);
             }
         }
     }
 
-    /// Assignments with a task that another one holds in a higher attempt. A set that is minted
-    /// after both attempts has one of them at most; if that ever fails, the lower one yields.
+    /// Assignments with a task that another assignment holds in a higher attempt. A set created
+    /// after both attempts lists at most one of them; if that ever fails, the lower one is stopped.
     fn superseded(&self) -> BTreeSet<AssignmentId> {
-        let live = self.kept.records.values().filter(|r| r.is_live() && r.stop.is_none());
+        let live = self
+            .persistent
+            .records
+            .values()
+            .filter(|record| record.is_live() && record.stop.is_none());
         let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = live
             .flat_map(|record| {
                 let links = record.remaining().0.into_iter();
-                let (job, id) = (record.assignment.job, record.id());
+                let job = record.assignment.job;
+                let id = record.id();
                 links.map(move |link| (job, link.tasks, link.attempt, id))
             })
             .collect();
         links.sort_unstable();
-        let mut lower = BTreeSet::new();
+        let mut superseded = BTreeSet::new();
         for (index, (job, tasks, attempt, id)) in links.iter().enumerate() {
-            let overlapping = links[index + 1..]
-                .iter()
-                .take_while(|next| next.0 == *job && next.1.first < tasks.end());
+            let overlapping = links[index + 1..].iter().take_while(|(next_job, next_tasks, ..)| {
+                next_job == job && next_tasks.first < tasks.end()
+            });
             for (_, _, other_attempt, other_id) in overlapping {
                 match attempt.cmp(other_attempt) {
-                    Ordering::Less => lower.insert(*id),
-                    Ordering::Greater => lower.insert(*other_id),
+                    Ordering::Less => superseded.insert(*id),
+                    Ordering::Greater => superseded.insert(*other_id),
                     Ordering::Equal => false,
                 };
             }
         }
-        lower
+        superseded
     }
 }
 
-/// Takes over what a newer set wants of a known assignment.
-fn want(record: &mut Record, assignment: DesiredAssignment, now_ms: u64, turn: &mut Turn) {
+/// Updates the record of a known assignment from a newer desired set.
+fn update_record(
+    record: &mut Record,
+    assignment: DesiredAssignment,
+    now_ms: u64,
+    effects: &mut Effects,
+) {
     record.wanted = true;
     if (record.assignment.job, &record.assignment.chain) != (assignment.job, &assignment.chain) {
-        // Something else under the same id: whatever it is, what runs here is not wanted.
-        return release(record, now_ms, turn);
+        // The id now names different work, so the work that runs under it is no longer wanted.
+        return release(record, now_ms, effects);
     }
     let keep = assignment.keep;
     if keep < record.len && keep < record.assignment.keep && record.order == Order::Start {
-        turn.order(record.id(), Action::Cut { id: record.id(), len: keep });
+        effects.order(record.id(), Action::Cut { id: record.id(), len: keep });
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
@@ -110,25 +122,32 @@ fn want(record: &mut Record, assignment: DesiredAssignment, now_ms: u64, turn: &
             record.signal_at_ms = Some(at_ms);
             record.stop_at(cause, at_ms.saturating_add(grace_ms), true);
         }
-        None => ask_to_stop(record, cause, grace_ms, now_ms, turn),
+        None => ask_to_stop(record, cause, grace_ms, now_ms, effects),
     }
 }
 
-/// Ends an assignment that is no longer wanted. Its attempt has ended elsewhere, so its own
-/// cause decides nothing.
-fn release(record: &mut Record, now_ms: u64, turn: &mut Turn) {
-    ask_to_stop(record, ExitCause::StoppedWithGang, 0, now_ms, turn);
+/// Stops an assignment that is no longer wanted. Its attempt has already ended on the coordinator,
+/// so the cause has no effect.
+fn release(record: &mut Record, now_ms: u64, effects: &mut Effects) {
+    ask_to_stop(record, ExitCause::StoppedWithGang, 0, now_ms, effects);
 }
 
-/// Ends an assignment: the signal now, the kill after the grace. Only ranks get the signal.
-fn ask_to_stop(record: &mut Record, cause: ExitCause, grace_ms: u64, now_ms: u64, turn: &mut Turn) {
+/// Stops an assignment: signals its ranks now, and kills them after the grace period. An assignment
+/// that has not been started gets neither signal nor grace period.
+fn ask_to_stop(
+    record: &mut Record,
+    cause: ExitCause,
+    grace_ms: u64,
+    now_ms: u64,
+    effects: &mut Effects,
+) {
     if !record.is_live() {
         return;
     }
     let grace_ms = if record.order == Order::Start { grace_ms } else { 0 };
-    let was_held_back = record.signal_at_ms.take().is_some();
-    if (record.stop.is_none() || was_held_back) && grace_ms > 0 {
-        turn.order(record.id(), Action::SignalStop(record.id()));
+    let was_delayed = record.signal_at_ms.take().is_some();
+    if (record.stop.is_none() || was_delayed) && grace_ms > 0 {
+        effects.order(record.id(), Action::SignalStop(record.id()));
     }
     record.stop_at(cause, now_ms.saturating_add(grace_ms), true);
 }

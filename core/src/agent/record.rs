@@ -1,8 +1,8 @@
 //! The agent's record of one assignment, and what it reports when that changes.
 //!
-//! Invariants, for the positions of the chain: `ended <= started <= len <= chain.len()`, and
-//! `started` and `ended` only rise, `len` only falls. Positions below `ended` were reported as
-//! exited, those from `len` on as recalled; so each is told of once.
+//! Invariants for the positions of the chain: `ended <= started <= len <= chain.len()`; `started`
+//! and `ended` only increase, and `len` only decreases. Positions below `ended` were reported as
+//! exited, and those from `len` on as recalled, so each is reported once.
 
 use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
@@ -15,48 +15,48 @@ use yard_common::cause::LostReason;
 use yard_common::id::{Sequence, TaskRange};
 use yard_common::state::AssignmentState;
 
-/// How far the machine was told to go. Written down before the order is given.
+/// The furthest order given to an assignment's shim. It is on disk before the shim receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Order {
-    /// It has heard nothing.
+    /// No order was given.
     #[n(0)]
     Nothing,
-    /// To prepare.
+    /// The shim was ordered to prepare.
     #[n(1)]
     Prepare,
-    /// To run the chain. From here on ranks may have started, whatever was reported.
+    /// The shim was ordered to run the chain. Ranks may have started, even if none was reported.
     #[n(2)]
     Start,
 }
 
-/// The end of an assignment before its chain is through.
+/// The termination of an assignment before its chain has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stop {
-    /// The cause of whatever is stopped by it. The first one stays.
+    /// The exit cause of the stopped tasks. A later stop does not change it.
     #[n(0)]
     pub cause: ExitCause,
     /// When to kill, by the boot clock.
     #[n(1)]
     pub kill_at_ms: u64,
-    /// Whether the coordinator asked. If not, the agent has to tell it of an end.
+    /// Whether the coordinator requested the stop. If not, the agent must report an exit.
     #[n(2)]
     pub asked: bool,
 }
 
-/// What an agent remembers of one assignment.
+/// The persistent record of one assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Record {
-    /// As last desired.
+    /// The assignment, from the last desired set that listed it.
     #[n(0)]
     pub assignment: DesiredAssignment,
-    /// Whether the last set still has it. If not, the record goes once everything is reaped.
+    /// Whether the last set lists it. If not, the record is dropped once it is reaped.
     #[n(1)]
     pub wanted: bool,
-    /// How far it has come.
+    /// The observed state.
     #[n(2)]
     pub state: AssignmentState,
-    /// How far the machine was told to go.
+    /// The furthest order given to the shim.
     #[n(3)]
     pub order: Order,
     /// Tasks that have started or may still start.
@@ -68,30 +68,30 @@ pub struct Record {
     /// Tasks that have ended.
     #[n(6)]
     pub ended: u32,
-    /// Set once it is to end early.
+    /// Set once the assignment must stop early.
     #[n(7)]
     pub stop: Option<Stop>,
     /// Whether the kill was ordered since the agent started.
     #[n(8)]
     pub killed: bool,
-    /// A fault of one of its GPUs while the present task runs, by the driver's number.
+    /// The Xid code of the first GPU fault during the current task.
     #[n(9)]
     #[cbor(default)]
     pub fault: Option<u32>,
-    /// Whether the coordinator was told last that the present task is silent.
+    /// Whether the current task was last reported as stalled.
     #[n(10)]
     #[cbor(default)]
     pub silent: bool,
-    /// When the stop signal is sent, by the boot clock, while it is held back for a checkpoint.
+    /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
     pub signal_at_ms: Option<u64>,
-    /// The number of the last checkpoint that was passed on, and the report that did so.
+    /// The number of the last reported checkpoint, and the sequence number of that report.
     #[n(12)]
     pub checkpoint: Option<(u64, Sequence)>,
 }
 
 impl Record {
-    /// An assignment that the machine has not heard of.
+    /// The record of a new assignment, for which no order was given yet.
     #[must_use]
     pub fn new(assignment: DesiredAssignment) -> Record {
         let len = assignment.chain.len();
@@ -112,13 +112,13 @@ impl Record {
         }
     }
 
-    /// Which assignment.
+    /// The id of the assignment.
     #[must_use]
     pub fn id(&self) -> AssignmentId {
         self.assignment.id
     }
 
-    /// Whether its chain is not through yet.
+    /// Whether the chain has not finished yet.
     #[must_use]
     pub fn is_live(&self) -> bool {
         match self.state {
@@ -127,8 +127,8 @@ impl Record {
         }
     }
 
-    /// Whether it was to be prepared, and nothing of it has started: if its shim is gone by now, it
-    /// needs another one.
+    /// Whether it was ordered to prepare, and has neither started nor been stopped. If its shim is
+    /// gone, it needs a new one.
     pub(super) fn waits_for_shim(&self) -> bool {
         matches!(self.state, AssignmentState::Preparing | AssignmentState::Ready)
             && self.order == Order::Prepare
@@ -141,82 +141,90 @@ impl Record {
         self.assignment.chain.slice(self.ended, self.len.min(self.assignment.keep))
     }
 
-    /// Goes on to the next state.
+    /// Moves to the state `next`.
     ///
     /// # Panics
-    /// If the table of `AssignmentState` has no such step.
+    /// If `AssignmentState` does not allow the transition.
     fn enter(&mut self, next: AssignmentState) {
-        let (id, state) = (self.id(), self.state);
+        let id = self.id();
+        let state = self.state;
         assert!(state.may_become(next), "assignment {id} cannot go from {state} to {next}");
         self.state = next;
     }
 
-    /// Preparing is done.
+    /// Records that preparation has finished. Returns `Ready` if the assignment waits for its gang.
     pub(super) fn on_prepared(&mut self) -> Option<ReportKind> {
         if self.state != AssignmentState::Preparing {
             return None;
         }
         self.enter(AssignmentState::Ready);
-        let waits = matches!(self.assignment.phase, DesiredPhase::Prepare) && self.stop.is_none();
-        waits.then_some(ReportKind::Ready)
+        let waits_for_gang =
+            matches!(self.assignment.phase, DesiredPhase::Prepare) && self.stop.is_none();
+        waits_for_gang.then_some(ReportKind::Ready)
     }
 
-    /// So many tasks have started.
+    /// Records that `count` tasks have started in total.
     ///
     /// # Panics
-    /// If tasks started that were recalled, or without an order.
+    /// If a task started after its recall, or without an order.
     pub(super) fn on_started(&mut self, count: u32) -> Option<ReportKind> {
         if count <= self.started {
             return None;
         }
-        let (id, len) = (self.id(), self.len);
+        let id = self.id();
+        let len = self.len;
         assert!(count <= len, "assignment {id} started {count} tasks, {len} are not recalled");
         assert!(self.order == Order::Start, "assignment {id} started without an order");
         if self.state != AssignmentState::Running {
             self.enter(AssignmentState::Running);
         }
-        let fresh = self.assignment.chain.slice(self.started, count);
+        let newly_started = self.assignment.chain.slice(self.started, count);
         self.started = count;
-        Some(ReportKind::Started(fresh))
+        Some(ReportKind::Started(newly_started))
     }
 
-    /// What the ranks of the task at this position do, if that is news and the task runs.
-    pub(super) fn on_silence(&mut self, position: u32, news: StallReport) -> Option<ReportKind> {
-        let runs = self.state == AssignmentState::Running
+    /// Returns a report if the task at `position` is running and its stall status has changed.
+    pub(super) fn on_stall_report(
+        &mut self,
+        position: u32,
+        stall: StallReport,
+    ) -> Option<ReportKind> {
+        let is_running = self.state == AssignmentState::Running
             && self.stop.is_none()
             && self.ended == position
             && self.started > position;
-        let (silent, what) = match news {
+        let (silent, report) = match stall {
             StallReport::Silent(for_ms) => (true, ReportKind::Silent { for_ms }),
             StallReport::Active => (false, ReportKind::Active),
         };
-        if !runs || self.silent == silent {
+        if !is_running || self.silent == silent {
             return None;
         }
         self.silent = silent;
-        Some(what)
+        Some(report)
     }
 
-    /// Tasks from position `first` on have ended. Those that are known already are left out.
+    /// Records the exits of the tasks from position `first` on, skipping those already known.
     ///
     /// # Panics
-    /// If the end of a task before them was left out.
+    /// If the exit of an earlier task is missing.
     pub(super) fn on_ended(&mut self, first: u32, endings: &[Ending]) -> Option<ReportKind> {
-        let (id, known) = (self.id(), self.ended);
+        let id = self.id();
+        let known = self.ended;
         assert!(first <= known, "assignment {id} ended at {first}, only {known} are known to have");
-        let fresh = endings.get((known - first) as usize..).unwrap_or_default();
-        if fresh.is_empty() {
+        let new_endings = endings.get((known - first) as usize..).unwrap_or_default();
+        if new_endings.is_empty() {
             return None;
         }
         let stop = self.stop.map(|stop| stop.cause);
-        // A shim that hears late may find its ranks killed before it knows of an order.
+        // A shim may see its ranks killed before it receives the kill order.
         let killed = self.killed;
         let was_stopped =
             |ending: &Ending| ending.stopped || killed && ending.status == ExitCause::Signaled(9);
         self.silent = false;
-        // The fault is of the task that ran then: of those that are told together, the first.
+        // The fault belongs to the task that was running: the first of this batch.
         let mut fault = self.fault.take();
-        let ended = fresh.iter().map(|ending| match (stop, fault.take()) {
+        let ended = new_endings.iter().map(|ending| match (stop, fault.take()) {
             (Some(cause), _) if was_stopped(ending) => (cause, Some(ending.status), ending.rank),
             (_, Some(xid)) if !ending.status.is_success() => {
                 (ExitCause::GpuFault(xid), Some(ending.status), ending.rank)
@@ -227,7 +235,7 @@ impl Record {
         Some(ReportKind::Exited(self.end_tasks(ended.into_iter())))
     }
 
-    /// Writes the next tasks down as ended.
+    /// Records the next tasks as ended. Each item has an [`Exit`]'s cause, status and rank.
     fn end_tasks(
         &mut self,
         ended: impl Iterator<Item = (ExitCause, Option<ExitCause>, Option<u32>)>,
@@ -244,14 +252,15 @@ impl Record {
                 Some(_) | None => exits.push(exit),
             }
         }
-        let (id, len) = (self.id(), self.len);
+        let id = self.id();
+        let len = self.len;
         assert!(count <= len, "assignment {id} ended {count} tasks, {len} are not recalled");
         self.ended = count;
         self.started = self.started.max(count);
         exits
     }
 
-    /// No task from position `len` on will start.
+    /// Recalls the tasks from position `len` on, which will never start.
     ///
     /// # Panics
     /// If one of those has started.
@@ -259,15 +268,16 @@ impl Record {
         if len >= self.len {
             return None;
         }
-        let (id, started) = (self.id(), self.started);
+        let id = self.id();
+        let started = self.started;
         assert!(started <= len, "assignment {id} cut at {len}, but {started} have started");
         let tail = self.assignment.chain.slice(len, self.len);
         self.len = len;
         Some(ReportKind::Recalled(tail))
     }
 
-    /// It failed before any rank started: the first task carries the cause, the others may go
-    /// elsewhere at no cost.
+    /// Records a failure before any rank started. The first task gets the cause; the others are
+    /// recalled, and may run elsewhere without using a retry.
     pub(super) fn on_failed(&mut self, cause: ExitCause) -> Vec<ReportKind> {
         let mut reports = Vec::new();
         if self.started == 0 && self.len > 0 {
@@ -278,12 +288,11 @@ impl Record {
         reports
     }
 
-    /// Its chain is through.
-    pub(super) fn on_all_ended(&mut self) {
+    pub(super) fn on_chain_finished(&mut self) {
         self.enter(AssignmentState::Exited);
     }
 
-    /// No process is left: accounts for every task that was not yet.
+    /// Records that no process remains, and reports every task that is not accounted for yet.
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
         let unknown = ExitCause::Lost(LostReason::Shim);
         let (cause, asked) = self.stop.map_or((unknown, false), |stop| (stop.cause, stop.asked));
@@ -301,8 +310,8 @@ impl Record {
         reports
     }
 
-    /// Ends it early at `kill_at_ms`. A stop that was there keeps its cause; the earlier kill
-    /// wins.
+    /// Schedules a kill at `kill_at_ms`. An existing stop keeps its cause, and the earlier kill
+    /// time wins.
     pub(super) fn stop_at(&mut self, cause: ExitCause, kill_at_ms: u64, asked: bool) {
         let earlier_ms = self.stop.map_or(kill_at_ms, |stop| stop.kill_at_ms.min(kill_at_ms));
         let stop = self.stop.get_or_insert(Stop { cause, kill_at_ms, asked });
@@ -311,7 +320,7 @@ impl Record {
 }
 
 impl Exit {
-    /// Whether `next` is the next task of the same link and ended alike.
+    /// Whether `next` is the following task of the same link, and exited in the same way.
     fn continues_with(&self, next: &Exit) -> bool {
         self.link.tasks.end() == next.link.tasks.first
             && self.link.attempt == next.link.attempt

@@ -1,6 +1,6 @@
-//! Recovery at the start of an agent: what it remembers meets what is on the machine.
+//! Recovery when an agent starts: reconciles its persistent state with the shims on the node.
 
-use super::automaton::{Agent, Turn};
+use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
 use super::machine::{Action, Found, Lease};
 use super::persistent_state::{Change, PersistentState};
@@ -13,51 +13,57 @@ use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// The agent that remembers `kept`, on a machine in the boot `boot` on which exactly these
-    /// shims were found. Adopts what it knows, and kills what it does not.
+    /// Creates an agent from its persistent state. `boot` is the current boot, and `found` lists
+    /// all shims on the node. Adopts the shims that have a record, and kills the others.
     ///
-    /// The lease is the one that the shims hold in shared memory; `None` after a boot.
+    /// `lease` is the lease that the shims hold in shared memory; `None` after a reboot.
     pub fn restore(
-        kept: PersistentState,
+        persistent: PersistentState,
         boot: BootId,
         found: Vec<Found>,
         lease: Option<Lease>,
         now_ms: u64,
     ) -> (Agent, Vec<Action>) {
-        let mut agent = Agent::new(kept, lease, now_ms);
-        let mut turn = Turn::default();
-        let rebooted = agent.kept.boot != boot;
+        let mut agent = Agent::new(persistent, lease, now_ms);
+        let mut effects = Effects::default();
+        let rebooted = agent.persistent.boot != boot;
         if rebooted {
-            turn.change(&mut agent.kept, Change::Booted(boot));
+            effects.change(&mut agent.persistent, Change::Booted(boot));
         }
         let mut found: BTreeMap<AssignmentId, Found> =
             found.into_iter().map(|shim| (shim.id, shim)).collect();
-        let ids: Vec<AssignmentId> = agent.kept.records.keys().copied().collect();
+        let ids: Vec<AssignmentId> = agent.persistent.records.keys().copied().collect();
         for id in ids {
-            agent.adopt(id, found.remove(&id), rebooted, &mut turn);
+            agent.adopt(id, found.remove(&id), rebooted, &mut effects);
         }
-        // A record is written before its shim is made: these are left over from one that was
-        // reaped and forgotten, or from a memory that was lost.
-        turn.orders.extend(found.into_keys().map(Action::Kill));
-        agent.expire(&mut turn);
-        let actions = agent.finish(turn);
+        // A record is written before its shim is created. So the remaining shims belong to records
+        // that were reaped and dropped, or to a persistent state that was lost.
+        effects.actions.extend(found.into_keys().map(Action::Kill));
+        agent.expire(&mut effects);
+        let actions = agent.finish(effects);
         (agent, actions)
     }
 
-    /// Brings one record up to date with what was found of it.
-    fn adopt(&mut self, id: AssignmentId, found: Option<Found>, rebooted: bool, turn: &mut Turn) {
-        // Before its end, after which the coordinator takes none.
+    /// Updates one record from the state of its shim, if one was found.
+    fn adopt(
+        &mut self,
+        id: AssignmentId,
+        found: Option<Found>,
+        rebooted: bool,
+        effects: &mut Effects,
+    ) {
+        // Report these before the exit, after which the coordinator would reject them.
         if let Some(report) = found.as_ref().and_then(|shim| shim.checkpoint.as_ref()) {
-            self.on_checkpoint(id, report, turn);
+            self.on_checkpoint(id, report, effects);
         }
         if let Some(progress) = found.as_ref().and_then(|shim| shim.progress.clone()) {
-            self.on_progress(id, progress, turn);
+            self.on_progress(id, progress, effects);
         }
         let now_ms = self.now_ms;
-        let Some(record) = self.kept.records.get_mut(&id) else { return };
+        let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.state == AssignmentState::Reaped {
             if found.is_some() {
-                turn.orders.push(Action::Release(id));
+                effects.actions.push(Action::Release(id));
             }
             return;
         }
@@ -65,33 +71,33 @@ impl Agent {
         let mut reports = Vec::new();
         match &found {
             Some(shim) => reports = catch_up(record, shim, alive),
-            // With no trace of its shim, all that was given the start may have started.
+            // Without a trace of the shim, every task covered by the start order may have started.
             None if record.order == Order::Start => record.started = record.len,
             None => {}
         }
-        // The agent may have died between writing and ordering.
+        // The agent may have crashed between recording the kill and ordering it.
         record.killed = false;
         match found {
-            Some(shim) if alive => repeat_orders(record, &shim, now_ms, turn),
-            _ if rebooted => lose(record, LostReason::Reboot, now_ms),
-            Some(_) => lose(record, LostReason::Shim, now_ms),
+            Some(shim) if alive => repeat_orders(record, &shim, now_ms, effects),
+            _ if rebooted => mark_lost(record, LostReason::Reboot, now_ms),
+            Some(_) => mark_lost(record, LostReason::Shim, now_ms),
             None => match record.order {
                 Order::Nothing => {}
                 Order::Prepare if record.is_live() && record.stop.is_none() => {
-                    turn.orders.push(Action::Prepare(id));
+                    effects.actions.push(Action::Prepare(id));
                 }
                 Order::Prepare => {}
-                Order::Start => lose(record, LostReason::Shim, now_ms),
+                Order::Start => mark_lost(record, LostReason::Shim, now_ms),
             },
         }
-        self.report(id, reports, turn);
+        self.report(id, reports, effects);
         if rebooted {
-            self.reaped(id, turn);
+            self.reaped(id, effects);
         }
     }
 }
 
-/// Notes what the shim has done since the record was written.
+/// Records what the shim has done since the record was written, and returns the reports.
 fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
     let mut reports = Vec::new();
     if !record.is_live() {
@@ -111,7 +117,7 @@ fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
         }
         reports.extend(record.on_ended(0, &shim.endings));
     } else if record.order == Order::Start {
-        // The agent died before it gave the start: the shim is the witness that nothing ran.
+        // The agent crashed before it sent the start order: the shim proves that nothing ran.
         record.order = Order::Prepare;
     }
     if let Some(cause) = shim.failed.filter(|_| record.stop.is_none()) {
@@ -120,36 +126,36 @@ fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
     reports
 }
 
-/// Gives the orders again that a living shim may not have got.
-fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, turn: &mut Turn) {
+/// Repeats the orders that a live shim may have missed.
+fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, effects: &mut Effects) {
     let id = record.id();
     if !record.is_live() {
         return;
     }
     match (record.order, record.stop) {
-        // Without ranks there was no grace: the kill is due.
+        // Without ranks there is no grace period: the kill is already due.
         (Order::Nothing | Order::Prepare, Some(_)) => {}
         (Order::Nothing | Order::Prepare, None) => {
             if !shim.prepared && shim.failed.is_none() {
-                turn.orders.push(Action::Prepare(id));
+                effects.actions.push(Action::Prepare(id));
             }
         }
         (Order::Start, Some(stop)) => {
             if now_ms < stop.kill_at_ms && record.signal_at_ms.is_none() {
-                turn.orders.push(Action::SignalStop(id));
+                effects.actions.push(Action::SignalStop(id));
             }
         }
         (Order::Start, None) => {
             let keep = record.assignment.keep;
             if keep < record.len {
-                turn.orders.push(Action::Cut { id, len: keep });
+                effects.actions.push(Action::Cut { id, len: keep });
             }
         }
     }
 }
 
-/// Nobody watches over it any more: what has not told its end will not.
-fn lose(record: &mut Record, reason: LostReason, now_ms: u64) {
+/// Stops an assignment that has no shim. Its tasks without a recorded exit are lost.
+fn mark_lost(record: &mut Record, reason: LostReason, now_ms: u64) {
     if record.is_live() {
         record.stop_at(ExitCause::Lost(reason), now_ms, false);
     }

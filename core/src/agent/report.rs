@@ -15,10 +15,10 @@ use yard_common::id::{FeatureLevel, Sequence};
 /// sent again in order after each reconnect; a sequence that was seen before is a no-op.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
-    /// Its place in the order of the node's reports.
+    /// The position in the node's sequence of reports.
     #[n(0)]
     pub sequence: Sequence,
-    /// What it is about.
+    /// The assignment.
     #[n(1)]
     pub assignment: AssignmentId,
     /// The fact.
@@ -26,8 +26,8 @@ pub struct Report {
     pub what: ReportKind,
 }
 
-/// What happened. Each task of a chain is told of at most once as started, and exactly once as
-/// either exited or recalled; `Reaped` is the last word on an assignment.
+/// The content of a report. Each task of a chain is reported at most once as started, and exactly
+/// once as either exited or recalled. `Reaped` is the last report on an assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ReportKind {
     /// Prepared; waits for the gang.
@@ -36,30 +36,30 @@ pub enum ReportKind {
     /// Ranks of these tasks have started, in this order.
     #[n(1)]
     Started(#[n(0)] Chain),
-    /// These tasks have ended, in this order, as far as this node can tell.
+    /// These tasks have ended on this node, in this order.
     #[n(2)]
     Exited(#[n(0)] Vec<Exit>),
     /// These tasks never started here and never will: the coordinator cut the chain, stopped or
-    /// released the assignment, or an end before them took the rest of the chain along.
+    /// released the assignment, or the end of an earlier task also ended the chain.
     #[n(3)]
     Recalled(#[n(0)] Chain),
-    /// No process of it is left on the node; its share is free.
+    /// No process of the assignment remains on the node; its resources are free.
     #[n(4)]
     Reaped,
-    /// The ranks of the task that runs have done nothing for so long, see [`crate::stall`].
+    /// The ranks of the running task have stalled; see [`crate::stall`].
     #[n(5)]
     Silent {
-        /// For how long by then, in milliseconds.
+        /// How long they have been inactive, in milliseconds.
         #[n(0)]
         for_ms: u64,
     },
-    /// They do something again.
+    /// The stalled ranks are active again.
     #[n(6)]
     Active,
     /// The job has written a checkpoint.
     #[n(7)]
     Checkpoint(#[n(0)] CheckpointReport),
-    /// It is writing one, and gets on.
+    /// The job has made progress in writing a checkpoint.
     #[n(8)]
     CheckpointProgress,
     /// The progress of a trial or a batch worker.
@@ -68,27 +68,26 @@ pub enum ReportKind {
 }
 
 impl Report {
-    /// As a cluster understands it that is at this feature level: an earlier one knows one lack of
-    /// memory alone, and no missing inputs.
+    /// Replaces the exit causes that a cluster at `level` does not know with older ones.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> Report {
         if level < self.requires()
             && let ReportKind::Exited(exits) = &mut self.what
         {
-            let known = |cause: &mut ExitCause| {
+            let downgrade = |cause: &mut ExitCause| {
                 if level < known_since(*cause) {
                     *cause = older_cause(*cause);
                 }
             };
             for exit in exits {
-                known(&mut exit.cause);
-                exit.status.iter_mut().for_each(known);
+                downgrade(&mut exit.cause);
+                exit.status.iter_mut().for_each(downgrade);
             }
         }
         self
     }
 
-    /// The feature level that a cluster must have for it.
+    /// The feature level that this report requires.
     #[must_use]
     pub fn requires(&self) -> FeatureLevel {
         match &self.what {
@@ -107,7 +106,7 @@ impl Report {
         }
     }
 
-    /// Ranges of tasks that it tells of: what `REPORT_RANGES_MAX` bounds in one command.
+    /// The number of task ranges in this report. `REPORT_RANGES_MAX` limits their sum per command.
     #[must_use]
     pub fn ranges(&self) -> usize {
         match &self.what {
@@ -124,7 +123,7 @@ impl Report {
     }
 }
 
-/// The feature level that a cluster must have to know a cause.
+/// The feature level that introduced a cause.
 fn known_since(cause: ExitCause) -> FeatureLevel {
     match () {
         () if cause == ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
@@ -136,7 +135,7 @@ fn known_since(cause: ExitCause) -> FeatureLevel {
     }
 }
 
-/// What stands for a cause in a cluster that does not know it.
+/// The substitute for a cause in a cluster that does not know it.
 fn older_cause(cause: ExitCause) -> ExitCause {
     match () {
         () if cause == ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
@@ -146,19 +145,19 @@ fn older_cause(cause: ExitCause) -> ExitCause {
     }
 }
 
-/// How neighbouring tasks of a chain ended.
+/// How consecutive tasks of a chain ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Exit {
     /// Which tasks, and in which attempt.
     #[n(0)]
     pub link: ChainLink,
-    /// Why they ended. What ended after a stop signal has the cause of the stop.
+    /// Why they ended. A task that exits after a stop signal has the cause of the stop.
     #[n(1)]
     pub cause: ExitCause,
-    /// What the kernel said, where the cause is the stop's: evidence, never a verdict.
+    /// The wait status, if `cause` overrides it. It is only for diagnosis, and decides nothing.
     #[n(2)]
     pub status: Option<ExitCause>,
-    /// The local rank that ended first in a way other than success, if one is to blame.
+    /// The first local rank that failed, if one is to blame.
     #[n(3)]
     pub rank: Option<u32>,
 }
@@ -169,7 +168,7 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, TaskRange};
 
     #[test]
-    fn an_earlier_cluster_hears_what_it_knows() {
+    fn causes_are_downgraded_for_older_feature_levels() {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
         let exit = |cause, status| Exit { link, cause, status, rank: None };
         let report = |exit| Report {

@@ -1,4 +1,4 @@
-//! Checkpoints: a stop that holds its signal back, and reports that are told once.
+//! Checkpoints: stops that delay their signal, and deduplication of reports.
 
 use super::script::*;
 use super::world::World;
@@ -6,24 +6,27 @@ use crate::agent::*;
 
 const WAIT_MS: u64 = 1_000;
 
-fn nth(number: u64) -> CheckpointReport {
+fn checkpoint_report(number: u64) -> CheckpointReport {
     CheckpointReport { number, uri: "/c".into(), step: 10 * number, answers_stop: false }
 }
 
-fn stops(world: &mut World, checkpoint_ms: Option<u64>) {
-    wants(world, FIRST, |wanted| (wanted.phase, wanted.checkpoint_ms) = (STOP, checkpoint_ms));
+fn request_stop(world: &mut World, checkpoint_ms: Option<u64>) {
+    update_desired(world, FIRST, |wanted| {
+        wanted.phase = STOP;
+        wanted.checkpoint_ms = checkpoint_ms;
+    });
 }
 
-/// Whether the shim was told to send the stop signal, and to kill.
-fn orders(world: &World) -> (bool, bool) {
+/// Whether the shim was ordered to send the stop signal, and whether to kill.
+fn signalled_and_killed(world: &World) -> (bool, bool) {
     let shim = &world.machine.shims[&FIRST];
     (shim.signalled, shim.kill_given)
 }
 
-fn after(world: &mut World, ms: u64) -> (bool, bool) {
+fn orders_after(world: &mut World, ms: u64) -> (bool, bool) {
     world.pass_time(ms);
     world.tick();
-    orders(world)
+    signalled_and_killed(world)
 }
 
 fn published(world: &World) -> Option<u64> {
@@ -32,67 +35,80 @@ fn published(world: &World) -> Option<u64> {
 }
 
 #[test]
-fn the_signal_comes_when_the_coordinator_says_so_and_the_grace_counts_from_it() {
-    let mut world = begin_running(Isolation::Tolerant, 1);
-    stops(&mut world, Some(WAIT_MS));
-    assert_eq!(after(&mut world, 300), (false, false));
-    stops(&mut world, None);
-    assert_eq!(orders(&world), (true, false));
-    assert_eq!([after(&mut world, 9_999), after(&mut world, 1)], [(true, false), (true, true)]);
+fn the_coordinator_releases_the_signal_and_the_grace_period_starts_with_it() {
+    let mut world = world_with_running_task(Isolation::Tolerant, 1);
+    request_stop(&mut world, Some(WAIT_MS));
+    assert_eq!(orders_after(&mut world, 300), (false, false));
+    request_stop(&mut world, None);
+    assert_eq!(signalled_and_killed(&world), (true, false));
+    assert_eq!(
+        [orders_after(&mut world, 9_999), orders_after(&mut world, 1)],
+        [(true, false), (true, true)]
+    );
 }
 
 #[test]
-fn a_node_that_hears_nothing_more_goes_on_by_itself_also_after_a_restart() {
-    let mut world = begin_running(Isolation::Tolerant, 1);
-    stops(&mut world, Some(WAIT_MS));
+fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
+    let mut world = world_with_running_task(Isolation::Tolerant, 1);
+    request_stop(&mut world, Some(WAIT_MS));
     world.pass_time(500);
-    // A later set does not begin the wait anew.
-    stops(&mut world, Some(WAIT_MS));
+    // A later set does not restart the delay.
+    request_stop(&mut world, Some(WAIT_MS));
     restart(&mut world);
-    assert_eq!([after(&mut world, 499), after(&mut world, 1)], [(false, false), (true, false)]);
-    assert_eq!([after(&mut world, 9_999), after(&mut world, 1)], [(true, false), (true, true)]);
+    assert_eq!(
+        [orders_after(&mut world, 499), orders_after(&mut world, 1)],
+        [(false, false), (true, false)]
+    );
+    assert_eq!(
+        [orders_after(&mut world, 9_999), orders_after(&mut world, 1)],
+        [(true, false), (true, true)]
+    );
 }
 
 #[test]
-fn a_checkpoint_is_told_once_and_published_when_it_is_acknowledged() {
-    let mut world = begin_running(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST, nth(1)));
+fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
     assert_eq!(published(&world), None);
-    assert_eq!(said(&mut world), ["0: checkpoint 10"]);
+    assert_eq!(take_reports(&mut world), ["0: checkpoint 10"]);
     assert_eq!(published(&world), Some(1));
     restart(&mut world);
-    world.step(Input::Checkpoint(FIRST, nth(1)));
-    assert!(said(&mut world).is_empty());
-    // The coordinator has ended the attempt, and acknowledges what it refuses.
-    world.step(Input::Checkpoint(FIRST, nth(2)));
+    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
+    assert!(take_reports(&mut world).is_empty());
+    // The coordinator has ended the attempt. It rejects the report, but acknowledges it.
+    world.step(Input::Checkpoint(FIRST, checkpoint_report(2)));
     world.drop_wanted(FIRST);
     world.deliver_set(usize::MAX);
-    said(&mut world);
+    take_reports(&mut world);
     assert_eq!(published(&world), None);
 }
 
 #[test]
-fn what_a_new_stream_acknowledges_may_have_been_refused_and_is_told_again() {
-    let mut world = begin_running(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST, nth(1)));
+fn a_checkpoint_acknowledged_by_a_new_stream_is_reported_again() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
     let mut agent = world.agent.take().expect("it runs");
     let actions = agent.step(Input::Connected(agent.kept().last), world.now_ms);
-    let Some(Action::Send(again)) = actions.iter().find(|one| matches!(one, Action::Send(_)))
+    let Some(Action::Send(resent)) =
+        actions.iter().find(|action| matches!(action, Action::Send(_)))
     else {
         panic!("{actions:?}");
     };
-    assert_eq!(again.what, ReportKind::Checkpoint(nth(1)));
+    assert_eq!(resent.what, ReportKind::Checkpoint(checkpoint_report(1)));
     assert_eq!(agent.kept().published(&agent.kept().records[&FIRST]), None);
 }
 
 #[test]
-fn what_was_reported_while_no_agent_was_there_comes_before_the_end() {
-    let mut world = begin_running(Isolation::Fenced, 1);
+fn a_checkpoint_from_an_agent_outage_is_reported_before_the_exit() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.crash();
-    assert!(world.machine.progress(FIRST, OK, world.now_ms));
-    let found = Found { checkpoint: Some(nth(4)), ..world.machine.found().remove(0) };
+    assert!(world.machine.step(FIRST, OK, world.now_ms));
+    let found = Found { checkpoint: Some(checkpoint_report(4)), ..world.machine.found().remove(0) };
     let (kept, boot) = (world.disk.clone(), world.disk.boot);
     let (agent, _) = Agent::restore(kept, boot, vec![found], None, world.now_ms);
-    let told: Vec<_> = agent.kept().outbox.iter().map(|report| &report.what).collect();
-    assert!(matches!(told[..], [.., ReportKind::Checkpoint(_), ReportKind::Exited(_)]), "{told:?}");
+    let reported: Vec<_> = agent.kept().outbox.iter().map(|report| &report.what).collect();
+    assert!(
+        matches!(reported[..], [.., ReportKind::Checkpoint(_), ReportKind::Exited(_)]),
+        "{reported:?}"
+    );
 }

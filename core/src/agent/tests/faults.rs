@@ -1,6 +1,6 @@
-//! GPUs that fail under an assignment: what is ended, and what is blamed.
+//! GPU faults and full disks: which tasks are killed, and with which exit cause.
 
-use super::machine::Progress;
+use super::machine::ShimStep;
 use super::script::*;
 use crate::agent::*;
 use yard_common::ExitCause;
@@ -11,69 +11,72 @@ fn fault(xid: u32, ends: bool) -> Input {
 
 #[test]
 fn a_fault_that_ends_the_attempt_is_its_cause() {
-    let mut world = begin_running(Isolation::Fenced, 2);
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.step(fault(79, true));
-    assert!(world.machine.shims[&FIRST].kill_given, "at once");
-    // What the driver says next of the same event changes nothing.
+    assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
+    // A follow-up error from the GPU driver changes nothing.
     world.step(fault(45, false));
-    does(&mut world, FIRST, Progress::FinishKill);
-    let told = said(&mut world);
-    assert!(told.iter().any(|one| one.starts_with("0: exited 0#1 GpuFault(xid 79)")), "{told:?}");
-    assert!(told.contains(&"0: recalled 1#1".to_string()), "{told:?}");
-    assert_eq!(told.last().unwrap(), "0: reaped");
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    let reported = take_reports(&mut world);
+    assert!(
+        reported.iter().any(|line| line.starts_with("0: exited 0#1 GpuFault(xid 79)")),
+        "{reported:?}"
+    );
+    assert!(reported.contains(&"0: recalled 1#1".to_string()), "{reported:?}");
+    assert_eq!(reported.last().unwrap(), "0: reaped");
 }
 
 #[test]
-fn a_failure_after_a_fault_is_the_gpus_and_the_status_stays_known() {
-    let mut world = begin_running(Isolation::Fenced, 2);
+fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.step(fault(94, false));
     assert!(!world.machine.shims[&FIRST].kill_given);
-    // An agent that dies in between must not forget it.
+    // The fault must survive an agent restart.
     restart(&mut world);
-    does(&mut world, FIRST, Progress::End(ExitCause::Signaled(6)));
-    let told = said(&mut world);
+    shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Signaled(6)));
+    let reported = take_reports(&mut world);
     let exit = "0: exited 0#1 GpuFault(xid 94) (was Signaled(6))".to_string();
-    assert!(told.contains(&exit), "{told:?}");
+    assert!(reported.contains(&exit), "{reported:?}");
     // The next task of the chain had no fault.
-    does(&mut world, FIRST, Progress::StartNext);
-    does(&mut world, FIRST, Progress::End(ExitCause::Exited(3)));
-    assert!(said(&mut world).contains(&"0: exited 1#1 Exited(3)".to_string()));
+    shim_step(&mut world, FIRST, ShimStep::StartNext);
+    shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Exited(3)));
+    assert!(take_reports(&mut world).contains(&"0: exited 1#1 Exited(3)".to_string()));
 }
 
 #[test]
-fn a_success_is_a_success_whatever_the_driver_said() {
-    let mut world = begin_running(Isolation::Fenced, 1);
+fn a_gpu_fault_does_not_override_a_success() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(fault(94, false));
-    does(&mut world, FIRST, OK);
-    assert!(said(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
-    // What has ended has no faults any more.
+    shim_step(&mut world, FIRST, OK);
+    assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
+    // A fault after the exit is ignored.
     world.step(fault(79, true));
-    does(&mut world, FIRST, Progress::FinishKill);
-    assert_eq!(said(&mut world), ["0: reaped"]);
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// A shim that hears late finds its ranks killed, and knows of no order.
+/// The exit that a shim reports if its ranks are killed before it receives the kill order.
 const KILLED: Ending = Ending { status: ExitCause::Signaled(9), stopped: false, rank: None };
 
-fn told_last(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
-    let told = agent.kept().outbox.iter().filter_map(|report| match &report.what {
+fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
+    let reported = agent.kept().outbox.iter().filter_map(|report| match &report.what {
         ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].status)),
         _ => None,
     });
-    told.collect()
+    reported.collect()
 }
 
 #[test]
-fn ranks_that_the_agent_killed_ended_for_the_stop() {
-    let mut world = begin_running(Isolation::Fenced, 1);
+fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
-    wants(&mut world, FIRST, |a| a.phase = stop);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = stop);
     let preempted = [(ExitCause::Preempted, Some(KILLED.status))];
     let mut agent = world.agent.clone().unwrap();
     let ended = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
     let _ = agent.step(Input::Shim(FIRST, ended), world.now_ms);
-    assert_eq!(told_last(&agent), preempted);
-    // The same if the next agent hears of it first.
+    assert_eq!(exits_in_outbox(&agent), preempted);
+    // The result is the same if a restarted agent finds the exit.
     let found = Found {
         id: FIRST,
         alive: true,
@@ -89,20 +92,20 @@ fn ranks_that_the_agent_killed_ended_for_the_stop() {
     let kept = world.disk.clone();
     let boot = kept.boot;
     let (agent, _) = Agent::restore(kept, boot, vec![found], None, world.now_ms);
-    assert_eq!(told_last(&agent), preempted);
+    assert_eq!(exits_in_outbox(&agent), preempted);
 }
 
 #[test]
-fn who_fills_the_disk_ends_for_that_whatever_the_shim_knows() {
-    let mut world = begin_running(Isolation::Fenced, 1);
+fn exceeding_the_disk_limit_is_the_cause_whatever_the_shim_reports() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(Input::Full(FIRST));
-    assert!(world.machine.shims[&FIRST].kill_given, "at once");
-    let mut late = world.agent.clone().unwrap();
+    assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
+    let mut agent = world.agent.clone().unwrap();
     let ended = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
-    let _ = late.step(Input::Shim(FIRST, ended), world.now_ms);
-    assert_eq!(told_last(&late), [(ExitCause::DiskFull, Some(KILLED.status))]);
-    // A shim that died knows nothing at all.
-    does(&mut world, FIRST, Progress::Die);
-    does(&mut world, FIRST, Progress::FinishKill);
-    assert_eq!(said(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);
+    let _ = agent.step(Input::Shim(FIRST, ended), world.now_ms);
+    assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED.status))]);
+    // The cause also holds if the shim dies without reporting an exit.
+    shim_step(&mut world, FIRST, ShimStep::Die);
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);
 }

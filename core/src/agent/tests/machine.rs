@@ -1,4 +1,4 @@
-//! A toy machine: shims that outlive the agent, and the truth about what ran.
+//! A fake node: shims that outlive the agent, and the ground truth of which tasks ran.
 
 use crate::agent::{Action, AssignmentId, Ending, Found, ShimEvent};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,9 +20,9 @@ pub(super) struct Shim {
     pub(super) kill_given: bool,
 }
 
-/// What a shim does next, if it can.
+/// A step that a shim takes if its state allows it.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Progress {
+pub(super) enum ShimStep {
     Prepare,
     FailPrepare(ExitCause),
     StartNext,
@@ -35,24 +35,24 @@ pub(super) enum Progress {
 #[derive(Debug, Default)]
 pub(super) struct Machine {
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
-    /// Told to the agent in order; lost with it.
+    /// Events for the agent, in order. They are lost when the agent crashes.
     pub(super) events: VecDeque<(AssignmentId, ShimEvent)>,
-    /// How often each task started: the truth that no crash forgets.
+    /// How often each task started. This survives all crashes.
     pub(super) starts: BTreeMap<(AssignmentId, u32), u32>,
-    /// What the shims wrote down of each end.
-    pub(super) truth: BTreeMap<(AssignmentId, u32), Ending>,
-    /// Assignments of which the agent has said that nothing is left.
-    pub(super) closed: BTreeSet<AssignmentId>,
+    /// The exit that the shim recorded for each task.
+    pub(super) recorded_endings: BTreeMap<(AssignmentId, u32), Ending>,
+    /// Assignments for which the agent has written a `Reaped` report.
+    pub(super) reported_reaped: BTreeSet<AssignmentId>,
     /// Assignments whose records on this machine were damaged.
     pub(super) damaged: BTreeSet<AssignmentId>,
     /// Kills of assignments without a shim.
-    empty_kills: BTreeSet<AssignmentId>,
+    kills_without_shim: BTreeSet<AssignmentId>,
     /// Until when a task may start: the strict deadline in shared memory.
     pub(super) start_until_ms: u64,
 }
 
 impl Machine {
-    /// Carries an order out. Orders that come twice have the effect of one.
+    /// Executes an action idempotently.
     pub(super) fn order(&mut self, action: &Action) {
         match *action {
             Action::Prepare(id) => {
@@ -61,7 +61,8 @@ impl Machine {
             Action::Start { id, len } => {
                 let Some(shim) = self.shims.get_mut(&id) else { return };
                 if !shim.start_given {
-                    (shim.start_given, shim.len) = (true, len);
+                    shim.start_given = true;
+                    shim.len = len;
                 }
             }
             Action::Cut { id, len } => self.cut(id, len),
@@ -74,12 +75,12 @@ impl Machine {
             Action::Kill(id) => match self.shims.get_mut(&id) {
                 Some(shim) => shim.kill_given = true,
                 None => {
-                    self.empty_kills.insert(id);
+                    self.kills_without_shim.insert(id);
                 }
             },
             Action::Release(id) => {
-                let left = self.shims.remove(&id);
-                assert!(!left.is_some_and(|shim| shim.running), "{id} released while it runs");
+                let removed = self.shims.remove(&id);
+                assert!(!removed.is_some_and(|shim| shim.running), "{id} released while it runs");
             }
             Action::Persist(_)
             | Action::Note(_)
@@ -98,26 +99,26 @@ impl Machine {
         self.events.push_back((id, ShimEvent::Cut(len)));
     }
 
-    /// Lets a shim take a step, and says whether it could.
-    pub(super) fn progress(&mut self, id: AssignmentId, progress: Progress, now_ms: u64) -> bool {
-        if self.empty_kills.remove(&id) {
+    /// Makes a shim take a step. Returns whether the step was possible.
+    pub(super) fn step(&mut self, id: AssignmentId, step: ShimStep, now_ms: u64) -> bool {
+        if self.kills_without_shim.remove(&id) {
             self.events.push_back((id, ShimEvent::Reaped));
             return true;
         }
         let start_until_ms = self.start_until_ms;
         let Some(shim) = self.shims.get_mut(&id) else { return false };
-        let idle = !shim.dead && !shim.kill_given && shim.failed.is_none();
-        match progress {
-            Progress::Prepare if idle && !shim.prepared => {
+        let is_healthy = !shim.dead && !shim.kill_given && shim.failed.is_none();
+        match step {
+            ShimStep::Prepare if is_healthy && !shim.prepared => {
                 shim.prepared = true;
                 self.events.push_back((id, ShimEvent::Prepared));
             }
-            Progress::FailPrepare(cause) if idle && !shim.prepared => {
+            ShimStep::FailPrepare(cause) if is_healthy && !shim.prepared => {
                 shim.failed = Some(cause);
                 self.events.push_back((id, ShimEvent::Failed(cause)));
             }
-            Progress::StartNext
-                if idle
+            ShimStep::StartNext
+                if is_healthy
                     && shim.prepared
                     && shim.start_given
                     && !shim.signalled
@@ -130,21 +131,24 @@ impl Machine {
                 shim.running = true;
                 *self.starts.entry((id, position)).or_default() += 1;
                 assert_eq!(self.starts[&(id, position)], 1, "{id} started {position} twice");
-                assert!(!self.closed.contains(&id), "{id} started {position} after the last word");
+                assert!(
+                    !self.reported_reaped.contains(&id),
+                    "{id} started {position} after `Reaped`"
+                );
                 self.events.push_back((id, ShimEvent::Started(position + 1)));
             }
-            Progress::End(status) if !shim.dead && !shim.kill_given && shim.running => {
+            ShimStep::End(status) if !shim.dead && !shim.kill_given && shim.running => {
                 let stopped = shim.signalled;
                 self.end(id, Ending { status, stopped, rank: None });
             }
-            Progress::Die if !shim.dead => {
+            ShimStep::Die if !shim.dead => {
                 shim.dead = true;
                 let started = shim.started;
                 self.events.push_back((id, ShimEvent::Died { started }));
             }
-            Progress::FinishKill if shim.kill_given => {
+            ShimStep::FinishKill if shim.kill_given => {
                 if shim.running && shim.dead {
-                    // Nobody was there to wait for it.
+                    // The dead shim cannot record a wait status.
                     shim.running = false;
                 } else if shim.running {
                     let status = ExitCause::Signaled(9);
@@ -153,12 +157,12 @@ impl Machine {
                 self.shims.entry(id).or_default().dead = true;
                 self.events.push_back((id, ShimEvent::Reaped));
             }
-            Progress::Prepare
-            | Progress::FailPrepare(_)
-            | Progress::StartNext
-            | Progress::End(_)
-            | Progress::Die
-            | Progress::FinishKill => return false,
+            ShimStep::Prepare
+            | ShimStep::FailPrepare(_)
+            | ShimStep::StartNext
+            | ShimStep::End(_)
+            | ShimStep::Die
+            | ShimStep::FinishKill => return false,
         }
         true
     }
@@ -168,11 +172,11 @@ impl Machine {
         let position = shim.started - 1;
         shim.running = false;
         shim.endings.push(ending);
-        self.truth.insert((id, position), ending);
+        self.recorded_endings.insert((id, position), ending);
         self.events.push_back((id, ShimEvent::Ended { first: position, endings: vec![ending] }));
     }
 
-    /// A shim tells again all that it has told.
+    /// Makes a shim resend its `Prepared`, `Started` and `Ended` events.
     pub(super) fn repeat(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get(&id).filter(|shim| !shim.dead) else { return };
         if shim.prepared {
@@ -185,24 +189,25 @@ impl Machine {
         self.events.push_back((id, ShimEvent::Ended { first: 0, endings }));
     }
 
-    /// The records of a shim are lost, and it dies with its ranks. Nobody tells the rest.
+    /// Destroys a shim with its records and ranks, and drops its pending events.
     pub(super) fn damage(&mut self, id: AssignmentId) {
         self.shims.remove(&id);
-        self.events.retain(|(of, _)| *of != id);
+        self.events.retain(|(event_id, _)| *event_id != id);
         self.damaged.insert(id);
     }
 
-    /// The machine goes down: every process is gone, what was written down stays.
+    /// Reboots the node: all processes are gone, and the shims' records remain.
     pub(super) fn reboot(&mut self) {
         self.events.clear();
-        self.empty_kills.clear();
+        self.kills_without_shim.clear();
         self.start_until_ms = 0;
         for shim in self.shims.values_mut() {
-            (shim.dead, shim.running) = (true, false);
+            shim.dead = true;
+            shim.running = false;
         }
     }
 
-    /// What a new agent finds.
+    /// The shims as a restarted agent finds them.
     pub(super) fn found(&self) -> Vec<Found> {
         let found = |(id, shim): (&AssignmentId, &Shim)| Found {
             id: *id,
@@ -224,8 +229,8 @@ impl Machine {
         self.shims.get(&id).is_some_and(|shim| shim.running)
     }
 
-    /// Everything that a step could be taken for.
+    /// The assignments for which a step may be possible.
     pub(super) fn ids(&self) -> Vec<AssignmentId> {
-        self.shims.keys().chain(&self.empty_kills).copied().collect()
+        self.shims.keys().chain(&self.kills_without_shim).copied().collect()
     }
 }

@@ -1,5 +1,5 @@
-//! Stories for the cases that one can name, and chaos for those that one cannot. Both run the
-//! automaton against the toy world of `world.rs`, which checks the rules at every step.
+//! Scenario tests for known cases, and random schedules for the rest. Both run the automaton in the
+//! fake environment of `world.rs`, which checks the invariants at every step.
 
 mod chaos;
 mod checkpoints;

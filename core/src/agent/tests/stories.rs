@@ -1,6 +1,6 @@
-//! The life of an assignment when nothing breaks: prepare, start, recall, stop, deadlines.
+//! The lifecycle of an assignment without crashes: prepare, start, recall, stop, deadlines.
 
-use super::machine::Progress;
+use super::machine::ShimStep;
 use super::script::*;
 use super::world::{FENCED_MS, LEASE_MS, World};
 use crate::agent::*;
@@ -10,23 +10,24 @@ use yard_common::id::LeaseId;
 
 #[test]
 fn a_gang_is_prepared_waits_and_starts() {
-    let mut world = begin(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    does(&mut world, FIRST, Progress::Prepare);
-    assert_eq!(said(&mut world), ["0: ready"]);
-    assert!(!world.machine.progress(FIRST, Progress::StartNext, world.now_ms));
+    let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
+    shim_step(&mut world, FIRST, ShimStep::Prepare);
+    assert_eq!(take_reports(&mut world), ["0: ready"]);
+    assert!(!world.machine.step(FIRST, ShimStep::StartNext, world.now_ms));
 
-    wants(&mut world, FIRST, |a| a.phase = DesiredPhase::Start);
-    does(&mut world, FIRST, Progress::StartNext);
-    does(&mut world, FIRST, OK);
-    assert_eq!(said(&mut world), ["0: started 0#1", "0: exited 0#1 Exited(0)"]);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = DesiredPhase::Start);
+    shim_step(&mut world, FIRST, ShimStep::StartNext);
+    shim_step(&mut world, FIRST, OK);
+    assert_eq!(take_reports(&mut world), ["0: started 0#1", "0: exited 0#1 Exited(0)"]);
 
-    // What ranks left behind is killed before the share is free.
-    does(&mut world, FIRST, Progress::FinishKill);
-    assert_eq!(said(&mut world), ["0: reaped"]);
+    // Leftover processes are killed before the resources are freed.
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
     assert!(world.machine.shims.is_empty(), "and nothing stays on the machine");
 
-    // The record stays while the set has it, so that it does not look new.
-    world.mint();
+    // The record stays while the set lists the assignment, so that it is not mistaken for a new
+    // one.
+    world.publish_set();
     world.deliver_set(usize::MAX);
     assert!(world.machine.shims.is_empty() && world.disk.records.len() == 1);
     world.drop_wanted(FIRST);
@@ -34,9 +35,9 @@ fn a_gang_is_prepared_waits_and_starts() {
     assert!(world.disk.records.is_empty());
 }
 
-/// One write to disk stands between the arrival of a lone task and its first instruction.
+/// Only one disk write lies between the arrival of a single-node task and its start.
 #[test]
-fn a_lone_task_is_prepared_and_started_in_one_go() {
+fn a_single_node_task_is_prepared_and_started_in_one_step() {
     let mut world = World::new();
     world.connect();
     world.renew();
@@ -55,19 +56,19 @@ fn a_lone_task_is_prepared_and_started_in_one_go() {
 }
 
 #[test]
-fn neighbours_of_a_chain_that_end_alike_are_one_range() {
-    let mut world = begin(DesiredPhase::Run, Isolation::Fenced, 4);
-    world.machine.progress(FIRST, Progress::Prepare, 0);
+fn consecutive_tasks_with_the_same_exit_are_one_range() {
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
+    world.machine.step(FIRST, ShimStep::Prepare, 0);
     for status in [0, 0, 3, 0, 0] {
-        world.machine.progress(FIRST, Progress::StartNext, 0);
-        world.machine.progress(FIRST, Progress::End(ExitCause::Exited(status)), 0);
+        world.machine.step(FIRST, ShimStep::StartNext, 0);
+        world.machine.step(FIRST, ShimStep::End(ExitCause::Exited(status)), 0);
     }
-    // The agent was busy and hears of it all at once.
+    // The agent was busy, and receives all of the progress in one batch.
     world.machine.events.clear();
     world.machine.repeat(FIRST);
     world.deliver_events(9);
     assert_eq!(
-        said(&mut world),
+        take_reports(&mut world),
         [
             "0: started 0-3#1,9#2",
             "0: exited 0-1#1 Exited(0)",
@@ -79,84 +80,87 @@ fn neighbours_of_a_chain_that_end_alike_are_one_range() {
 }
 
 #[test]
-fn the_tail_of_a_chain_is_recalled_but_not_what_has_started() {
-    let mut world = begin_running(Isolation::Fenced, 4);
-    wants(&mut world, FIRST, |a| a.keep = 0);
+fn a_recall_spares_tasks_that_have_started() {
+    let mut world = world_with_running_task(Isolation::Fenced, 4);
+    update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
     world.deliver_events(9);
-    assert_eq!(said(&mut world), ["0: recalled 1-3#1,9#2"]);
-    does(&mut world, FIRST, OK);
-    does(&mut world, FIRST, Progress::FinishKill);
-    assert_eq!(said(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
+    assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
+    shim_step(&mut world, FIRST, OK);
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
 }
 
-/// The coordinator waits for an answer about the tail, also if the agent never saw it longer.
+/// The coordinator waits for the recall of the tail, even if the agent never saw a higher `keep`.
 #[test]
-fn a_tail_that_was_cut_before_it_came_is_recalled_too() {
+fn a_tail_that_was_cut_before_the_first_set_is_recalled_too() {
     let mut world = World::new();
     world.connect();
     world.add(DesiredPhase::Prepare, Isolation::Fenced, 4);
-    wants(&mut world, FIRST, |a| a.keep = 1);
-    assert_eq!(said(&mut world), ["0: recalled 1-3#1,9#2"]);
+    update_desired(&mut world, FIRST, |assignment| assignment.keep = 1);
+    assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
     assert!(world.machine.shims.contains_key(&FIRST));
 }
 
 #[test]
-fn an_assignment_that_is_first_heard_of_as_stopped_is_answered() {
-    let mut world = begin(STOP, Isolation::Fenced, 1);
-    assert_eq!(said(&mut world), ["0: recalled 0#1", "0: reaped"]);
-    assert!(world.machine.shims.is_empty(), "the machine has never heard of it");
+fn an_assignment_first_seen_as_stopped_is_recalled_and_reaped() {
+    let mut world = world_with_assignment(STOP, Isolation::Fenced, 1);
+    assert_eq!(take_reports(&mut world), ["0: recalled 0#1", "0: reaped"]);
+    assert!(world.machine.shims.is_empty(), "no shim was created");
 }
 
 #[test]
 fn a_failed_step_blames_the_first_task_and_frees_the_rest() {
-    let mut world = begin(DesiredPhase::Run, Isolation::Fenced, 2);
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let cause = ExitCause::PrepareFailed(PrepareStep::Mount);
-    does(&mut world, FIRST, Progress::FailPrepare(cause));
-    assert_eq!(said(&mut world), ["0: exited 0#1 PrepareFailed(Mount)", "0: recalled 1#1"]);
-    does(&mut world, FIRST, Progress::FinishKill);
-    assert_eq!(said(&mut world), ["0: reaped"]);
+    shim_step(&mut world, FIRST, ShimStep::FailPrepare(cause));
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Mount)", "0: recalled 1#1"]);
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
 /// Found by a random schedule: the shim had nothing left to recall when the order came.
 #[test]
-fn a_recall_may_cross_with_a_failure() {
-    let mut world = begin(DesiredPhase::Run, Isolation::Fenced, 1);
+fn a_recall_may_race_with_a_failure() {
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
-    world.machine.progress(FIRST, Progress::FailPrepare(cause), 0);
-    wants(&mut world, FIRST, |a| a.keep = 0);
+    world.machine.step(FIRST, ShimStep::FailPrepare(cause), 0);
+    update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
     world.deliver_events(9);
     restart(&mut world);
-    assert_eq!(said(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
 }
 
-/// A task that saves its work on the signal and leaves with 0 was preempted, not done.
+/// A task that saves its work on the signal and exits with 0 was preempted, and has not succeeded.
 #[test]
-fn what_ends_after_the_signal_has_the_cause_of_the_stop() {
-    let mut world = begin_running(Isolation::Fenced, 2);
-    wants(&mut world, FIRST, |a| a.phase = STOP);
-    does(&mut world, FIRST, OK);
-    assert_eq!(said(&mut world), ["0: recalled 1#1", "0: exited 0#1 Preempted (was Exited(0))"]);
+fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
+    shim_step(&mut world, FIRST, OK);
+    assert_eq!(
+        take_reports(&mut world),
+        ["0: recalled 1#1", "0: exited 0#1 Preempted (was Exited(0))"]
+    );
 }
 
 #[test]
 fn the_kill_comes_after_the_grace_and_a_shorter_grace_wins() {
-    let mut world = begin_running(Isolation::Tolerant, 1);
+    let mut world = world_with_running_task(Isolation::Tolerant, 1);
     let killed = |world: &World| world.machine.shims[&FIRST].kill_given;
-    wants(&mut world, FIRST, |a| a.phase = STOP);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
     world.pass_time(4_000);
     let cancel = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
-    wants(&mut world, FIRST, |a| a.phase = cancel);
-    wants(&mut world, FIRST, |a| a.phase = STOP);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = cancel);
+    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
     world.pass_time(999);
     world.tick();
     assert!(!killed(&world));
     world.pass_time(1);
     world.tick();
     assert!(killed(&world));
-    does(&mut world, FIRST, Progress::FinishKill);
-    // The first cause stays: the later stop met a task that was ending.
-    let heard = said(&mut world);
-    assert_eq!(heard, ["0: exited 0#1 Preempted (was Signaled(9))", "0: reaped"]);
+    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    // The first cause stays, since the task was already stopping.
+    let reports = take_reports(&mut world);
+    assert_eq!(reports, ["0: exited 0#1 Preempted (was Signaled(9))", "0: reaped"]);
 }
 
 #[test]
@@ -166,7 +170,7 @@ fn each_isolation_has_its_own_deadline() {
         (Isolation::Fenced, Some(FENCED_MS)),
         (Isolation::Tolerant, None),
     ] {
-        let mut world = begin_running(isolation, 2);
+        let mut world = world_with_running_task(isolation, 2);
         world.pass_time(dies_after_ms.unwrap_or(10 * FENCED_MS) - 1);
         world.tick();
         assert!(!world.machine.shims[&FIRST].kill_given, "{isolation:?}");
@@ -174,10 +178,10 @@ fn each_isolation_has_its_own_deadline() {
         world.tick();
         assert_eq!(world.machine.shims[&FIRST].kill_given, dies_after_ms.is_some());
         if dies_after_ms.is_some() {
-            assert!(said(&mut world).is_empty(), "nothing is said while it may still run");
-            does(&mut world, FIRST, Progress::FinishKill);
+            assert!(take_reports(&mut world).is_empty(), "no report while ranks may still run");
+            shim_step(&mut world, FIRST, ShimStep::FinishKill);
             assert_eq!(
-                said(&mut world),
+                take_reports(&mut world),
                 [
                     "0: exited 0#1 Lost(LeaseExpired) (was Signaled(9))",
                     "0: recalled 1#1",
@@ -188,18 +192,18 @@ fn each_isolation_has_its_own_deadline() {
     }
 }
 
-/// The machine was frozen past the deadline, and an answer that was sent before came in late.
+/// The node was frozen past the deadline, and then receives a delayed lease renewal.
 #[test]
-fn a_frozen_machine_looks_at_its_deadlines_first() {
-    let mut world = begin_running(Isolation::Strict, 1);
+fn a_frozen_node_enforces_its_deadlines_before_a_renewal() {
+    let mut world = world_with_running_task(Isolation::Strict, 1);
     world.pass_time(LEASE_MS);
     world.renew();
     assert!(world.machine.shims[&FIRST].kill_given);
 }
 
 #[test]
-fn a_maintenance_lease_spares_everyone() {
-    let mut world = begin_running(Isolation::Strict, 1);
+fn a_maintenance_lease_extends_even_the_strict_deadline() {
+    let mut world = world_with_running_task(Isolation::Strict, 1);
     let lease = Lease { maintenance_ms: 120_000, ..world.lease.unwrap() };
     world.lease = Some(lease);
     world.step(Input::Lease(lease));
@@ -220,53 +224,51 @@ fn nothing_starts_without_the_lease_of_its_set() {
     let started = |world: &World| world.machine.shims[&FIRST].start_given;
     assert!(world.machine.shims.contains_key(&FIRST) && !started(&world), "only prepared");
 
-    // The node was given up meanwhile: its new lease starts nothing of an old set.
+    // The node was marked `Lost` meanwhile: an old set starts nothing under the new lease.
     world.lease_id = LeaseId(2);
     world.renew();
     assert!(!started(&world));
-    world.mint();
+    world.publish_set();
     world.deliver_set(usize::MAX);
     assert!(started(&world));
 
     world.add(DesiredPhase::Run, Isolation::Fenced, 1);
     world.pass_time(LEASE_MS);
     world.deliver_set(usize::MAX);
-    assert!(!world.machine.shims[&SECOND].start_given, "the lease has run out");
+    assert!(!world.machine.shims[&SECOND].start_given, "the lease has expired");
     world.renew();
     assert!(world.machine.shims[&SECOND].start_given);
 }
 
 #[test]
-fn nothing_is_made_that_would_be_killed_at_once() {
+fn no_shim_is_created_after_its_deadline() {
     let mut world = World::new();
     world.connect();
     world.renew();
     world.pass_time(LEASE_MS);
     world.add(DesiredPhase::Run, Isolation::Strict, 1);
     world.deliver_set(usize::MAX);
-    assert!(world.machine.shims.is_empty(), "the lease has run out");
+    assert!(world.machine.shims.is_empty(), "the lease has expired");
     world.renew();
     assert!(world.machine.shims[&FIRST].start_given);
-    assert_eq!(said(&mut world), [""; 0]);
+    assert_eq!(take_reports(&mut world), [""; 0]);
 }
 
 #[test]
-fn a_next_lease_that_nobody_answered_yet_ends_nothing() {
+fn a_new_lease_without_a_renewal_kills_nothing() {
     let mut world = World::new();
     world.connect();
     world.add(DesiredPhase::Run, Isolation::Strict, 1);
     world.deliver_set(usize::MAX);
-    let (strict_ms, fenced_ms, tolerant_ms, maintenance_ms) = (0, 0, 0, 0);
-    let id = LeaseId(2);
     world.step(Input::Lease(Lease {
-        id,
-        strict_ms,
-        fenced_ms,
-        tolerant_ms,
-        maintenance_ms,
+        id: LeaseId(2),
+        strict_ms: 0,
+        fenced_ms: 0,
+        tolerant_ms: 0,
+        maintenance_ms: 0,
         grace_ms: 0,
     }));
     world.tick();
     assert!(!world.machine.shims[&FIRST].kill_given);
-    assert_eq!(said(&mut world), [""; 0]);
+    assert_eq!(take_reports(&mut world), [""; 0]);
 }

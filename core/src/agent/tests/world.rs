@@ -1,7 +1,7 @@
-//! A toy world around one agent: a coordinator, a network that repeats and loses, a disk, and a
-//! machine. It checks every rule of the module's page as things happen.
+//! A fake environment for one agent: a coordinator, a network that duplicates and drops messages, a
+//! disk, and a node. It checks the invariants of [`crate::agent`] at every step.
 
-use super::machine::{Machine, Progress};
+use super::machine::{Machine, ShimStep};
 use crate::agent::*;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::ExitCause;
@@ -17,7 +17,7 @@ pub(super) const TOLERANT_MS: u64 = 3_600_000;
 
 /// What the coordinator knows of one assignment.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct Reported {
     pub(super) ready: bool,
     pub(super) started: Vec<u32>,
     pub(super) exits: BTreeMap<u32, Exit>,
@@ -31,30 +31,30 @@ pub(super) struct World {
     boot: u128,
     pub(super) machine: Machine,
     pub(super) disk: PersistentState,
-    /// What of it would survive a loss of power.
+    /// The part of `disk` that would survive a power loss.
     flushed: PersistentState,
     pub(super) agent: Option<Agent>,
-    /// The agent dies after so many further actions.
+    /// The agent crashes after this many further actions.
     pub(super) crash_in: Option<usize>,
     timer_ms: Option<u64>,
     pub(super) lease: Option<Lease>,
     pub(super) lease_id: LeaseId,
     incarnation: Incarnation,
     generation: u64,
-    /// What the coordinator wants at present.
+    /// The coordinator's current desired assignments.
     pub(super) wanted: BTreeMap<AssignmentId, DesiredAssignment>,
     /// Every set ever sent: the network may deliver any of them at any time.
     pub(super) sets: Vec<Desired>,
-    /// Reports on their way.
-    pub(super) wire: VecDeque<Report>,
-    pub(super) heard: Sequence,
-    pub(super) told: BTreeMap<AssignmentId, Told>,
-    /// Every assignment ever made, as first wanted.
-    pub(super) made: BTreeMap<AssignmentId, DesiredAssignment>,
-    /// Those that the agent has ever written down.
+    /// Reports that were sent and not yet delivered.
+    pub(super) in_flight: VecDeque<Report>,
+    pub(super) last_received: Sequence,
+    pub(super) reported: BTreeMap<AssignmentId, Reported>,
+    /// Every assignment ever created, in its initial form.
+    pub(super) created: BTreeMap<AssignmentId, DesiredAssignment>,
+    /// The last state on disk of every assignment that the agent has recorded.
     pub(super) known: BTreeMap<AssignmentId, AssignmentState>,
-    /// The agent has found out that its disk is older than what the coordinator has heard.
-    pub(super) begins_after: Option<Sequence>,
+    /// Set when the agent finds its disk stale: the last report that the coordinator has received.
+    pub(super) reset_after: Option<Sequence>,
 }
 
 impl World {
@@ -77,12 +77,12 @@ impl World {
             generation: 0,
             wanted: BTreeMap::new(),
             sets: Vec::new(),
-            wire: VecDeque::new(),
-            heard: Sequence(0),
-            told: BTreeMap::new(),
-            made: BTreeMap::new(),
+            in_flight: VecDeque::new(),
+            last_received: Sequence(0),
+            reported: BTreeMap::new(),
+            created: BTreeMap::new(),
             known: BTreeMap::new(),
-            begins_after: None,
+            reset_after: None,
         };
         world.restart();
         world
@@ -90,9 +90,10 @@ impl World {
 
     // --- The coordinator --------------------------------------------------------------------
 
-    /// Wants a new assignment: `links` tasks in attempt 1, then as many in attempt 2.
+    /// Adds a desired assignment with `tasks` tasks in attempt 1. If there are more than two, one
+    /// task in attempt 2 follows.
     pub(super) fn add(&mut self, phase: DesiredPhase, isolation: Isolation, tasks: u32) {
-        let number = self.made.len() as u32;
+        let number = self.created.len() as u32;
         let id = AssignmentId {
             allocation: AllocationId(self.incarnation.first_number() + u64::from(number / 2)),
             group: (number % 2) as u8,
@@ -107,7 +108,6 @@ impl World {
         }
         let keep = chain.len();
         let job = JobId(1);
-        let (time_limit_ms, lease_extra_ms) = (None, None);
         let assignment = DesiredAssignment {
             id,
             job,
@@ -115,49 +115,49 @@ impl World {
             keep,
             phase,
             isolation,
-            time_limit_ms,
-            lease_extra_ms,
+            time_limit_ms: None,
+            lease_extra_ms: None,
             checkpoint_ms: None,
             permit: None,
         };
-        self.made.insert(id, assignment.clone());
+        self.created.insert(id, assignment.clone());
         self.wanted.insert(id, assignment);
-        self.mint();
+        self.publish_set();
     }
 
-    /// Changes what is wanted of one assignment.
+    /// Changes one desired assignment.
     pub(super) fn want(&mut self, id: AssignmentId, change: impl FnOnce(&mut DesiredAssignment)) {
         if let Some(assignment) = self.wanted.get_mut(&id) {
             change(assignment);
-            self.mint();
+            self.publish_set();
         }
     }
 
-    /// Wants none of it any more.
+    /// Removes an assignment from the desired set.
     pub(super) fn drop_wanted(&mut self, id: AssignmentId) {
         if self.wanted.remove(&id).is_some() {
-            self.mint();
+            self.publish_set();
         }
     }
 
-    /// The node is given up: nothing is wanted of it, and its lease is no more.
-    pub(super) fn give_node_up(&mut self) {
+    /// Marks the node `Lost`: empties its desired set, and replaces its lease.
+    pub(super) fn mark_node_lost(&mut self) {
         self.wanted.clear();
         self.lease_id = LeaseId(self.lease_id.0 + 1);
-        self.mint();
+        self.publish_set();
     }
 
-    /// The cluster is restored from a backup of before all that runs here.
-    pub(super) fn begin_life(&mut self, incarnation: Incarnation) {
+    /// Restores the cluster from a backup that predates all assignments.
+    pub(super) fn restore_cluster(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.generation = 0;
         self.lease_id = LeaseId(incarnation.first_number());
         self.wanted.clear();
-        self.mint();
+        self.publish_set();
     }
 
-    /// Puts the set as it is now on the network.
-    pub(super) fn mint(&mut self) {
+    /// Puts the current desired set on the network, with a new generation.
+    pub(super) fn publish_set(&mut self) {
         self.generation += 1;
         let incarnation = self.incarnation;
         let set = Desired {
@@ -166,48 +166,52 @@ impl World {
             assignments: self.wanted.values().cloned().collect(),
             check: 0,
         };
-        set.check().expect("the toy coordinator keeps the bounds");
+        set.check().expect("the fake coordinator respects the limits");
         self.sets.push(set);
     }
 
-    /// Takes a report in. What was heard before, or comes after a gap, changes nothing.
-    fn hear(&mut self, report: Report) {
-        if report.sequence.0 != self.heard.0 + 1 {
+    /// Receives a report. A duplicate, or a report after a gap, is ignored.
+    fn receive_report(&mut self, report: Report) {
+        if report.sequence.0 != self.last_received.0 + 1 {
             return;
         }
-        self.heard = report.sequence;
+        self.last_received = report.sequence;
         let id = report.assignment;
-        let chain = self.made[&id].chain.clone();
+        let chain = self.created[&id].chain.clone();
         let position = |task, attempt| {
-            let found = chain.tasks().position(|t| t == (task, attempt));
-            found.unwrap_or_else(|| panic!("{id} has no task {task} in attempt {attempt}")) as u32
+            let index = chain.tasks().position(|entry| entry == (task, attempt));
+            index.unwrap_or_else(|| panic!("{id} has no task {task} in attempt {attempt}")) as u32
         };
         let positions = |part: &Chain| -> Vec<u32> {
             part.tasks().map(|(task, attempt)| position(task, attempt)).collect()
         };
-        let told = self.told.entry(id).or_default();
-        assert!(!told.reaped, "{id}: {report:?} after the last word");
+        let reported = self.reported.entry(id).or_default();
+        assert!(!reported.reaped, "{id}: {report:?} after `Reaped`");
         match report.what {
-            ReportKind::Ready => told.ready = true,
+            ReportKind::Ready => reported.ready = true,
             ReportKind::Silent { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {
-                let runs = told.started.iter().any(|at| !told.exits.contains_key(at));
+                let runs =
+                    reported.started.iter().any(|position| !reported.exits.contains_key(position));
                 assert!(runs, "{id}: {report:?} while nothing runs");
             }
             ReportKind::Started(part) => {
                 for position in positions(&part) {
-                    assert!(!told.started.contains(&position), "{id}: {position} started twice");
-                    assert!(!told.exits.contains_key(&position), "{id}: {position} had exited");
-                    told.started.push(position);
+                    assert!(
+                        !reported.started.contains(&position),
+                        "{id}: {position} started twice"
+                    );
+                    assert!(!reported.exits.contains_key(&position), "{id}: {position} had exited");
+                    reported.started.push(position);
                 }
             }
             ReportKind::Exited(exits) => {
                 for exit in exits {
                     for position in positions(&Chain(vec![exit.link])) {
-                        let twice = told.exits.insert(position, exit).is_some();
+                        let twice = reported.exits.insert(position, exit).is_some();
                         assert!(!twice, "{id}: {position} exited twice");
                         check_exit(&self.machine, id, position, &exit);
                     }
@@ -215,20 +219,23 @@ impl World {
             }
             ReportKind::Recalled(part) => {
                 for position in positions(&part) {
-                    assert!(!told.recalled.contains(&position), "{id}: {position} recalled twice");
-                    told.recalled.push(position);
+                    assert!(
+                        !reported.recalled.contains(&position),
+                        "{id}: {position} recalled twice"
+                    );
+                    reported.recalled.push(position);
                 }
             }
             ReportKind::Reaped => {
-                told.reaped = true;
-                let accounted = told.exits.len() + told.recalled.len();
-                assert_eq!(accounted, chain.len() as usize, "{id}: {told:?}");
-                assert!(self.machine.closed.contains(&id));
+                reported.reaped = true;
+                let accounted = reported.exits.len() + reported.recalled.len();
+                assert_eq!(accounted, chain.len() as usize, "{id}: {reported:?}");
+                assert!(self.machine.reported_reaped.contains(&id));
             }
         }
-        for position in &told.recalled {
+        for position in &reported.recalled {
             assert!(!self.machine.starts.contains_key(&(id, *position)), "{id} ran {position}");
-            assert!(!told.exits.contains_key(position), "{id}: {position} told of twice");
+            assert!(!reported.exits.contains_key(position), "{id}: {position} reported twice");
         }
     }
 
@@ -243,18 +250,18 @@ impl World {
     }
 
     pub(super) fn deliver_report(&mut self) {
-        if let Some(report) = self.wire.pop_front() {
-            self.hear(report);
+        if let Some(report) = self.in_flight.pop_front() {
+            self.receive_report(report);
         }
     }
 
     pub(super) fn acknowledge(&mut self) {
-        self.step(Input::Acknowledged(self.heard));
+        self.step(Input::Acknowledged(self.last_received));
     }
 
     pub(super) fn connect(&mut self) {
-        self.wire.clear();
-        self.step(Input::Connected(self.heard));
+        self.in_flight.clear();
+        self.step(Input::Connected(self.last_received));
     }
 
     // --- The node ---------------------------------------------------------------------------
@@ -281,7 +288,7 @@ impl World {
         self.now_ms += ms;
     }
 
-    /// Lets the timer go off if it is due.
+    /// Fires the timer if it is due.
     pub(super) fn tick(&mut self) {
         if self.timer_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
             self.timer_ms = None;
@@ -289,7 +296,7 @@ impl World {
         }
     }
 
-    /// Tells the agent what the shims have to say, in order.
+    /// Delivers up to `count` shim events to the agent, in order.
     pub(super) fn deliver_events(&mut self, count: usize) {
         for _ in 0..count {
             if self.agent.is_none() {
@@ -313,14 +320,15 @@ impl World {
         self.disk = self.flushed.clone();
         self.machine.reboot();
         self.boot += 1;
-        (self.now_ms, self.lease) = (0, None);
+        self.now_ms = 0;
+        self.lease = None;
     }
 
     pub(super) fn restart(&mut self) {
         if self.agent.is_some() {
             return;
         }
-        self.wire.clear();
+        self.in_flight.clear();
         let boot = BootId::from_u128(self.boot);
         let found = self.machine.found();
         self.disk.begin();
@@ -338,12 +346,12 @@ impl World {
         }
     }
 
-    /// Performs a list, unless the agent dies in the middle of it.
+    /// Performs the actions, unless the agent crashes partway through.
     fn perform(&mut self, actions: Vec<Action>) {
         for (index, action) in actions.into_iter().enumerate() {
             match &mut self.crash_in {
                 Some(0) => return self.crash(),
-                Some(left) => *left -= 1,
+                Some(remaining) => *remaining -= 1,
                 None => {}
             }
             match action {
@@ -354,25 +362,25 @@ impl World {
                         self.disk.apply(change);
                     }
                     self.flushed = self.disk.clone();
-                    self.note_known();
+                    self.check_written_state();
                 }
                 Action::Note(changes) => {
                     assert_eq!(index, 0, "writing comes first");
                     for change in changes {
                         self.disk.apply(change);
                     }
-                    self.note_known();
+                    self.check_written_state();
                 }
                 Action::SetTimer(at_ms) => self.timer_ms = Some(at_ms),
-                Action::BeginAnew(heard) => {
-                    self.begins_after = Some(heard);
+                Action::BeginAnew(last_received) => {
+                    self.reset_after = Some(last_received);
                     return self.crash();
                 }
                 Action::Send(report) => {
-                    let acknowledged = self.disk.outbox.front().map(|first| first.sequence);
+                    let oldest = self.disk.outbox.front().map(|first| first.sequence);
                     let stored = self.disk.outbox.contains(&report);
-                    assert!(stored, "{report:?} is not on disk, which begins at {acknowledged:?}");
-                    self.wire.push_back(report);
+                    assert!(stored, "{report:?} is not on disk, which begins at {oldest:?}");
+                    self.in_flight.push_back(report);
                 }
                 order => {
                     self.check_order(&order);
@@ -380,30 +388,30 @@ impl World {
                 }
             }
         }
-        self.check_rest();
+        self.check_between_steps();
     }
 
-    /// The disk is put back to an earlier time; the machine goes on.
-    pub(super) fn put_back(&mut self, disk: PersistentState) {
+    /// Rolls the agent's disk back to an earlier state, while the shims keep running.
+    pub(super) fn roll_back_disk(&mut self, disk: PersistentState) {
         self.crash();
         self.flushed = disk.clone();
         self.disk = disk;
         self.known.clear();
     }
 
-    fn note_known(&mut self) {
+    fn check_written_state(&mut self) {
         for (id, record) in &self.disk.records {
             let state = self.known.entry(*id).or_insert(record.state);
-            let legal = *state == record.state || state.may_become(record.state);
+            let valid = *state == record.state || state.may_become(record.state);
             let skipped = state.successors().iter().any(|next| next.may_become(record.state));
-            assert!(legal || skipped, "{id} went from {state} to {}", record.state);
+            assert!(valid || skipped, "{id} went from {state} to {}", record.state);
             *state = record.state;
         }
-        let reaped = self.disk.outbox.iter().filter(|r| r.what == ReportKind::Reaped);
+        let reaped = self.disk.outbox.iter().filter(|report| report.what == ReportKind::Reaped);
         for report in reaped {
             let id = report.assignment;
             assert!(!self.machine.runs(id), "{id} is reported reaped and runs");
-            self.machine.closed.insert(id);
+            self.machine.reported_reaped.insert(id);
         }
         for report in &self.disk.outbox {
             if let ReportKind::Exited(exits) = &report.what {
@@ -414,7 +422,7 @@ impl World {
         }
     }
 
-    /// Orders follow from what is on disk, and nothing starts without the lease of the set.
+    /// Checks that an order is on disk first, and that nothing starts without the lease of the set.
     fn check_order(&self, order: &Action) {
         match order {
             Action::Prepare(id) => {
@@ -442,8 +450,8 @@ impl World {
         }
     }
 
-    /// What holds between two steps of a living agent.
-    fn check_rest(&self) {
+    /// Checks the invariants that hold between two steps of a running agent.
+    fn check_between_steps(&self) {
         let Some(agent) = &self.agent else { return };
         assert_eq!(agent.kept(), &self.disk, "memory and disk differ");
         for (id, record) in &self.disk.records {
@@ -455,43 +463,44 @@ impl World {
             }
             let Some(lease) = self.lease else { continue };
             let deadline_ms = record.assignment.deadline_ms(&lease);
-            let late = self.now_ms >= deadline_ms && self.timer_ms.is_none_or(|t| t > self.now_ms);
+            let late =
+                self.now_ms >= deadline_ms && self.timer_ms.is_none_or(|at_ms| at_ms > self.now_ms);
             assert!(!late || record.killed, "{id} outlives its deadline of {deadline_ms} unseen");
         }
     }
 
     // --- Healing ----------------------------------------------------------------------------
 
-    /// Lets everything that can happen happen, until nothing has changed for longer than any
-    /// grace.
+    /// Runs without faults until nothing has changed for longer than any grace period of the random
+    /// schedules.
     pub(super) fn settle(&mut self) {
         self.crash_in = None;
         self.restart();
         self.connect();
-        self.mint();
+        self.publish_set();
         let mut quiet_rounds = 0;
         for _ in 0..200 {
-            let before = (self.disk.clone(), self.machine.shims.clone(), self.heard);
+            let before = (self.disk.clone(), self.machine.shims.clone(), self.last_received);
             self.pass_time(1_000);
             self.tick();
             self.renew();
             self.deliver_set(usize::MAX);
             for id in self.machine.ids() {
-                for progress in [
-                    Progress::FinishKill,
-                    Progress::Prepare,
-                    Progress::StartNext,
-                    Progress::End(ExitCause::Exited(0)),
+                for step in [
+                    ShimStep::FinishKill,
+                    ShimStep::Prepare,
+                    ShimStep::StartNext,
+                    ShimStep::End(ExitCause::Exited(0)),
                 ] {
-                    self.machine.progress(id, progress, self.now_ms);
+                    self.machine.step(id, step, self.now_ms);
                 }
             }
             self.deliver_events(self.machine.events.len());
-            while !self.wire.is_empty() {
+            while !self.in_flight.is_empty() {
                 self.deliver_report();
             }
             self.acknowledge();
-            if before != (self.disk.clone(), self.machine.shims.clone(), self.heard) {
+            if before != (self.disk.clone(), self.machine.shims.clone(), self.last_received) {
                 quiet_rounds = 0;
             } else if quiet_rounds == 6 {
                 return;
@@ -503,14 +512,14 @@ impl World {
     }
 }
 
-/// An exit is what the shim wrote down; what it did not write down is never made up.
+/// Checks that a reported exit matches the shim's record, and that no status is invented.
 fn check_exit(machine: &Machine, id: AssignmentId, position: u32, exit: &Exit) {
-    let truth = machine.truth.get(&(id, position));
+    let recorded = machine.recorded_endings.get(&(id, position));
     if machine.damaged.contains(&id) {
-        let invented = exit.cause.is_success() && truth.is_none();
+        let invented = exit.cause.is_success() && recorded.is_none();
         return assert!(!invented, "{id}: {exit:?} was made up");
     }
-    match truth {
+    match recorded {
         Some(ending) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
             assert_eq!(exit.status, Some(ending.status), "{id}: {exit:?}");
         }
