@@ -1,8 +1,8 @@
 //! `accelerate`: each node starts `accelerate launch`, which starts a process for each GPU.
 //!
-//! It reads no variables, but flags and a configuration. One that lies in the user's home is for
-//! one machine as a rule, and is passed over: ours says no more than that there are several
-//! processes.
+//! Accelerate is configured by flags and a file, not by environment variables. A file in the user's
+//! home directory is usually for a single machine, so it is replaced by one that only selects
+//! multi-process mode.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -17,8 +17,9 @@ pub(super) const ACCELERATE: Launcher = Launcher {
     wire,
 };
 
-/// A flag for the kind of processes would exclude `--use_fsdp` and its like: so it is in a file.
-/// With DeepSpeed it would start `pdsh` by itself.
+/// The wrapper script. The distributed type is set in a file, because its flag conflicts with
+/// `--use_fsdp` and similar flags. The last flag keeps Accelerate from starting `pdsh` for
+/// DeepSpeed.
 const LAUNCH: &str = r#"[ "$1" = launch ] || exec "$next" "$@"
 shift
 config=$YARD_JOB_TEMP/accelerate.yaml
@@ -35,5 +36,5 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .with_port()
         .wrap("accelerate", LAUNCH)
         .with_threads(spec, gang)
-        .over_network(spec, gang)
+        .with_network_variables(spec, gang)
 }

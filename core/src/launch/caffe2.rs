@@ -1,5 +1,5 @@
-//! `caffe2`: each node starts the command once. Ranks meet by files in a directory that they share,
-//! and a script takes its shard by the number of its node.
+//! `caffe2`: each node starts the command once. Ranks rendezvous through files in a shared
+//! directory, and a script selects its shard by the number of its node.
 
 use super::{Decides, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -13,6 +13,6 @@ pub(super) const CAFFE2: Launcher = Launcher {
     wire: |spec, gang| {
         Wiring::new(Starts::Ranks)
             .set("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
-            .over_network(spec, gang)
+            .with_network_variables(spec, gang)
     },
 };

@@ -1,5 +1,4 @@
-//! The compiler of launch specs: from a job and a place in its gang to what the agent there carries
-//! out.
+//! Compiles a job and a node's position in its gang into the launch spec for that node.
 
 use super::data::{self, Sources};
 use super::program::program;
@@ -20,13 +19,13 @@ use yard_common::spec::scalar::Limit;
 use yard_common::spec::text::Text;
 use yard_common::{Bytes, ExitCause};
 
-/// Why there is no launch spec.
+/// Why a launch spec cannot be compiled.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CompileError {
-    /// No job that was taken asks for it, unless by a later version.
+    /// The launcher is unknown. Only a later version can have accepted such a job.
     #[error("this version has no launcher {0}")]
     Launcher(Launch),
-    /// The gang and the job are not of each other.
+    /// The gang does not match the job.
     #[error("node {here} of {nodes} runs no group of the job")]
     Group {
         /// The position of the node.
@@ -34,15 +33,15 @@ pub enum CompileError {
         /// Nodes of the gang.
         nodes: usize,
     },
-    /// A volume that was there when the job was taken.
+    /// A volume was removed after the job was accepted.
     #[error("the workspace no longer has the volume {0}; re-create it with yard mount create")]
     Volume(Box<str>),
 }
 
-/// What a node of a gang carries out.
+/// Compiles the launch spec for the node at `gang.here`.
 ///
 /// # Errors
-/// If this version cannot launch the job, the gang is not one of the job's, or a volume is gone.
+/// If this version cannot launch the job, the gang does not match the job, or a volume is gone.
 pub fn compile(
     spec: &JobSpec,
     gang: &Gang<'_>,
@@ -53,15 +52,15 @@ pub fn compile(
     let here = gang.nodes.get(gang.here).ok_or_else(no_group)?;
     let role = spec.roles.get(usize::from(here.group)).map(|role| &role.command);
     let command = role.or(spec.command.as_ref()).ok_or_else(no_group)?;
-    let Wiring { starts, has_port, mut variables, wrappers, front, instead } =
+    let Wiring { starts, has_port, mut variables, wrappers, command_prefix, replacement } =
         (launcher.wire)(spec, gang);
     variables.extend(shared::variables(spec, gang));
-    let program_of_rank = instead.unwrap_or_else(|| {
+    let program_of_rank = replacement.unwrap_or_else(|| {
         let Program { words, script } = rank_program(spec, command);
-        Program { words: front.into_iter().chain(words).collect(), script }
+        Program { words: command_prefix.into_iter().chain(words).collect(), script }
     });
     let fixed = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
-    // `args` are for ranks.
+    // `args` apply only to the ranks, and not to `prepare`.
     let prepare = spec.prepare.as_ref().map(|command| program(spec, command, &[]));
     let gpus = &gang.resources(spec).gpus;
     let network = gang.network.filter(|_| starts == Starts::FirstRank && gang.nodes.len() > 1);
@@ -100,7 +99,7 @@ pub fn compile(
         outputs: data::outputs(spec),
         secrets: data::secrets(spec),
         prepare_ms: Some(spec.prepare_timeout.ms()),
-        // It was compiled with the job.
+        // The keys were compiled with the job, and the caller fills them in.
         locality: None,
         image: spec.container().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
@@ -116,7 +115,8 @@ pub fn compile(
 /// accept further arguments, which the node appends once it has chosen the checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
     let parameters = progress::parameter_arguments(spec);
-    let resumes = spec.checkpoint.as_ref().is_some_and(|it| it.resume_flag.is_some());
+    let resumes =
+        spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.resume_flag.is_some());
     // A shell line passes arguments on only if it is compiled with one.
     let Some(dummy) = "--".parse::<Text>().ok().filter(|_| resumes || !parameters.is_empty())
     else {
@@ -129,17 +129,22 @@ fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
 }
 
 fn stop(stop: &policy::Stop) -> Stop {
-    Stop { signal: number(stop.signal), grace_ms: stop.grace.ms(), to_all: stop.to == StopTo::All }
+    Stop {
+        signal: signal_number(stop.signal),
+        grace_ms: stop.grace.ms(),
+        to_all: stop.to == StopTo::All,
+    }
 }
 
-/// Agents ask this of ends of processes alone, and might not know a newer cause of another kind.
+/// The causes of the job's retry rules that are process exits. Agents look up only those, and might
+/// not be able to decode a newer cause of another kind.
 fn expected(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
-    let is_of_process = |cause: &CausePattern| {
+    let is_process_exit = |cause: &CausePattern| {
         let (CausePattern::Exactly(cause) | CausePattern::Kind(cause)) = cause;
         matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_) | ExitCause::StartFailed(_))
     };
-    causes.filter(is_of_process).collect()
+    causes.filter(is_process_exit).collect()
 }
 
 fn limits(limits: &run::Limits) -> Limits {
@@ -159,7 +164,8 @@ fn limits(limits: &run::Limits) -> Limits {
     }
 }
 
-/// The shell of the job, where it has one: it may as well be run by Python.
+/// The shell named in the job's `shell` field. Defaults to `/bin/sh`, since the field may name
+/// another interpreter, such as Python.
 fn shell(spec: &JobSpec) -> &str {
     let mut words = spec.shell.iter().map(|word| word.as_str());
     let is_shell = |word: &&str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
@@ -169,13 +175,13 @@ fn shell(spec: &JobSpec) -> &str {
 fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
     Checkpoint {
         dir: checkpoint.dir.as_str().into(),
-        signal: checkpoint.signal.map(number),
+        signal: checkpoint.signal.map(signal_number),
         notice_ms: checkpoint.notice_ms(),
         every_ms: checkpoint.every.map(|every| every.ms()),
         published: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
         resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
-        // The state knows these.
+        // The caller fills these in from the replicated state.
         reports: false,
         resume: None,
         previous: None,
@@ -187,7 +193,7 @@ fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
 }
 
 fn tracker(tracker: metrics::Tracker) -> Box<Tracker> {
-    // The state knows the cluster.
+    // The caller fills in the cluster from the replicated state.
     Box::new(Tracker { name: tracker.as_str().into(), cluster: "".into() })
 }
 
@@ -201,8 +207,8 @@ fn output(spec: &JobSpec) -> Output {
     }
 }
 
-/// The number that Linux has for a signal, on all machines that it runs on here.
-fn number(signal: policy::Signal) -> i32 {
+/// The Linux number of a signal, which is the same on all supported architectures.
+fn signal_number(signal: policy::Signal) -> i32 {
     match signal.0 {
         SignalName::Hup => 1,
         SignalName::Int => 2,
@@ -233,21 +239,21 @@ mod tests {
             [first(0), first(1)],
             ["a", "b"].map(|word| super::super::Word::Text(word.into()))
         );
-        let none = CompileError::Group { here: 2, nodes: 2 };
-        assert_eq!(compiled(yaml, 2), Err(none));
+        let no_group = CompileError::Group { here: 2, nodes: 2 };
+        assert_eq!(compiled(yaml, 2), Err(no_group));
     }
 
     #[test]
-    fn what_no_launcher_is_there_for_is_an_error_and_no_guess() {
+    fn a_launcher_compiles_only_if_this_version_has_it() {
         for launch in Launch::ALL.iter().copied() {
-            let found = compiled(&format!("command: a\nlaunch: {launch}"), 0);
-            let is_there = LAUNCHERS.iter().any(|launcher| launcher.launch == launch);
-            assert_eq!(found.is_ok(), is_there, "{launch}");
+            let result = compiled(&format!("command: a\nlaunch: {launch}"), 0);
+            let is_supported = LAUNCHERS.iter().any(|launcher| launcher.launch == launch);
+            assert_eq!(result.is_ok(), is_supported, "{launch}");
         }
     }
 
     #[test]
-    fn only_ends_of_processes_are_expected() {
+    fn only_process_exits_are_expected_causes() {
         let yaml = "command: a\nretry: {on: {exited: {75: 5}, node_lost: 1, signaled: 2}}";
         let expected = compiled(yaml, 0).unwrap().expected;
         let wanted = [
@@ -255,6 +261,6 @@ mod tests {
             CausePattern::Kind(ExitCause::Signaled(1)),
         ];
         assert_eq!(expected.len(), 2);
-        assert!(wanted.iter().all(|one| expected.contains(one)), "{expected:?}");
+        assert!(wanted.iter().all(|pattern| expected.contains(pattern)), "{expected:?}");
     }
 }

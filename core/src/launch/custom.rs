@@ -1,7 +1,7 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
-//! `mpirun` and `mpiexec` of all MPIs find their hosts and the way to them in its environment: the
-//! command that stands in for `ssh`, as with `mpi`.
+//! The environment gives `mpirun` and `mpiexec` of any MPI the hosts, and the command that replaces
+//! `ssh` to reach them, as with the `mpi` launcher.
 
 use super::mpi::settings;
 use super::{Decides, Launcher, Starts, Wiring};
@@ -15,13 +15,13 @@ pub(super) const CUSTOM: Launcher = Launcher {
     wire: |spec, gang| {
         let wiring = Wiring { variables: settings(spec, gang), ..Wiring::new(Starts::FirstRank) };
         if gang.nodes.len() < 2 {
-            // As many ranks as it likes, as without a job.
+            // Without a hostfile, the program may start any number of ranks, as outside a job.
             return wiring;
         }
         wiring
             .set("OMPI_MCA_orte_default_hostfile", "${YARD_HOSTFILE}")
             .set("PRTE_MCA_prte_default_hostfile", "${YARD_HOSTFILE}")
-            // The file says one for each node, and the program may want more.
+            // The hostfile has one slot per node, and the program may want more.
             .set("OMPI_MCA_rmaps_base_oversubscribe", "1")
             .set("PRTE_MCA_rmaps_default_mapping_policy", ":oversubscribe")
             .set("HYDRA_LAUNCHER", "rsh")

@@ -1,5 +1,4 @@
-//! What an assignment gets from elsewhere, and leaves for others: code, volumes, inputs, outputs
-//! and secrets.
+//! The data in a launch spec: code, volumes, inputs, outputs and secrets.
 
 use super::CompileError;
 use minicbor::{Decode, Encode};
@@ -12,50 +11,50 @@ use yard_common::spec::storage::{Mount, Output};
 /// Files that are shipped with a job. The coordinators keep them outside of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CodeRef {
-    /// SHA-256 of their manifest, which names each file by its own.
+    /// SHA-256 of their manifest, which lists the hash of each file.
     #[n(0)]
     #[cbor(with = "minicbor::bytes")]
     pub tree: [u8; 32],
     /// Bytes of all files.
     #[n(1)]
     pub bytes: u64,
-    /// How many there are.
+    /// The number of files.
     #[n(2)]
     pub files: u32,
-    /// The revision of git that they were made of, for people; with `+` if they differ from it.
+    /// The git revision of the files, for display. It has a `+` if they have uncommitted changes.
     #[n(3)]
     pub revision: Option<Box<str>>,
 }
 
-/// One volume of a job. Kind and options are data: a new kind changes no type here.
+/// One volume of a job. Kind and options are strings, so a new kind changes no type here.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MountSpec {
     /// Such as `nfs`.
     #[n(0)]
     pub kind: Box<str>,
-    /// What is mounted, as its kind writes it: `10.0.0.4:/data`.
+    /// The mount source, in the syntax of its kind: `10.0.0.4:/data`.
     #[n(1)]
     pub source: Box<str>,
     /// Checked options, sorted by name.
     #[n(2)]
     pub options: Vec<(Box<str>, Box<str>)>,
-    /// The secret with its credentials, of the job's workspace; none: it needs none.
+    /// The workspace secret with its credentials, if it needs any.
     #[n(3)]
     pub secret: Option<Box<str>>,
-    /// Where it appears; relative: below `YARD_JOB_MOUNT_ROOT`.
+    /// The mount point. A relative path is below `YARD_JOB_MOUNT_ROOT`.
     #[n(4)]
     pub target: Box<str>,
-    /// A directory of the volume in place of the whole.
+    /// A subdirectory to mount instead of the whole volume.
     #[n(5)]
     pub sub: Option<Box<str>>,
     /// Whether writing is refused.
     #[n(6)]
     pub read_only: bool,
-    /// That its server answers, as a capability: by this name jobs need it, and nodes say that it
-    /// does not. None: it has no server.
+    /// The capability that means that the volume's server is reachable. Jobs require it, and nodes
+    /// report when they lack it. `None` if the volume has no server.
     #[n(7)]
     pub answers: Option<Box<str>>,
-    /// Whether what everybody may read there is copied once for all accounts of a node.
+    /// Whether world-readable files are cached once for all accounts of a node.
     #[n(8)]
     #[cbor(default)]
     pub public: bool,
@@ -67,7 +66,7 @@ pub struct InputSpec {
     /// Its id: the path is in `YARD_INPUT_<ID>`.
     #[n(0)]
     pub id: Box<str>,
-    /// Where it is.
+    /// Its path.
     #[n(1)]
     pub path: Box<str>,
     /// Whether the node copies it to its own disk.
@@ -87,40 +86,40 @@ pub struct OutputSpec {
     /// Its id: the path is in `YARD_OUTPUT_<ID>`.
     #[n(0)]
     pub id: Box<str>,
-    /// Where it goes.
+    /// Its destination.
     #[n(1)]
     pub to: OutputPlace,
-    /// The path below the working directory from which it is collected when the attempt ends;
-    /// none: the job writes to its place directly.
+    /// The path below the working directory from which it is collected when the attempt ends.
+    /// `None` if the job writes directly to the destination.
     #[n(2)]
     pub from: Option<Box<str>>,
 }
 
-/// Where an output goes.
+/// The destination of an output.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OutputPlace {
     /// The cluster keeps it for the user.
     #[n(0)]
     Kept,
-    /// A directory of the job's own below this one.
+    /// A per-job directory below a prefix.
     #[n(1)]
     Below {
-        /// The directory above all jobs.
+        /// The parent of the per-job directories.
         #[n(0)]
         prefix: Box<str>,
         /// A directory below the job's.
         #[n(1)]
         suffix: Option<Box<str>>,
     },
-    /// Exactly there.
+    /// Exactly this path.
     #[n(2)]
     At(#[n(0)] Box<str>),
 }
 
-/// A secret of the job's workspace: never its value.
+/// A reference to a secret of the job's workspace. It never contains the value.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SecretSpec {
-    /// The variable that ranks find it by.
+    /// The environment variable through which ranks get the secret.
     #[n(0)]
     pub variable: Box<str>,
     /// Its name.
@@ -135,17 +134,17 @@ pub struct SecretSpec {
     pub masked: bool,
 }
 
-/// What the text of a job does not say, and the cluster knows.
+/// The inputs of compilation that come from the cluster's state and not from the job file.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
-    /// The files that came with the job.
+    /// The job's uploaded code.
     pub code: Option<&'a CodeRef>,
-    /// A volume of the job's workspace by its name; target, sub-directory and mode are the job's.
+    /// Looks up a workspace volume by name. The job supplies target, subdirectory and mode.
     pub volume: &'a dyn Fn(&str) -> Option<MountSpec>,
 }
 
 impl Sources<'_> {
-    /// A job that came alone, in a workspace without volumes.
+    /// No uploaded code, and no volumes.
     pub const NONE: Sources<'static> = Sources { code: None, volume: &|_| None };
 }
 
@@ -155,22 +154,22 @@ impl fmt::Debug for Sources<'_> {
     }
 }
 
-/// The volumes of a job, a directory before what lies below it.
+/// The volumes of a job, sorted so that parent directories come first.
 pub(super) fn mounts(
     spec: &JobSpec,
     sources: &Sources<'_>,
 ) -> Result<Vec<MountSpec>, CompileError> {
     let mounts: Result<Vec<MountSpec>, CompileError> =
-        spec.mounts.iter().map(|mount| one_mount(mount, sources)).collect();
+        spec.mounts.iter().map(|mount| compile_mount(mount, sources)).collect();
     let mut mounts = mounts?;
     mounts.sort_by(|a, b| a.target.cmp(&b.target));
     Ok(mounts)
 }
 
-fn one_mount(mount: &Mount, sources: &Sources<'_>) -> Result<MountSpec, CompileError> {
+fn compile_mount(mount: &Mount, sources: &Sources<'_>) -> Result<MountSpec, CompileError> {
     let name = mount.name.as_ref().map_or("", |name| name.as_str());
-    let found = of_job(mount).or_else(|| (sources.volume)(name));
-    let volume = found.ok_or_else(|| CompileError::Volume(name.into()))?;
+    let resolved = inline_volume(mount).or_else(|| (sources.volume)(name));
+    let volume = resolved.ok_or_else(|| CompileError::Volume(name.into()))?;
     Ok(MountSpec {
         target: mount.path.as_str().into(),
         sub: mount.sub.as_ref().map(|sub| sub.as_str().into()),
@@ -179,8 +178,8 @@ fn one_mount(mount: &Mount, sources: &Sources<'_>) -> Result<MountSpec, CompileE
     })
 }
 
-/// A volume that the job itself describes.
-fn of_job(mount: &Mount) -> Option<MountSpec> {
+/// A volume that is defined in the job file.
+fn inline_volume(mount: &Mount) -> Option<MountSpec> {
     let export = mount.nfs.as_ref()?;
     let version = mount.options.version.map(|version| ("version", version.as_str().to_string()));
     let nconnect = mount.options.nconnect.map(|count| ("nconnect", count.get().to_string()));
@@ -196,7 +195,7 @@ fn of_job(mount: &Mount) -> Option<MountSpec> {
         answers: None,
         public: false,
     };
-    Some(volume.named(None))
+    Some(volume.with_reachability_capability(None))
 }
 
 pub(super) fn inputs(spec: &JobSpec) -> Vec<InputSpec> {

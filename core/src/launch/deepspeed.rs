@@ -1,6 +1,6 @@
 //! `deepspeed`: each node starts the program `deepspeed`, which starts a process for each GPU.
 //!
-//! By itself it would go to the other nodes by `ssh`, and read from a file which there are.
+//! By default, DeepSpeed would read the other nodes from a hostfile and reach them by `ssh`.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -15,7 +15,7 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     wire,
 };
 
-/// The names of nodes only have to differ: nobody looks them up.
+/// The wrapper script. The host names only have to be distinct, since they are never resolved.
 const LAUNCH: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do
@@ -31,5 +31,5 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .with_port()
         .wrap("deepspeed", LAUNCH)
         .with_threads(spec, gang)
-        .over_network(spec, gang)
+        .with_network_variables(spec, gang)
 }

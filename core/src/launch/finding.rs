@@ -14,8 +14,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// The local rank that stands for the findings in a request for a node's prepare log. An older
-    /// agent answers with the prepare log, which has no findings.
+    /// The local rank number that selects the findings in a request for a node's prepare log. An
+    /// older agent answers with the prepare log, which has no findings.
     pub const LOG_SOURCE: u32 = 1;
 
     /// A checkpoint signal is pending, because it would have terminated every process.

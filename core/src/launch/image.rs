@@ -1,4 +1,4 @@
-//! The image of a job, as its nodes are told it.
+//! The container image in a launch spec.
 
 use minicbor::{Decode, Encode};
 use yard_common::image::Digest;
@@ -7,39 +7,39 @@ use yard_common::spec::run::{self, Image};
 /// The root file system of the ranks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImageSpec {
-    /// As the job has it, see [`yard_common::image::Reference`].
+    /// The reference from the job file; see [`yard_common::image::Reference`].
     #[n(0)]
     pub reference: Box<str>,
-    /// What that names for this attempt; none: no node has found it out yet.
+    /// The digest that is pinned for this attempt; `None` until a node has resolved the reference.
     #[n(1)]
     pub digest: Option<Digest>,
-    /// As whom the registry is asked; none: as nobody.
+    /// The source of the registry credentials; `None` for anonymous access.
     #[n(2)]
     pub login: Option<ImageLogin>,
-    /// Whether the registry is asked.
+    /// The pull policy.
     #[n(3)]
     pub pull: Pull,
-    /// Bytes of `/dev/shm`; none: as the job's memory.
+    /// Bytes of `/dev/shm`; `None` means the size of the job's memory.
     #[n(4)]
     pub shm_bytes: Option<u64>,
-    /// Whether the `ENTRYPOINT` of the image stands in front of the command.
+    /// Whether the image's `ENTRYPOINT` is prepended to the command.
     #[n(5)]
     pub entrypoint: bool,
-    /// Whether the user's home is there.
+    /// Whether the user's home directory is mounted.
     #[n(6)]
     pub home: bool,
-    /// Whether the user is root inside.
+    /// Whether the user is root inside the container.
     #[n(7)]
     pub root: bool,
     /// Whether ranks start in the `WORKDIR` of the image, if it has one.
     #[n(8)]
     pub use_workdir: bool,
-    /// The digest that an earlier attempt was authorized to run; none: there was no such attempt.
+    /// The digest that an earlier attempt was authorized to run, if there was such an attempt.
     #[n(9)]
     pub earlier: Option<Digest>,
 }
 
-/// Where a node gets the login for a registry.
+/// Where a node gets the registry credentials.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ImageLogin {
     /// From this secret of the job's workspace.
@@ -48,22 +48,22 @@ pub enum ImageLogin {
     /// From `~/.docker/config.json` of the job's user.
     #[n(1)]
     DockerConfig,
-    /// From the cluster: an operator has set one for the registry.
+    /// From the credentials that an operator has set for the registry.
     #[n(2)]
     Cluster,
 }
 
-/// Whether the registry is asked what a reference names.
+/// Whether a reference is resolved at the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Pull {
-    /// Yes; if it does not answer, what it said last will do.
+    /// Ask the registry, and fall back to its last answer if it is unreachable.
     #[n(0)]
     Missing,
-    /// Yes, and it must answer.
+    /// Ask the registry, and fail if it is unreachable.
     #[n(1)]
     Always,
-    /// No.
+    /// Never ask the registry.
     #[n(2)]
     Never,
 }

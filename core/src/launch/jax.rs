@@ -1,6 +1,8 @@
-//! `jax`: each node starts its ranks, with what scripts hand to `jax.distributed.initialize`.
+//! `jax`: each node starts its ranks, with the arguments for `jax.distributed.initialize` in
+//! variables.
 //!
-//! It reads the address by itself, and neither the number of processes nor that of its own.
+//! JAX reads the coordinator address automatically. The script must pass the number of processes
+//! and its own process id.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -18,8 +20,8 @@ pub(super) const JAX: Launcher = Launcher {
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     Wiring::new(Starts::Ranks)
         .with_port()
-        .set("JAX_COORDINATOR_ADDRESS", gang.first_rank_at())
+        .set("JAX_COORDINATOR_ADDRESS", gang.first_rank_address())
         .set("JAX_NUM_PROCESSES", "${YARD_WORLD_SIZE}")
         .set("JAX_PROCESS_ID", "${YARD_RANK}")
-        .over_network(spec, gang)
+        .with_network_variables(spec, gang)
 }

@@ -1,12 +1,13 @@
-//! The locality keys of a job ([`crate::locality`]): what makes two jobs find the same on a node.
+//! Computes the locality keys of a job ([`crate::locality`]). Jobs with equal keys share a cache
+//! entry.
 
 use super::data::{MountSpec, Sources, mounts};
 use super::served::parts;
 use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
-/// Names what nodes keep of a job; none: nothing that has to be copied or installed. `account`: who
-/// finds it again. `packages`: the hash of the file that lists its packages, where that is known.
+/// The keys of a job's cache entries; `None` if it has nothing to copy or install. `account` owns
+/// the private entries. `packages` is the hash of the file that lists the job's packages, if known.
 pub(crate) fn locality_keys(
     spec: &JobSpec,
     sources: &Sources<'_>,
@@ -16,10 +17,10 @@ pub(crate) fn locality_keys(
     let mounts = mounts(spec, sources).unwrap_or_default();
     let copied = spec.inputs.iter().filter(|(_, input)| input.cache);
     let inputs: Vec<LocalityKey> =
-        copied.map(|(_, input)| of_input(input.path.as_str(), &mounts, account)).collect();
+        copied.map(|(_, input)| input_key(input.path.as_str(), &mounts, account)).collect();
     let file = spec.python.as_ref().map(|python| &python.file).zip(packages);
     let packages = file.map(|(file, hash)| {
-        // The kind of a file shows in its name.
+        // The file name is included because it determines the format.
         LocalityKey::of(&("packages", account, file.as_str(), &hash[..]))
     });
     let reference = spec.container().and_then(|image| image.reference.as_str().parse().ok());
@@ -28,21 +29,21 @@ pub(crate) fn locality_keys(
     (keys != LocalityKeys::default()).then(|| keys.into())
 }
 
-/// The copy of an input: by where it lies on its volume, wherever the job finds that.
-fn of_input(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
-    let below = |target: &str| {
-        let is_alike = target.starts_with('/') == path.starts_with('/');
+/// The key of a cached input. It depends on the path within the volume, not on the mount point.
+fn input_key(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
+    let path_below = |target: &str| {
+        let has_same_root = target.starts_with('/') == path.starts_with('/');
         let mut rest = parts(path);
-        (is_alike && parts(target).all(|part| rest.next() == Some(part))).then_some(rest)
+        (has_same_root && parts(target).all(|part| rest.next() == Some(part))).then_some(rest)
     };
-    let found = mounts.iter().find_map(|mount| Some((mount, below(&mount.target)?)));
-    let Some((mount, rest)) = found else {
+    let containing = mounts.iter().find_map(|mount| Some((mount, path_below(&mount.target)?)));
+    let Some((mount, rest)) = containing else {
         return LocalityKey::of(&("input", account, path));
     };
     let sub = parts(mount.sub.as_deref().unwrap_or_default());
-    let place: Vec<&str> = sub.chain(rest).collect();
+    let volume_path: Vec<&str> = sub.chain(rest).collect();
     let account = if mount.public { "" } else { account };
-    LocalityKey::of(&("input", account, &mount.kind, &mount.source, &mount.options, place))
+    LocalityKey::of(&("input", account, &mount.kind, &mount.source, &mount.options, volume_path))
 }
 
 #[cfg(test)]
@@ -53,12 +54,12 @@ mod tests {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let volume = |name: &str| {
             let mount = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
-            let found = mounts(&mount.unwrap(), &Sources::NONE).unwrap().remove(0);
-            Some(MountSpec { source: format!("nas:/{name}").into(), public, ..found })
+            let template = mounts(&mount.unwrap(), &Sources::NONE).unwrap().remove(0);
+            Some(MountSpec { source: format!("nas:/{name}").into(), public, ..template })
         };
         let sources = Sources { volume: &volume, ..Sources::NONE };
-        let found = locality_keys(&spec, &sources, account, Some(&[7; 32]));
-        found.map_or_else(LocalityKeys::default, |keys| *keys)
+        let computed = locality_keys(&spec, &sources, account, Some(&[7; 32]));
+        computed.map_or_else(LocalityKeys::default, |keys| *keys)
     }
 
     fn input(mount: &str, path: &str) -> String {
@@ -66,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_data_has_one_name_wherever_a_job_finds_it() {
+    fn the_same_data_has_one_key_whatever_its_mount_point() {
         let first = keys(&input("{name: sets, path: /data}", "/data/images/train"), "ann", false);
         assert_eq!((first.inputs.len(), first.packages), (1, None));
         for (mount, path) in [
@@ -86,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_private_has_a_name_for_each_account() {
+    fn private_data_has_a_key_per_account() {
         let job = input("{name: sets, path: /data}", "/data/images");
         assert_ne!(keys(&job, "ann", false), keys(&job, "bob", false));
         assert_eq!(keys(&job, "ann", true), keys(&job, "bob", true));
         let python = "command: a\ncode: .\npython: requirements.txt\ninputs: {a: /x}";
-        let of = |account| keys(python, account, true);
-        assert!(of("ann").packages.is_some() && of("ann").inputs.is_empty());
-        assert_ne!(of("ann"), of("bob"));
+        let keys_of = |account| keys(python, account, true);
+        assert!(keys_of("ann").packages.is_some() && keys_of("ann").inputs.is_empty());
+        assert_ne!(keys_of("ann"), keys_of("bob"));
         assert_eq!(keys("command: a", "ann", false), LocalityKeys::default());
     }
 }

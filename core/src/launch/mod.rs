@@ -1,12 +1,13 @@
 //! Launchers, and the compiler from a job and a place in its gang to a launch spec.
 //!
-//! The coordinator compiles: agents carry out what they are told, and know no job file. So a new
-//! launcher also runs on agents that are older than it, as long as it needs no capability. Here,
-//! too, a new agent compiles for itself what an earlier coordinator sent as text.
+//! The coordinator compiles launch specs, and agents execute them without knowing the job file. So
+//! a new launcher also runs on older agents, as long as it needs no new capability. A new agent
+//! also uses this compiler when an older coordinator sends it the job as text.
 //!
-//! **A launcher** is a file of this directory and its line in [`LAUNCHERS`]. It says who starts
-//! what, whose exit decides, and which variables ranks find: as templates of variables that every
-//! rank has, since ports, ranks and directories are only known on the node.
+//! **A launcher** is a file in this directory and an entry in [`LAUNCHERS`]. It defines which node
+//! starts which process, whose exit decides the attempt, and the ranks' environment variables.
+//! These are templates over the variables that every rank has, since ports, ranks and directories
+//! are only known on the node.
 
 mod accelerate;
 mod caffe2;
@@ -72,7 +73,7 @@ use yard_common::spec::gang::Resources;
 use yard_common::spec::run::Launch;
 use yard_common::spec::text;
 
-/// Every launcher of this version; those that start the same program stand together.
+/// Every launcher of this version. Those that start the same program are adjacent.
 pub const LAUNCHERS: &[Launcher] = &[
     plain::PLAIN,
     torch::TORCH,
@@ -91,13 +92,13 @@ pub const LAUNCHERS: &[Launcher] = &[
     custom::CUSTOM,
 ];
 
-/// The launcher of this name; none: this version has none, and refuses jobs that ask for it.
+/// The launcher with this name. `None` if this version lacks it, and so rejects jobs that use it.
 #[must_use]
 pub fn launcher(launch: Launch) -> Option<&'static Launcher> {
     LAUNCHERS.iter().find(|launcher| launcher.launch == launch)
 }
 
-/// What starts the ranks of a gang and tells them of each other.
+/// Defines how the ranks of a gang are started, and how they find each other.
 #[derive(Clone, Copy, Debug)]
 pub struct Launcher {
     /// Its name in job files.
@@ -130,30 +131,37 @@ pub enum Decides {
 pub struct Gang<'a> {
     /// Every node, in the order of its ranks.
     pub nodes: &'a [GangNode<'a>],
-    /// The position of this one.
+    /// The position of this node in `nodes`.
     pub here: usize,
-    /// What the gang has of this one.
+    /// The resources allocated on this node.
     pub amounts: Amounts,
-    /// What its nodes speak over; none: nobody knows.
+    /// The network that connects the nodes, if known.
     pub network: Option<&'a Network>,
-    /// What holds its resources.
+    /// The gang's allocation.
     pub allocation: AllocationId,
     /// A directory that all of its nodes see.
     pub shared: Option<&'a str>,
-    /// Whether its nodes look if they reach each other, though the job does not ask for it.
+    /// Whether the nodes check that they reach each other, even if the job does not ask for it.
     pub preflight: bool,
 }
 
 impl<'a> Gang<'a> {
-    /// A gang of which no more is known.
+    /// A gang with no network, allocation, shared directory or preflight check.
     #[must_use]
     pub fn new(nodes: &'a [GangNode<'a>], here: usize, amounts: Amounts) -> Gang<'a> {
-        let (network, allocation, shared, preflight) = (None, AllocationId(0), None, false);
-        Gang { nodes, here, amounts, network, allocation, shared, preflight }
+        Gang {
+            nodes,
+            here,
+            amounts,
+            network: None,
+            allocation: AllocationId(0),
+            shared: None,
+            preflight: false,
+        }
     }
 
-    /// Where the others find the first rank, as a template.
-    fn first_rank_at(&self) -> &'static str {
+    /// The `host:port` of the first rank, as a template.
+    fn first_rank_address(&self) -> &'static str {
         let first = self.nodes.first().map(|node| node.address.parse::<Ipv6Addr>());
         match first {
             Some(Ok(_)) => "[${YARD_MASTER_ADDR}]:${YARD_MASTER_PORT}",
@@ -161,17 +169,17 @@ impl<'a> Gang<'a> {
         }
     }
 
-    /// What the job asks of this node.
+    /// The resources that the job requests on this node.
     fn resources<'s>(&self, spec: &'s JobSpec) -> &'s Resources {
         let group = self.nodes.get(self.here).map_or(0, |node| usize::from(node.group));
         spec.roles.get(group).map_or(&spec.resources, |role| &role.resources)
     }
 
-    /// The interface of this node that leads to the others; none: nobody knows, or there are none.
+    /// This node's interface to the other nodes; `None` if it is unknown, or in a single-node gang.
     fn interface(&self) -> Option<&str> {
         let network = self.network.filter(|_| self.nodes.len() > 1)?;
         let interface = network.routes.get(self.here)?.interface.as_deref();
-        // Libraries take the first address of an interface, and that of `lo` leads to nobody.
+        // Libraries use the first address of an interface, which for `lo` no other node can reach.
         interface.filter(|name| *name != "lo")
     }
 }
@@ -181,68 +189,74 @@ impl<'a> Gang<'a> {
 pub struct GangNode<'a> {
     /// The group that it runs.
     pub group: u8,
-    /// Where the others reach it.
+    /// The address at which the other nodes reach it.
     pub address: &'a str,
-    /// Ranks on it.
+    /// The number of ranks on it.
     pub ranks: u32,
 }
 
 /// How a launcher starts one gang.
 struct Wiring {
     starts: Starts,
-    /// Whether ranks find the first of them by a port.
+    /// Whether the first rank listens on a rendezvous port.
     has_port: bool,
     variables: Vec<Variable>,
     wrappers: Vec<Wrapper>,
-    /// Stands in front of the command.
-    front: Vec<Word>,
-    /// Is run in place of the command.
-    instead: Option<Program>,
+    /// Arguments that are prepended to the command.
+    command_prefix: Vec<Word>,
+    /// A program that runs instead of the command.
+    replacement: Option<Program>,
 }
 
 impl Wiring {
     fn new(starts: Starts) -> Wiring {
-        let (variables, wrappers, front) = (Vec::new(), Vec::new(), Vec::new());
-        Wiring { starts, has_port: false, variables, wrappers, front, instead: None }
+        Wiring {
+            starts,
+            has_port: false,
+            variables: Vec::new(),
+            wrappers: Vec::new(),
+            command_prefix: Vec::new(),
+            replacement: None,
+        }
     }
 
     fn with_port(self) -> Wiring {
         Wiring { has_port: true, ..self }
     }
 
-    /// With a variable for every rank; `value` is a template.
+    /// Sets a variable for every rank. `value` is a template.
     fn set(mut self, name: &str, value: &str) -> Wiring {
         self.variables.push(Variable::new(name, value));
         self
     }
 
-    /// The same, where there is a value.
-    fn set_some(self, name: &str, value: Option<&str>) -> Wiring {
+    /// Sets the variable if there is a value.
+    fn set_if_some(self, name: &str, value: Option<&str>) -> Wiring {
         match value {
             Some(value) => self.set(name, value),
             None => self,
         }
     }
 
-    /// With a program that stands before the one of this name, see [`Wrapper::new`].
-    fn wrap(mut self, name: &str, then: &str) -> Wiring {
-        self.wrappers.push(Wrapper::new(name, then));
+    /// Adds a wrapper that shadows the program `name`; see [`Wrapper::new`].
+    fn wrap(mut self, name: &str, script: &str) -> Wiring {
+        self.wrappers.push(Wrapper::new(name, script));
         self
     }
 
-    /// With what NCCL and Gloo read of the interface to speak over: the one that the job names,
-    /// else that of the network of its gang.
-    fn over_network(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    /// Sets the network interface for NCCL and Gloo: the one that the job names, or else the one on
+    /// the gang's network.
+    fn with_network_variables(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         let named = spec.launch_options.interface.as_ref().map(text::Interface::as_str);
         let chosen = gang.interface();
-        // Without `=` NCCL takes every interface whose name begins so.
+        // Without `=`, NCCL treats the name as a prefix.
         let exactly = chosen.map(|name| format!("={name}"));
-        self.set_some("NCCL_SOCKET_IFNAME", named.or(exactly.as_deref()))
-            .set_some("GLOO_SOCKET_IFNAME", named.or(chosen))
+        self.set_if_some("NCCL_SOCKET_IFNAME", named.or(exactly.as_deref()))
+            .set_if_some("GLOO_SOCKET_IFNAME", named.or(chosen))
     }
 
-    /// With the threads of each process, where the command starts one for each GPU: what ranks find
-    /// is for one process on the node.
+    /// Sets the threads per process for a command that starts one process per GPU. The ranks'
+    /// default assumes one process on the node.
     fn with_threads(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         let processes = match gang.resources(spec).gpu_request().count {
             GpuCount::Whole(gpus) | GpuCount::Mig(_, gpus) => gpus.max(1),

@@ -1,5 +1,5 @@
-//! What nodes must be able to do for the data of a job: earlier agents skip what they do not know
-//! of a launch spec, and would start the ranks without it.
+//! The capabilities that nodes need for a job's fields. Older agents skip unknown fields of a
+//! launch spec, and would start the ranks without them.
 
 use super::data::{MountSpec, Sources, mounts};
 use crate::command::capability;
@@ -10,22 +10,23 @@ use yard_common::spec::python::{PackageFile, Python};
 use yard_common::spec::run::Command;
 use yard_common::spec::storage::Output;
 
-/// Capabilities that a job needs for what it gets and leaves, in no order. A volume that is not
-/// there needs none: whoever takes jobs refuses it.
+/// The capabilities that a job's fields require, in no particular order. An unknown volume requires
+/// none, since submission rejects the job.
 pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
     let volumes = mounts(spec, sources).unwrap_or_default();
-    // A server gets what was written last after the last rank.
+    // Pending writes are flushed to a volume's server after the last rank exits.
     let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
     let writes = volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
     let python = spec.python.as_ref();
     let format = python.map(Python::format);
     let image = spec.container();
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
-    let is_squashed = matches!(reference, Some(Reference::File(f)) if f.format == Format::Squashfs);
+    let is_squashed =
+        matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
     let is_path_output = |output: &Output| matches!(output, Output::Workdir(_));
     let needs = [
         (image.is_some(), capability::IMAGE),
-        // Its files are the user's own, and need no other ids.
+        // The files of a squashfs image belong to the user, and need no other user ids.
         (image.is_some_and(|image| image.root) && !is_squashed, capability::IMAGE_ROOT),
         (is_squashed, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
@@ -50,7 +51,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),
         (spec.outputs.0.values().any(is_path_output), capability::PATH_OUTPUTS),
     ];
-    let needs = needs.into_iter().filter(|(is_asked, _)| *is_asked).map(|(_, name)| name.into());
+    let needs = needs.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
     needs.chain(volumes.iter().map(|volume| capability::of_mount(&volume.kind))).collect()
 }
 
@@ -67,6 +68,8 @@ fn has_task_directories(spec: &JobSpec) -> bool {
         Some(Command::Exec(words)) => words.iter().any(|word| is_own_path(word.as_str())),
         None => false,
     };
-    let simple = spec.checkpoint.as_ref().filter(|own| own.mode == CheckpointMode::Simple);
-    is_array && simple.is_some_and(|own| own.per_task.unwrap_or_else(|| !has_own_path()))
+    let simple =
+        spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple);
+    is_array
+        && simple.is_some_and(|checkpoint| checkpoint.per_task.unwrap_or_else(|| !has_own_path()))
 }

@@ -1,9 +1,9 @@
-//! The network of a gang: a subnet in which every node has an address, with RDMA before plain TCP,
-//! then the fastest. Where there is none, since machines are joined by routers, it is the addresses
-//! by which their agents are known.
+//! Chooses the network of a gang: a subnet in which every node has an address, preferring RDMA and
+//! then speed. If there is none, because the nodes are connected by routers, the gang uses the
+//! addresses of their agents.
 //!
-//! Agents report what they have as capabilities, so that no job has to name an interface:
-//! `network.10.0.0.0/24`, found `10.0.0.1 eth0 25000 mlx5_0`.
+//! Agents report their interfaces as capabilities, so that no job has to name one. For example,
+//! `network.10.0.0.0/24` has the value `10.0.0.1 eth0 25000 mlx5_0`.
 
 use crate::command::Capability;
 use crate::command::capability::INTERFACES;
@@ -12,10 +12,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-/// How the capabilities of subnets begin.
+/// The name prefix of subnet capabilities.
 const PREFIX: &str = "network.";
 
-/// How the names of the bridges of container and VM runtimes begin.
+/// The name prefixes of the bridges of container and VM runtimes.
 pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc", "flannel"];
 
 /// Whether an interface leads only to the containers and VMs of its node, judging by its name. Such
@@ -34,16 +34,16 @@ pub struct Interface {
     pub name: Box<str>,
     /// Its address.
     pub address: IpAddr,
-    /// Bits of the address that all of its subnet have in common.
+    /// The prefix length of its subnet, in bits.
     pub prefix: u8,
-    /// Megabits a second; 0: not known.
+    /// Megabits per second; 0 if unknown.
     pub speed_mbit: u32,
-    /// Its device for direct access to memory, such as `mlx5_0`.
+    /// Its RDMA device, such as `mlx5_0`.
     pub rdma: Option<Box<str>>,
 }
 
 impl Interface {
-    /// What its agent reports.
+    /// The capability by which an agent reports this interface.
     #[must_use]
     pub fn capability(&self) -> Capability {
         let Interface { name, address, prefix, speed_mbit, rdma } = self;
@@ -69,16 +69,16 @@ impl Interface {
         })
     }
 
-    /// Its address with nothing but what the whole subnet has in common.
+    /// The network address of its subnet.
     fn subnet(&self) -> IpAddr {
-        let foreign = |bits: u32| bits.saturating_sub(self.prefix.into());
+        let host_bits = |bits: u32| bits.saturating_sub(self.prefix.into());
         match self.address {
             IpAddr::V4(address) => {
-                let mask = u32::MAX.checked_shl(foreign(u32::BITS)).unwrap_or(0);
+                let mask = u32::MAX.checked_shl(host_bits(u32::BITS)).unwrap_or(0);
                 IpAddr::V4((u32::from(address) & mask).into())
             }
             IpAddr::V6(address) => {
-                let mask = u128::MAX.checked_shl(foreign(u128::BITS)).unwrap_or(0);
+                let mask = u128::MAX.checked_shl(host_bits(u128::BITS)).unwrap_or(0);
                 IpAddr::V6((u128::from(address) & mask).into())
             }
         }
@@ -88,40 +88,41 @@ impl Interface {
 /// A node of a gang, as its agent reported it.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint<'a> {
-    /// By which others reach its agent.
+    /// The address at which other nodes reach its agent.
     pub address: &'a str,
-    /// Sorted by name.
+    /// Its capabilities, sorted by name.
     pub capabilities: &'a [Capability],
 }
 
 impl Endpoint<'_> {
-    /// The interface in a subnet, by the name of the capability.
+    /// The node's preferred interface in a subnet, which is given by the name of its capability.
     fn interface(&self, subnet: &str) -> Option<Interface> {
-        let at = self.capabilities.binary_search_by(|one| (*one.name).cmp(subnet)).ok()?;
-        Interface::read(&self.capabilities[at])
+        let index =
+            self.capabilities.binary_search_by(|capability| (*capability.name).cmp(subnet)).ok()?;
+        Interface::read(&self.capabilities[index])
     }
 
-    /// The same, but only the interface with this name. It need not be the subnet's preferred one.
+    /// The interface called `name` in a subnet. It need not be the subnet's preferred one.
     fn named_interface(&self, subnet: &str, name: &str) -> Option<Interface> {
         let preferred = self.interface(subnet)?;
         if *preferred.name == *name {
             return Some(preferred);
         }
-        let others = self.capabilities.iter().find(|one| *one.name == *INTERFACES)?;
+        let others = self.capabilities.iter().find(|capability| *capability.name == *INTERFACES)?;
         let addresses = others.found.split(' ').filter_map(|entry| {
             entry.strip_prefix(name)?.strip_prefix('=')?.parse::<IpAddr>().ok()
         });
         addresses
             .map(|address| Interface { name: name.into(), address, rdma: None, ..preferred })
-            .find(|one| one.subnet() == preferred.subnet())
+            .find(|interface| interface.subnet() == preferred.subnet())
     }
 
-    /// The address of its agent, with the interface that has it.
-    fn own(&self) -> Route {
+    /// The route through the address of its agent, with the interface that has that address.
+    fn agent_route(&self) -> Route {
         let address = self.address.parse().ok();
         let mut interfaces = self.capabilities.iter().filter_map(Interface::read);
-        let found = interfaces.find(|one| Some(one.address) == address);
-        let (interface, rdma) = found.map(|one| (one.name, one.rdma)).unzip();
+        let matching = interfaces.find(|interface| Some(interface.address) == address);
+        let (interface, rdma) = matching.map(|interface| (interface.name, interface.rdma)).unzip();
         Route { address: self.address.into(), interface, rdma: rdma.flatten() }
     }
 
@@ -130,51 +131,52 @@ impl Endpoint<'_> {
     }
 }
 
-/// Whether an address leads to the machine itself.
+/// Whether an address refers to the local machine.
 pub(super) fn is_loopback(address: &str) -> bool {
     address == "localhost" || address.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// How the ranks of a node speak to those of others.
+/// How the ranks of a node communicate with those of other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Where the others reach them.
+    /// The address at which the other nodes reach this one.
     pub address: Box<str>,
-    /// The interface that has the address, as far as that is known.
+    /// The interface that has the address, if known.
     pub interface: Option<Box<str>>,
-    /// Its device for direct access to memory.
+    /// The RDMA device of that interface.
     pub rdma: Option<Box<str>>,
 }
 
 /// The network of a gang.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// The subnet that all of its nodes are in, such as `10.0.0.0/24`; none: there is none, or it
-    /// is not needed.
+    /// The subnet that all nodes share, such as `10.0.0.0/24`. `None` if there is none, or none is
+    /// needed.
     pub subnet: Option<Box<str>>,
     /// A route for each node, in their order.
     pub routes: Vec<Route>,
 }
 
 impl Network {
-    /// Chooses that of a gang. `wanted`: the interface that its job names.
+    /// Chooses the network of a gang. `wanted` is the interface that its job names, if any.
     #[must_use]
     pub fn choose(nodes: &[Endpoint<'_>], wanted: Option<&str>) -> Network {
-        let own = || Network { subnet: None, routes: nodes.iter().map(Endpoint::own).collect() };
-        let (Some(first), true) = (nodes.first(), nodes.len() > 1) else { return own() };
+        let agent_network =
+            || Network { subnet: None, routes: nodes.iter().map(Endpoint::agent_route).collect() };
+        let [first, _, ..] = nodes else { return agent_network() };
         if nodes.iter().all(Endpoint::is_loopback) {
-            return own();
+            return agent_network();
         }
-        let reported = first.capabilities.iter().map(|one| &*one.name);
+        let reported = first.capabilities.iter().map(|capability| &*capability.name);
         let subnets = reported.filter(|name| name.starts_with(PREFIX));
-        let shared = subnets.filter_map(|subnet| Shared::of(subnet, nodes, wanted));
-        let mut shared: Vec<Shared<'_>> = shared.collect();
-        shared.sort_by_cached_key(Shared::rank);
-        // Nothing tells a VPN from the cable where machines know no speeds: as their agents do.
-        let is_guessed =
-            wanted.is_none() && shared.iter().skip(1).any(|other| shared[0].is_as_good_as(other));
-        let best = shared.into_iter().next().filter(|_| !is_guessed);
-        best.map_or_else(own, Shared::network)
+        let shared = subnets.filter_map(|subnet| SharedSubnet::of(subnet, nodes, wanted));
+        let mut shared: Vec<SharedSubnet<'_>> = shared.collect();
+        shared.sort_by_cached_key(SharedSubnet::sort_key);
+        // Without speeds, a VPN looks like a physical link. In a tie, use the agents' addresses.
+        let is_ambiguous =
+            wanted.is_none() && shared.iter().skip(1).any(|other| shared[0].ties_with(other));
+        let best = shared.into_iter().next().filter(|_| !is_ambiguous);
+        best.map_or_else(agent_network, SharedSubnet::network)
     }
 
     /// The interfaces and RDMA ports of all routes, as UCX names them.
@@ -187,7 +189,7 @@ impl Network {
 }
 
 impl fmt::Display for Network {
-    /// For people: `10.0.0.0/24 (eth0)`; nothing where a job is on one machine, or nobody knows.
+    /// Formats as `10.0.0.0/24 (eth0)`; empty for a single node, or if no interface is known.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.routes.iter().filter_map(|route| route.interface.as_deref());
         let names: BTreeSet<&str> = names.collect();
@@ -200,59 +202,60 @@ impl fmt::Display for Network {
 }
 
 /// A subnet that all nodes are in.
-struct Shared<'a> {
+struct SharedSubnet<'a> {
     /// The name of its capability.
     name: &'a str,
     interfaces: Vec<Interface>,
-    has_agents: bool,
+    has_agent_addresses: bool,
 }
 
-impl<'a> Shared<'a> {
-    fn of(name: &'a str, nodes: &[Endpoint<'_>], wanted: Option<&str>) -> Option<Shared<'a>> {
+impl<'a> SharedSubnet<'a> {
+    fn of(name: &'a str, nodes: &[Endpoint<'_>], wanted: Option<&str>) -> Option<SharedSubnet<'a>> {
         let interfaces = nodes.iter().map(|node| match wanted {
             Some(wanted) => node.named_interface(name, wanted),
             None => node.interface(name),
         });
         let interfaces = interfaces.collect::<Option<Vec<Interface>>>()?;
-        // Networks within a machine have the same numbers on all of them, and lead nowhere.
+        // Reject host-only networks, in which different machines have the same address.
         let agents = nodes.iter().map(|node| node.address);
-        let mut addresses: Vec<_> = interfaces.iter().map(|one| one.address).zip(agents).collect();
+        let mut addresses: Vec<_> =
+            interfaces.iter().map(|interface| interface.address).zip(agents).collect();
         addresses.sort_unstable();
         if addresses.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1) {
             return None;
         }
-        let is_agents = |(one, node): (&Interface, &Endpoint<'_>)| {
-            node.address.parse().is_ok_and(|address: IpAddr| address == one.address)
+        let is_agent_address = |(interface, node): (&Interface, &Endpoint<'_>)| {
+            node.address.parse().is_ok_and(|address: IpAddr| address == interface.address)
         };
-        let has_agents = interfaces.iter().zip(nodes).all(is_agents);
-        Some(Shared { name, interfaces, has_agents })
+        let has_agent_addresses = interfaces.iter().zip(nodes).all(is_agent_address);
+        Some(SharedSubnet { name, interfaces, has_agent_addresses })
     }
 
-    /// The least is the best.
-    fn rank(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
-        let has_rdma = self.interfaces.iter().all(|one| one.rdma.is_some());
-        let speed_mbit = self.interfaces.iter().map(|one| one.speed_mbit).min();
-        let first = self.interfaces.first().map(|one| one.address);
-        (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agents), first)
+    /// Sorts the best subnet first.
+    fn sort_key(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
+        let has_rdma = self.interfaces.iter().all(|interface| interface.rdma.is_some());
+        let speed_mbit = self.interfaces.iter().map(|interface| interface.speed_mbit).min();
+        let first = self.interfaces.first().map(|interface| interface.address);
+        (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agent_addresses), first)
     }
 
-    /// Whether nothing but numbers decides between the networks of two interfaces.
-    fn is_as_good_as(&self, other: &Shared<'_>) -> bool {
-        let names = |shared: &Shared<'_>| -> Vec<Box<str>> {
-            shared.interfaces.iter().map(|one| one.name.clone()).collect()
+    /// Whether two subnets on different interfaces are equally good, apart from their addresses.
+    fn ties_with(&self, other: &SharedSubnet<'_>) -> bool {
+        let names = |shared: &SharedSubnet<'_>| -> Vec<Box<str>> {
+            shared.interfaces.iter().map(|interface| interface.name.clone()).collect()
         };
-        let rank = |shared: &Shared<'_>| {
-            let (has_rdma, speed_mbit, has_agents, _) = shared.rank();
-            (has_rdma, speed_mbit, has_agents)
+        let sort_key = |shared: &SharedSubnet<'_>| {
+            let (has_rdma, speed_mbit, has_agent_addresses, _) = shared.sort_key();
+            (has_rdma, speed_mbit, has_agent_addresses)
         };
-        rank(self) == rank(other) && names(self) != names(other)
+        sort_key(self) == sort_key(other) && names(self) != names(other)
     }
 
     fn network(self) -> Network {
-        let route = |one: Interface| Route {
-            address: one.address.to_string().into(),
-            interface: Some(one.name),
-            rdma: one.rdma,
+        let route = |interface: Interface| Route {
+            address: interface.address.to_string().into(),
+            interface: Some(interface.name),
+            rdma: interface.rdma,
         };
         Network {
             subnet: self.name.strip_prefix(PREFIX).map(Into::into),
@@ -266,7 +269,7 @@ mod tests {
     use super::*;
     use crate::command::check_capabilities;
 
-    /// `eth0 10.0.0.1/24 25000 mlx5_0`.
+    /// Parses `eth0 10.0.0.1/24 25000 mlx5_0`.
     fn interface(text: &str) -> Interface {
         let mut words = text.split(' ');
         let mut next = || words.next();
@@ -288,11 +291,11 @@ mod tests {
         let read = |node: &&str| {
             let (address, interfaces) = node.split_once(": ").unwrap_or((*node, ""));
             let interfaces = interfaces.split(", ").filter(|text| !text.is_empty());
-            let mut told: Vec<Capability> =
+            let mut capabilities: Vec<Capability> =
                 interfaces.map(|text| interface(text).capability()).collect();
-            told.sort_by(|a, b| a.name.cmp(&b.name));
-            assert_eq!(check_capabilities(&told), Ok(()));
-            (address.to_string(), told)
+            capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+            assert_eq!(check_capabilities(&capabilities), Ok(()));
+            (address.to_string(), capabilities)
         };
         let nodes: Vec<_> = nodes.iter().map(read).collect();
         let nodes: Vec<Endpoint<'_>> = nodes
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reported_is_read_again() {
+    fn an_interface_round_trips_through_its_capability() {
         for (text, name) in [
             ("eth0 10.1.2.3/24 25000 mlx5_0", "network.10.1.2.0/24"),
             ("lo 10.9.9.1/32", "network.10.9.9.1/32"),
@@ -313,22 +316,22 @@ mod tests {
             ("ib0 fd00:1::7/64 200000", "network.fd00:1::/64"),
         ] {
             let interface = interface(text);
-            let told = interface.capability();
-            assert_eq!(*told.name, *name);
-            assert_eq!(Interface::read(&told), Some(interface));
+            let capability = interface.capability();
+            assert_eq!(*capability.name, *name);
+            assert_eq!(Interface::read(&capability), Some(interface));
         }
     }
 
     #[test]
     fn the_best_subnet_that_all_share_is_chosen() {
         for (nodes, wanted, expected) in [
-            // The one there is.
+            // The only shared subnet.
             (
                 &["10.0.0.1: eth0 10.0.0.1/24", "10.0.0.2: eth1 10.0.0.2/24"][..],
                 None,
                 "10.0.0.0/24 (eth0, eth1): 10.0.0.1 10.0.0.2",
             ),
-            // The faster one, by its slowest node.
+            // The faster subnet, measured by its slowest node.
             (
                 &[
                     "10.0.0.1: eth0 10.0.0.1/24 10000, eth1 10.1.0.1/24 100000",
@@ -337,7 +340,7 @@ mod tests {
                 None,
                 "10.1.0.0/24 (eth1): 10.1.0.1 10.1.0.2",
             ),
-            // RDMA before speed, where all have it.
+            // RDMA takes precedence over speed, if all nodes have it.
             (
                 &[
                     "10.0.0.1: eth0 10.0.0.1/24 400000, ib0 10.1.0.1/24 200000 mlx5_0",
@@ -354,7 +357,7 @@ mod tests {
                 None,
                 "10.0.0.0/24 (eth0): 10.0.0.1 10.0.0.2",
             ),
-            // Of two alike, that of the agents; with IPv6 beside it, too.
+            // Among equal subnets, including an IPv6 one, that of the agents wins.
             (
                 &[
                     "10.2.0.1: a 10.1.0.1/24, b 10.2.0.1/24, b fd00::1/64",
@@ -368,13 +371,13 @@ mod tests {
                 None,
                 "fd00::/64 (e): fd00::1 fd00::2",
             ),
-            // Agents known by name, on two networks of which nobody knows the speed.
+            // Agents known by name, on two networks of unknown speed.
             (
                 &["a: vpn 10.8.0.1/24, e 10.9.0.1/24", "b: vpn 10.8.0.2/24, e 10.9.0.2/24"],
                 None,
                 ": a b",
             ),
-            // Both are of one interface.
+            // Both subnets are on the same interface.
             (
                 &["a: e 10.9.0.1/24, e fd00::1/64", "b: e 10.9.0.2/24, e fd00::2/64"],
                 None,
@@ -386,7 +389,7 @@ mod tests {
                 None,
                 "10.0.0.0/24 (e): 10.0.0.1 10.0.0.1 10.0.0.2",
             ),
-            // What the job names goes first.
+            // The interface that the job names takes precedence.
             (
                 &[
                     "10.0.0.1: eth0 10.0.0.1/24 10000, eth1 10.1.0.1/24 100000",
@@ -401,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_shared_subnet_it_is_the_addresses_of_the_agents() {
+    fn without_a_shared_subnet_the_agent_addresses_are_used() {
         for (nodes, wanted, expected) in [
             // Machines that are joined by routers, with addresses of their own on `lo`.
             (
@@ -412,7 +415,7 @@ mod tests {
                 None,
                 "routed (lo): 10.9.9.1 10.9.9.2",
             ),
-            // The same network within each machine.
+            // The same host-only network on each machine.
             (
                 &[
                     "10.0.1.1: nat 10.0.2.15/24 1000, eth0 10.0.1.1/32",
@@ -421,7 +424,7 @@ mod tests {
                 None,
                 "routed (eth0): 10.0.1.1 10.0.3.1",
             ),
-            // An agent that reports nothing yet; a name.
+            // An agent that is known by name, and has reported no interfaces yet.
             (&["10.0.0.1: eth0 10.0.0.1/24", "n2"], None, "routed (eth0): 10.0.0.1 n2"),
             // An interface that one of them lacks.
             (

@@ -20,25 +20,27 @@ const LAUNCH_VARIABLES: [&str; 6] = [
     "YARD_SHARED_TEMP",
     "AZ_BATCHAI_SHARED_JOB_TEMP",
 ];
-/// The longest line that is still passed as one argument, with room for `"$@"`.
+/// The longest line that is still passed as one argument, leaving space for `"$@"`.
 const LINE_BYTES_MAX: usize = 127 * 1024;
 
-/// The capabilities that such a job needs in a cluster at this feature level.
+/// The capabilities that keep a job off old agents, in a cluster at this feature level.
 ///
 /// A capability is required only from the level on at which the cluster can enforce it. Below that,
 /// the job is accepted as earlier versions accepted it. Multi-node MPI is the exception: it never
 /// ran on the first agents, so it is rejected.
 pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
     let is_gang = spec.nodes.max() > 1;
-    let is_mpi = super::launcher(spec.launch).is_some_and(|it| it.program == mpi::MPI.program);
+    let is_mpi =
+        super::launcher(spec.launch).is_some_and(|launcher| launcher.program == mpi::MPI.program);
     let commands = || spec.command.iter().chain(&spec.prepare);
     let mentions = |name: &str| {
         let args = spec.args.iter().map(|word| word.as_str());
         commands().flat_map(texts).chain(args).any(|text| text.contains(name))
     };
-    let has = |name: &str| spec.env.keys().any(|own| own.as_str() == name);
+    let has_variable = |name: &str| spec.env.keys().any(|key| key.as_str() == name);
     // The first agents would run the node's own Python.
-    let activates_python = (has("VIRTUAL_ENV") || has("CONDA_PREFIX")) && !has("PATH");
+    let activates_python =
+        (has_variable("VIRTUAL_ENV") || has_variable("CONDA_PREFIX")) && !has_variable("PATH");
     let needs_launch_spec = is_gang && spec.launch == Launch::Custom
         || activates_python
         || LAUNCH_VARIABLES.into_iter().any(mentions)
@@ -61,7 +63,7 @@ pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
     needs.map(|(.., name)| name).collect()
 }
 
-/// The line or the words of a command.
+/// The shell line or the arguments of a command.
 pub(super) fn texts(command: &Command) -> Vec<&str> {
     match command {
         Command::Shell(line) => vec![line.as_str()],
@@ -69,8 +71,8 @@ pub(super) fn texts(command: &Command) -> Vec<&str> {
     }
 }
 
-/// The agents of 0.1.0 pass every line to its shell as it is, as one argument, and expand `${NAME}`
-/// in every word of a list.
+/// Whether the agents of 0.1.0 would run the command differently. They pass every line to the shell
+/// unchanged, as one argument, and expand `${NAME}` in every argument of a list.
 fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
     match command {
         Command::Shell(line) => {
@@ -107,7 +109,7 @@ mod tests {
     fn jobs_that_an_old_agent_would_fail_need_a_capability() {
         let long = format!("command: echo {}", "x".repeat(128 * 1024));
         let checkpoint = "checkpoint: {dir: /c}\ncommand: a";
-        for (yaml, at_first, expected) in [
+        for (yaml, at_initial_level, expected) in [
             ("command: a\nnodes: 2\nlaunch: torch", "", ""),
             ("command: a\nlaunch: mpi", "", "launch.pmi"),
             ("command: a\nlaunch: custom", "", ""),
@@ -129,8 +131,8 @@ mod tests {
                 "checkpoint checkpoint.resume launch",
             ),
         ] {
-            let found = [feature::INITIAL, FEATURE_LEVEL_MAX].map(|level| needs(yaml, level));
-            assert_eq!(found, [at_first, expected], "{yaml:.80}");
+            let actual = [feature::INITIAL, FEATURE_LEVEL_MAX].map(|level| needs(yaml, level));
+            assert_eq!(actual, [at_initial_level, expected], "{yaml:.80}");
         }
     }
 }

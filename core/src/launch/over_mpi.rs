@@ -1,5 +1,4 @@
-//! `horovod`, `chainer`, `cntk` and `caffe`: programs that speak MPI, and are started as those of
-//! `mpi` are.
+//! `horovod`, `chainer`, `cntk` and `caffe`: MPI programs, which start as with the `mpi` launcher.
 
 use super::Launcher;
 use super::mpi::MPI;
@@ -12,7 +11,7 @@ pub(super) const CNTK: Launcher = over_mpi(Launch::Cntk);
 pub(super) const CAFFE: Launcher = over_mpi(Launch::Caffe);
 
 const fn over_mpi(launch: Launch) -> Launcher {
-    // Agents that can do more than the first ones carry out launch specs, too.
+    // These launchers need launch specs. Any capability that `mpi` needs would imply them.
     let needs: &[&str] = if MPI.needs.is_empty() { &[capability::LAUNCH] } else { MPI.needs };
     Launcher { launch, needs, ..MPI }
 }

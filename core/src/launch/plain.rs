@@ -1,4 +1,4 @@
-//! `plain`: each node starts its ranks, and they know each other by the variables of every rank.
+//! `plain`: each node starts its ranks, with only the standard variables that every rank gets.
 
 use super::{Decides, Launcher, Starts, Wiring};
 use yard_common::spec::run::Launch;

@@ -1,15 +1,15 @@
-//! The ports at which ranks find each other. Every node comes to the same ones without asking: they
-//! follow from the allocation.
+//! Rendezvous ports. They are derived from the allocation, so all nodes agree on them without
+//! communicating.
 
 use std::ops::Range;
 use yard_common::id::AllocationId;
 
-/// Below those that the kernel gives out by itself.
+/// The range of rendezvous ports, below the kernel's ephemeral range.
 pub const PORTS: Range<u16> = 20_000..32_000;
 
-/// That of an allocation. Somebody else may have it already.
+/// The default port of an allocation. Another process may already be using it.
 #[must_use]
 pub fn usual_port(allocation: AllocationId) -> u16 {
-    let place = allocation.0 % u64::from(PORTS.end - PORTS.start);
-    PORTS.start + u16::try_from(place).unwrap_or(0)
+    let offset = allocation.0 % u64::from(PORTS.end - PORTS.start);
+    PORTS.start + u16::try_from(offset).unwrap_or(0)
 }

@@ -43,7 +43,7 @@ pub(super) fn trial(spec: &JobSpec) -> Option<Box<TrialSpec>> {
     let objective = SearchPolicy::from(spec.search.as_ref()?).objective;
     Some(Box::new(TrialSpec {
         objective,
-        rank: spec.metrics.as_ref().map_or(0, |it| it.rank.get()),
+        rank: spec.metrics.as_ref().map_or(0, |metrics| metrics.rank.get()),
     }))
 }
 
@@ -65,9 +65,8 @@ pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Word> {
         Pass::Flags => "--",
         Pass::Hydra => "",
     };
-    let texts = search
-        .params
-        .iter()
-        .map(|it| format!("{dashes}{}=${{{PARAM_PREFIX}{}}}", it.name, it.variable.upper()));
+    let texts = search.params.iter().map(|param| {
+        format!("{dashes}{}=${{{PARAM_PREFIX}{}}}", param.name, param.variable.upper())
+    });
     texts.map(|text| Word::Template(text.into())).collect()
 }

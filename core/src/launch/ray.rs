@@ -1,5 +1,5 @@
-//! `ray`: a cluster of the gang's nodes. The first starts its head and then the command; on the
-//! others nothing runs but Ray, until the command has ended.
+//! `ray`: a Ray cluster on the gang's nodes. The first node starts the head and then the command.
+//! The others run only a Ray worker, until the command exits.
 
 use super::{Decides, Gang, Launcher, Program, Starts, Wiring, Word};
 use crate::command::capability;
@@ -14,13 +14,12 @@ pub(super) const RAY: Launcher = Launcher {
     wire,
 };
 
-/// Flags of every node. By itself Ray takes all of a machine for its own, and reports that it is
-/// used.
-const OWN: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
-/// Those of the first, which go on to the command when its head runs.
+/// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
+const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
+/// Flags for the head node, which runs the command once the head has started.
 const HEAD: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" --port \"$YARD_MASTER_PORT\" \
     --include-dashboard=false && exec \"$0\" \"$@\"";
-/// Those of the others.
+/// Flags for the worker nodes.
 const WORKER: &str = "--address \"$RAY_ADDRESS\" --block";
 
 /// Ray's own defaults and limits for its object store, from its `ray_constants.py`.
@@ -32,18 +31,19 @@ const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
-    let (before, memory) = memory(spec, gang.amounts.memory_bytes);
-    let shell = |then: &str| {
-        let script = format!("{before}ray start --num-cpus {cpus}{memory} {OWN} {then}");
+    let (preamble, memory) = memory(spec, gang.amounts.memory_bytes);
+    let shell = |role_flags: &str| {
+        let script =
+            format!("{preamble}ray start --num-cpus {cpus}{memory} {COMMON_FLAGS} {role_flags}");
         ["/bin/sh", "-c", &script].map(|word| Word::Text(word.into())).to_vec()
     };
     let wiring = Wiring::new(Starts::Ranks)
         .with_port()
-        .set("RAY_ADDRESS", gang.first_rank_at())
-        .over_network(spec, gang);
+        .set("RAY_ADDRESS", gang.first_rank_address())
+        .with_network_variables(spec, gang);
     match gang.here {
-        0 => Wiring { front: shell(HEAD), ..wiring },
-        _ => Wiring { instead: Some(Program { words: shell(WORKER), script: None }), ..wiring },
+        0 => Wiring { command_prefix: shell(HEAD), ..wiring },
+        _ => Wiring { replacement: Some(Program { words: shell(WORKER), script: None }), ..wiring },
     }
 }
 
@@ -54,9 +54,9 @@ fn memory(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
         return (String::new(), String::new());
     }
     // The flag overrides these settings of Ray, so they are applied here.
-    let setting = |end: &str| {
-        let name = format!("RAY_DEFAULT_OBJECT_STORE_{end}");
-        spec.env.iter().find(|(own, _)| own.as_str() == name).map(|(_, value)| value.as_str())
+    let setting = |suffix: &str| {
+        let name = format!("RAY_DEFAULT_OBJECT_STORE_{suffix}");
+        spec.env.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_str())
     };
     let fraction = setting("MEMORY_PROPORTION").and_then(|text| text.strip_prefix("0."));
     let permille = fraction.and_then(|digits| format!("{digits:0<3.3}").parse().ok());
@@ -87,8 +87,8 @@ mod tests {
         let nodes = [GangNode { group: 0, address: "a", ranks: 1 }; 2];
         [0, 1].map(|here| {
             let gang = Gang::new(&nodes, here, Amounts { memory_bytes, ..Amounts::ZERO });
-            let Wiring { front, instead, .. } = wire(&spec, &gang);
-            instead.map_or(front, |program| program.words)[2].fill("", |_| None)
+            let Wiring { command_prefix, replacement, .. } = wire(&spec, &gang);
+            replacement.map_or(command_prefix, |program| program.words)[2].fill("", |_| None)
         })
     }
 

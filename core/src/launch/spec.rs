@@ -1,8 +1,8 @@
 //! Launch specs: what an agent carries out for one assignment, whatever job file it came from.
 //!
-//! Fields are only ever added, with a default. An agent that meets a variant which it does not know
-//! refuses the assignment; it gets none, since what earlier agents cannot do is a capability
-//! ([`crate::command::capability`]).
+//! Fields are only ever added, with a default. An agent rejects an assignment with a variant that
+//! it does not know. It should never get one, since each feature that older agents lack requires a
+//! capability ([`crate::command::capability`]).
 
 use super::data::{CodeRef, InputSpec, MountSpec, OutputSpec, SecretSpec};
 use super::image::ImageSpec;
@@ -12,30 +12,30 @@ use minicbor::{Decode, Encode};
 use yard_common::spec::placeholder::{Piece, expand, pieces};
 use yard_common::spec::python::PythonOptions;
 
-/// What an agent carries out for one assignment. Beside it stand the gang, the GPUs and the
-/// amounts.
+/// The instructions that an agent executes for one assignment. The gang, the GPUs and the amounts
+/// are sent separately.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LaunchSpec {
-    /// Who starts the ranks.
+    /// Which process starts the ranks.
     #[n(0)]
     pub starts: Starts,
-    /// What each rank runs.
+    /// The program that each rank runs.
     #[n(1)]
     pub program: Program,
-    /// What runs once on the node before its first task.
+    /// The command that runs once on the node before the first task.
     #[n(2)]
     pub prepare: Option<Prepare>,
-    /// Variables of the launcher, as templates. Those of the job go over them.
+    /// The launcher's variables, as templates. The job's variables override them.
     #[n(3)]
     pub variables: Vec<Variable>,
-    /// Variables of the job, taken as they are.
+    /// The job's variables, which are not expanded.
     #[n(4)]
     pub env: Vec<Variable>,
-    /// Where ranks start, below the directory of code or submission unless it is absolute; none:
-    /// there.
+    /// The ranks' working directory. A relative path is below the code or submission directory,
+    /// which is also the default.
     #[n(5)]
     pub workdir: Option<Box<str>>,
-    /// The mode that new files do not get.
+    /// The permission bits that are cleared on new files.
     #[n(6)]
     pub umask: u16,
     /// Limits of each process.
@@ -44,68 +44,67 @@ pub struct LaunchSpec {
     /// How ranks are stopped.
     #[n(8)]
     pub stop: Stop,
-    /// How ranks are asked for a checkpoint; none: they are not.
+    /// How checkpoints are requested from the ranks; `None` if they are not.
     #[n(9)]
     pub checkpoint: Option<Checkpoint>,
-    /// What becomes of their output.
+    /// How the ranks' logs are stored.
     #[n(10)]
     pub output: Output,
     /// How ranks see their GPUs.
     #[n(11)]
     pub gpus: GpuView,
-    /// Present where ranks find the first of them by a port, `YARD_MASTER_PORT`.
+    /// Present if the first rank listens on a rendezvous port, `YARD_MASTER_PORT`.
     #[n(12)]
     pub port: Option<RankPort>,
-    /// Ends of processes for which the job has a rule of its own: they mean something there.
+    /// The process exits for which the job has a retry rule, and which it therefore expects.
     #[n(13)]
     pub expected: Vec<CausePattern>,
-    /// After how much silence it is told, in milliseconds; none: never.
+    /// The inactivity after which a stall is reported, in milliseconds; `None` means never.
     #[n(14)]
     pub silence_ms: Option<u64>,
-    /// The shell of somebody who visits the job and has none of their own.
+    /// The shell for an exec session whose user has none.
     #[n(15)]
     pub shell: Box<str>,
-    /// Programs that stand before others of their name on the job's `PATH`.
+    /// Scripts that shadow programs of the same name on the job's `PATH`.
     #[n(16)]
     #[cbor(default)]
     pub wrappers: Vec<Wrapper>,
-    /// Whether the nodes look if they reach each other before the start.
+    /// Whether the nodes check that they reach each other before the start.
     #[n(19)]
     #[cbor(default)]
     pub preflight: bool,
     /// The files that are shipped with the job.
     #[n(20)]
     pub code: Option<CodeRef>,
-    /// The file of them that lists its Python packages.
+    /// The file in `code` that lists the job's Python packages.
     #[n(21)]
     pub packages: Option<Box<str>>,
-    /// How that file is installed; none: without options.
+    /// The options for installing those packages, if any.
     #[n(29)]
     pub python: Option<Box<PythonOptions>>,
-    /// Volumes, a directory before what lies below it.
+    /// Volumes, sorted so that parent directories come first.
     #[n(22)]
     #[cbor(default)]
     pub mounts: Vec<MountSpec>,
-    /// What it reads.
+    /// The job's inputs.
     #[n(23)]
     #[cbor(default)]
     pub inputs: Vec<InputSpec>,
-    /// What it leaves.
+    /// The job's outputs.
     #[n(24)]
     #[cbor(default)]
     pub outputs: Vec<OutputSpec>,
-    /// What it is told in confidence, by names.
+    /// The job's secrets, by name.
     #[n(25)]
     #[cbor(default)]
     pub secrets: Vec<SecretSpec>,
-    /// How long a node may take to prepare, in milliseconds; none: the coordinator is of the
-    /// version before.
+    /// How long a node may take to prepare, in milliseconds; `None` from an older coordinator.
     #[n(26)]
     pub prepare_ms: Option<u64>,
-    /// By which names the leader knows what the node keeps of it.
+    /// The keys under which the node reports the job's cache entries to the leader.
     #[n(27)]
     pub locality: Option<Box<LocalityKeys>>,
-    /// The root file system of the ranks; none: that of the node.
+    /// The root file system of the ranks; `None` means that of the node.
     #[n(28)]
     pub image: Option<Box<ImageSpec>>,
     /// The network interface that the job names. The node checks it.
@@ -128,8 +127,7 @@ pub struct LaunchSpec {
     pub worker: Option<Box<super::WorkerSpec>>,
 }
 
-/// A program that adds something to the words that it is called with, and runs the next one of its
-/// name.
+/// A script that adds arguments to its own, and runs the next program of the same name on `PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Wrapper {
     /// Its name.
@@ -140,13 +138,13 @@ pub struct Wrapper {
     pub text: Box<str>,
 }
 
-/// Who starts the ranks of a gang.
+/// Which process starts the ranks of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Starts {
-    /// Each node its own.
+    /// Each node starts its own ranks.
     #[n(0)]
     Ranks,
-    /// The first node starts the first rank, which starts whatever else there is.
+    /// The first node starts the first rank, which starts all other processes.
     #[n(1)]
     FirstRank,
     /// The first node starts a program, which starts the ranks of all nodes.
@@ -156,53 +154,53 @@ pub enum Starts {
 
 /// A program that starts the ranks of all nodes, such as `mpirun`.
 ///
-/// It reaches the other nodes by the command `YARD_RSH`, which stands in for `ssh`. Beside
-/// `YARD_HOSTFILE` is the directory [`RANK_OUTPUT`], where each rank of a node finds two pipes for
-/// its output, `RANK.out` and `RANK.err`, and one for its exit code if it fails, `RANK.end`, which
-/// earlier agents do not make.
+/// It reaches the other nodes through the command `YARD_RSH`, which replaces `ssh`. The directory
+/// [`RANK_OUTPUT`] is next to `YARD_HOSTFILE`. It has two pipes for the logs of each rank of the
+/// node, `RANK.out` and `RANK.err`, and one for its exit code if it fails, `RANK.end`, which older
+/// agents do not create.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Starter {
-    /// Its words; those of the job's program stand behind them.
+    /// Its command line, to which the job's program is appended.
     #[n(0)]
     pub words: Vec<Word>,
-    /// Variables of it and of what it starts, as templates. They go over those of the job.
+    /// Variables for it and its children, as templates. They override the job's variables.
     #[n(1)]
     pub variables: Vec<Variable>,
-    /// Present where ranks speak MPI, and the program is that of Open MPI. An agent that finds
-    /// another MPI starts them by itself; earlier ones do not know how, and run the program.
+    /// Present if the ranks use MPI, and the program is Open MPI's `mpirun`. An agent that detects
+    /// another MPI starts the ranks directly; older agents cannot, and run the program.
     #[n(2)]
     #[cbor(default)]
     pub mpi: Option<Mpi>,
 }
 
-/// What a job says of its MPI.
+/// The MPI options of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Mpi {
-    /// Which it is; none: found out on the node.
+    /// The MPI implementation; `None` if the node must detect it.
     #[n(0)]
     pub kind: Option<MpiKind>,
     /// Whether each rank has CPUs of its own.
     #[n(1)]
     pub binds: bool,
-    /// Whether each rank stays on CPUs that belong together, beside others.
+    /// Binds each rank to a group of CPUs, which it may share with other ranks.
     #[n(2)]
     #[cbor(default)]
     pub within: Option<CpuGroup>,
 }
 
-/// CPUs that belong together.
+/// A level of the CPU topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum CpuGroup {
-    /// Those of a socket.
+    /// The CPUs of a socket.
     #[n(0)]
     Socket,
-    /// Those of a NUMA node.
+    /// The CPUs of a NUMA node.
     #[n(1)]
     Numa,
 }
 
-/// A family of MPI libraries. What starts ranks of one knows nothing of the other.
+/// A family of MPI libraries. The launcher of one cannot start the ranks of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MpiKind {
@@ -214,43 +212,43 @@ pub enum MpiKind {
     Mpich,
 }
 
-/// See [`Starter`].
+/// The name of the directory with the ranks' pipes; see [`Starter`].
 pub const RANK_OUTPUT: &str = "output";
 
-/// A variable of a process.
+/// An environment variable.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Variable {
     /// Its name.
     #[n(0)]
     pub name: Box<str>,
-    /// Its value, or the template of it.
+    /// Its value, or a template for it.
     #[n(1)]
     pub value: Box<str>,
 }
 
 impl Variable {
-    /// A variable.
+    /// Creates a variable with a value or a template.
     #[must_use]
     pub fn new(name: &str, value: impl Into<Box<str>>) -> Variable {
         Variable { name: name.into(), value: value.into() }
     }
 
-    /// The value of a template, given the variables that are set before it; none if it names one
-    /// that is not there: what is no rank has no `YARD_RANK`, and gets no `RANK`.
+    /// Expands the template with the variables that are already set. Returns `None` if it refers to
+    /// an unset one: a process that is not a rank has no `YARD_RANK`, and so gets no `RANK`.
     #[must_use]
     pub fn fill<'v>(&self, value: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
-        let is_there = |piece: Piece<'_>| match piece {
+        let is_set = |piece: Piece<'_>| match piece {
             Piece::Text(_) => true,
             Piece::Placeholder(name) => value(name).is_some(),
         };
-        pieces(&self.value).all(is_there).then(|| expand(&self.value, value))
+        pieces(&self.value).all(is_set).then(|| expand(&self.value, value))
     }
 }
 
 /// A command that is ready to run.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Program {
-    /// Its words.
+    /// The program and its arguments.
     #[n(0)]
     pub words: Vec<Word>,
     /// The script that has to be in a file, if there is one.
@@ -258,13 +256,13 @@ pub struct Program {
     pub script: Option<Script>,
 }
 
-/// A word of a command.
+/// One element of a command line.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Word {
-    /// As it is.
+    /// Literal text.
     #[n(0)]
     Text(#[n(0)] Box<str>),
-    /// With the values of variables in place of `${NAME}`; one that is not there is nothing.
+    /// Text in which `${NAME}` is expanded. An unset variable expands to the empty string.
     #[n(1)]
     Template(#[n(0)] Box<str>),
     /// The path of the script.
@@ -273,7 +271,7 @@ pub enum Word {
 }
 
 impl Word {
-    /// The word for a process with these variables.
+    /// Expands the word with these variables. `script` is the path of the script file.
     #[must_use]
     pub fn fill<'v>(&self, script: &str, value: impl Fn(&str) -> Option<&'v str>) -> String {
         match self {
@@ -284,38 +282,38 @@ impl Word {
     }
 }
 
-/// A script that is run from a file: so it has a name, may be as long as a job file, and a program
-/// that starts itself anew finds itself.
+/// A script that runs from a file. It then has a name, may be as long as a job file, and can
+/// re-execute itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Script {
-    /// What is in the file.
+    /// The content of the file.
     #[n(0)]
     pub text: Box<str>,
-    /// The extension of its name, without a dot; empty: none.
+    /// The file name extension, without a dot. It may be empty.
     #[n(1)]
     pub extension: Box<str>,
-    /// What reads it.
+    /// The kind of interpreter that runs it.
     #[n(2)]
     pub reader: Reader,
 }
 
-/// What reads a script, as far as that matters.
+/// The kinds of script interpreter that an agent must distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Reader {
-    /// A shell. It stays the main process of its rank, and waits for whatever the script runs: from
-    /// a file it never becomes the program of its last line, as it does with a line of its command.
+    /// A shell. It stays the main process of its rank, and waits for the script's commands. Unlike
+    /// with `-c`, it never `exec`s the last command of a file.
     #[n(0)]
     Shell,
-    /// Python, which looks for modules beside the file.
+    /// Python, which searches for modules next to the file.
     #[n(1)]
     Python,
-    /// Something else.
+    /// Any other interpreter.
     #[n(2)]
     Other,
 }
 
-/// What runs once on a node before the first task, with the variables of that task.
+/// A command that runs once on a node before the first task, with the variables of that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Prepare {
     /// The command.
@@ -326,7 +324,7 @@ pub struct Prepare {
     pub timeout_ms: u64,
 }
 
-/// Limits of each process, but for `pids`. None: as the node has it.
+/// Resource limits, per process except for `pids`. `None` keeps the node's limit.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Limits {
     /// Open files.
@@ -346,13 +344,13 @@ pub struct Limits {
     pub pids: Option<Bound>,
 }
 
-/// How high a limit is.
+/// The value of a resource limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Bound {
     /// As high as the node allows.
     #[n(0)]
     Max,
-    /// So high.
+    /// This value.
     #[n(1)]
     At(#[n(0)] u64),
 }
@@ -363,38 +361,38 @@ pub struct Stop {
     /// Linux's number of the first signal.
     #[n(0)]
     pub signal: i32,
-    /// From it to the kill, in milliseconds.
+    /// The time from that signal to the kill, in milliseconds.
     #[n(1)]
     pub grace_ms: u64,
-    /// Whether every process gets it, and not the main one of each rank alone.
+    /// Whether every process gets the signal, or only the main process of each rank.
     #[n(2)]
     pub to_all: bool,
 }
 
-/// How ranks are asked for a checkpoint, beside the file that they look for.
+/// How ranks save checkpoints and resume from them. A request always uses a file that they poll.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Checkpoint {
-    /// Where they write it.
+    /// The directory for checkpoints.
     #[n(0)]
     pub dir: Box<str>,
-    /// Linux's number of a signal that they get; none: the file only.
+    /// The Linux number of the signal that accompanies a request, if any.
     #[n(1)]
     pub signal: Option<i32>,
-    /// How long before the time limit they are asked, in milliseconds.
+    /// How long before the time limit a checkpoint is requested, in milliseconds.
     #[n(2)]
     pub notice_ms: u64,
-    /// How often they are asked, in milliseconds; none: when one is needed.
+    /// The interval of periodic requests, in milliseconds; `None` means only on demand.
     #[n(3)]
     pub every_ms: Option<u64>,
     /// Whether each attempt has a directory of its own below `dir`.
     #[n(4)]
     #[cbor(default)]
     pub published: bool,
-    /// Whether the cluster takes their reports.
+    /// Whether the cluster accepts checkpoint reports.
     #[n(5)]
     #[cbor(default)]
     pub reports: bool,
-    /// Where the last checkpoint of the task is, and its step; none: it has reported none.
+    /// The location and step of the task's last checkpoint, if it has reported one.
     #[n(6)]
     pub resume: Option<(Box<str>, u64)>,
     /// The checkpoint before that one, and its step.
@@ -403,7 +401,7 @@ pub struct Checkpoint {
     /// The name of the node that reported the last checkpoint.
     #[n(8)]
     pub reported_by: Option<Box<str>>,
-    /// `checkpoint.format`; none: the job reports its checkpoints itself.
+    /// `checkpoint.format`; `None` if the job reports its checkpoints itself.
     #[n(9)]
     pub format: Option<Box<str>>,
     /// An option that is appended to the command of the ranks, with the checkpoint to resume from.
@@ -424,19 +422,19 @@ pub struct Checkpoint {
     pub restored: bool,
 }
 
-/// What becomes of output.
+/// How the ranks' logs are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Output {
-    /// Bytes that are kept of each rank.
+    /// Bytes that are kept per rank.
     #[n(0)]
     pub bytes_max: u64,
-    /// For how long after the end, in milliseconds.
+    /// How long they are kept after the attempt ends, in milliseconds.
     #[n(1)]
     pub keep_ms: u64,
-    /// A directory of the user's that gets a copy.
+    /// The user's directory for the log export.
     #[n(2)]
     pub dir: Option<Box<str>>,
-    /// Whether the copy is in a directory for each task: the job has several.
+    /// Whether the export has a directory per task, because the job is an array.
     #[n(3)]
     pub by_task: bool,
 }
@@ -444,18 +442,18 @@ pub struct Output {
 /// How ranks see their GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GpuView {
-    /// Each its own share, and not all of the assignment.
+    /// Whether each rank sees only its own GPUs, rather than all GPUs of the assignment.
     #[n(0)]
     pub by_rank: bool,
-    /// By position, and not by UUID.
+    /// Whether GPUs are identified by index rather than by UUID.
     #[n(1)]
     pub by_index: bool,
 }
 
-/// The port at which ranks find the first of them.
+/// The rendezvous port on which the first rank listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RankPort {
-    /// The one that the job names; none: one that is free.
+    /// The port that the job names; `None` means any free port.
     #[n(0)]
     pub fixed: Option<u16>,
 }
@@ -465,7 +463,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_needs_all_that_it_names() {
+    fn a_template_expands_only_if_all_its_variables_are_set() {
         let value = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
         let fill = |template: &str| Variable::new("X", template).fill(value);
         assert_eq!(fill("r${YARD_RANK}").unwrap(), "r${YARD_RANK}", "values are not read again");

@@ -25,9 +25,9 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .set("LOCAL_WORLD_SIZE", "${YARD_LOCAL_WORLD_SIZE}")
         .set("NODE_RANK", "${YARD_NODE_RANK}")
         .set("GROUP_RANK", "${YARD_NODE_RANK}")
-        // What scripts that were written for Azure's Batch AI read.
+        // For scripts that were written for Azure Batch AI.
         .set("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
         .set("AZ_BATCHAI_PYTORCH_INIT_METHOD", "tcp://${YARD_MASTER_ADDR}:${YARD_MASTER_PORT}")
-        .set_some("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
-        .over_network(spec, gang)
+        .set_if_some("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
+        .with_network_variables(spec, gang)
 }

@@ -1,6 +1,6 @@
 //! `torchrun`: each node starts PyTorch's own launcher, which starts a process for each GPU.
 //!
-//! Its flags have defaults from `PET_*`, so that `torchrun train.py` needs none.
+//! `torchrun` takes the defaults of its flags from `PET_*`, so `torchrun train.py` needs no flags.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -30,6 +30,6 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .set("PET_MASTER_ADDR", "${YARD_MASTER_ADDR}")
         .set("PET_MASTER_PORT", "${YARD_MASTER_PORT}")
         .with_threads(spec, gang)
-        .set_some("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
-        .over_network(spec, gang)
+        .set_if_some("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
+        .with_network_variables(spec, gang)
 }

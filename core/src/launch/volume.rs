@@ -1,4 +1,4 @@
-//! Volumes of workspaces, as launch specs have them.
+//! Converts workspace volumes into the mounts of a launch spec.
 
 use super::data::MountSpec;
 use super::file_server::{EXPORT, export_name};
@@ -7,23 +7,24 @@ use crate::state::State;
 use yard_common::id::WorkspaceId;
 use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
 
-/// A volume of a workspace by its name; none: there is none, or one that only a later version
-/// understands. Where it appears is for the job to say; how a node has it, for
-/// [`super::on_node`].
+/// Looks up a workspace volume by name. `None` if it does not exist, or only a later version
+/// understands it. The job sets the mount point, and [`super::on_node`] adapts the result to a
+/// node.
 #[must_use]
 pub fn volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
     let id = *state.mount_names.get(&(workspace, name.into()))?;
     let volume = Volume::read(&state.mounts.get(id)?.definition).ok()?;
     let mut spec = spec_of(workspace, &volume);
     if volume.kind == VolumeKind::Node {
-        // By its name it answers, and that is the same for all who describe it so.
+        // Added after the reachability capability is computed, so that volumes with the same
+        // definition share that capability.
         spec.options.push((EXPORT.into(), export_name(name, id)));
     }
     Some(spec)
 }
 
-/// A volume as members decide by it: whatever the rules of this version are, they make the same of
-/// a definition.
+/// Reads a stored definition for replicated decisions. All coordinators get the same result,
+/// whatever the validation rules of their version.
 pub(crate) fn stored_volume(workspace: WorkspaceId, definition: &str) -> Option<MountSpec> {
     Some(spec_of(workspace, &Volume::read_stored(definition)?))
 }
@@ -31,10 +32,10 @@ pub(crate) fn stored_volume(workspace: WorkspaceId, definition: &str) -> Option<
 fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
         volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
-    // Nodes that lack its program do not mount it: it is a part of the kind.
+    // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
     let program = options.iter().position(|(name, _)| **name == *PROGRAM);
     let kind = match program.filter(|_| volume.kind == VolumeKind::Custom) {
-        Some(at) => format!("{CUSTOM}.{}", options.remove(at).1).into(),
+        Some(index) => format!("{CUSTOM}.{}", options.remove(index).1).into(),
         None => volume.kind.as_str().into(),
     };
     let spec = MountSpec {
@@ -48,5 +49,5 @@ fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
         answers: None,
         public: volume.public,
     };
-    spec.named(Some(workspace))
+    spec.with_reachability_capability(Some(workspace))
 }

@@ -1,14 +1,14 @@
-//! Wrappers: programs that stand before others of their name on the job's `PATH`, and add to the
-//! words of the user what the gang is.
+//! Wrappers: scripts that shadow a program on the job's `PATH`, and add the arguments that describe
+//! the gang.
 //!
-//! So a command works in a line, in a list and in a script, and no text of a user is changed. The
-//! words of the user come last, and go over those that are added.
+//! So a command works in a shell line, a list or a script, without any change to the user's text.
+//! The user's arguments come last, and override the added ones.
 
 use super::spec::Wrapper;
 
-/// Finds the program that is meant, `next`, and how many processes a node has for each rank.
-/// Only ranks are part of a gang: for what runs before them nothing is added.
-const HEAD: &str = r#"#!/bin/sh
+/// Sets `next` to the real program, and `each` to the number of processes per rank. Outside a rank,
+/// as in `prepare`, it runs the real program with no added arguments.
+const PREAMBLE: &str = r#"#!/bin/sh
 next=
 set -f
 IFS=:
@@ -30,9 +30,9 @@ each=${YARD_NUM_GPUS:-0}
 "#;
 
 impl Wrapper {
-    /// That of a program. `then` is a script that ends by running `$next`.
-    pub(super) fn new(name: &str, then: &str) -> Wrapper {
-        let text = HEAD.replace("PROGRAM", name) + then;
+    /// The wrapper of the program `name`. `script` must end by running `$next`.
+    pub(super) fn new(name: &str, script: &str) -> Wrapper {
+        let text = PREAMBLE.replace("PROGRAM", name) + script;
         Wrapper { name: name.into(), text: text.into() }
     }
 }
