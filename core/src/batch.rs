@@ -48,7 +48,8 @@ pub struct WorkGrant {
     /// Its next units.
     #[n(1)]
     pub units: Vec<Unit>,
-    /// Names the list of items, so that a replaced attempt cannot overwrite it.
+    /// Identifies the item list by the allocation that wrote it, so that a replaced attempt cannot
+    /// overwrite it.
     #[n(2)]
     pub list: AllocationId,
     /// Whether it exits after these units.
@@ -60,7 +61,7 @@ pub struct WorkGrant {
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct WorkQueue {
     #[n(0)]
-    size: u32,
+    batch_size: u32,
     /// The number of items; 0 until they are listed.
     #[n(1)]
     pub items: u32,
@@ -77,15 +78,15 @@ pub struct WorkQueue {
     list: Option<AllocationId>,
     /// The first batch that was never granted.
     #[n(6)]
-    next: u32,
+    next_batch: u32,
     /// Units that are granted before that batch.
     #[n(7)]
     waiting: Vec<Unit>,
     #[n(8)]
     workers: Ordered<TaskIndex, Worker>,
-    /// Two earlier values of the time and of `done`.
+    /// Two earlier samples of `(time_ms, done)`, the older one first.
     #[n(9)]
-    marks: [(u64, u32); 2],
+    rate_samples: [(u64, u32); 2],
 }
 
 /// An attempt that has requested work.
@@ -104,14 +105,18 @@ struct Worker {
 impl WorkQueue {
     /// The queue of a new job, with this many items per batch.
     #[must_use]
-    pub fn new(size: u32) -> WorkQueue {
-        WorkQueue { size: size.max(1), waiting: vec![Unit::List], ..WorkQueue::default() }
+    pub fn new(batch_size: u32) -> WorkQueue {
+        WorkQueue {
+            batch_size: batch_size.max(1),
+            waiting: vec![Unit::List],
+            ..WorkQueue::default()
+        }
     }
 
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
     pub fn rate(&self, now_ms: u64) -> (u32, u64) {
-        let (since_ms, before) = self.marks[0];
+        let (since_ms, before) = self.rate_samples[0];
         (self.done - before, now_ms.saturating_sub(since_ms))
     }
 
@@ -134,30 +139,35 @@ impl WorkQueue {
         report: WorkReport,
         now_ms: u64,
     ) -> Vec<AllocationId> {
-        let new = Worker {
+        let new_worker = Worker {
             allocation,
             report: WorkReport::default(),
             units: Vec::new(),
             has_merged: false,
         };
-        let mut worker = self.workers.remove(&task).unwrap_or(new);
+        let mut worker = self.workers.remove(&task).unwrap_or(new_worker);
         let count = report.completed.saturating_sub(worker.report.completed) as usize;
         let phase = (self.list, self.is_scored());
         if (1..=worker.units.len()).contains(&count) {
             let failed = report.failed.saturating_sub(worker.report.failed);
-            (self.failed, worker.report) = (self.failed.saturating_add(failed), report);
+            self.failed = self.failed.saturating_add(failed);
+            worker.report = report;
             for unit in worker.units.drain(..count) {
                 match unit {
                     Unit::List => {
-                        (self.list, self.items) = (Some(allocation), report.listed);
-                        self.marks = [(now_ms, 0); 2];
+                        self.list = Some(allocation);
+                        self.items = report.listed;
+                        self.rate_samples = [(now_ms, 0); 2];
                     }
-                    Unit::Score(batch) => self.done += self.len(batch),
-                    Unit::Merge => (self.failed, worker.has_merged) = (report.failed, true),
+                    Unit::Score(batch) => self.done += self.batch_len(batch),
+                    Unit::Merge => {
+                        self.failed = report.failed;
+                        worker.has_merged = true;
+                    }
                 }
             }
-            if now_ms >= self.marks[1].0.saturating_add(RATE_PERIOD_MS) {
-                self.marks = [self.marks[1], (now_ms, self.done)];
+            if now_ms >= self.rate_samples[1].0.saturating_add(RATE_PERIOD_MS) {
+                self.rate_samples = [self.rate_samples[1], (now_ms, self.done)];
             }
         }
         self.workers.insert(task, worker);
@@ -168,8 +178,8 @@ impl WorkQueue {
         self.workers.iter().map(|(_, worker)| worker.allocation).collect()
     }
 
-    /// An attempt has ended. A merge counts only if it succeeded, since its node may still have had
-    /// to upload the results.
+    /// Takes back the work of an attempt that has ended. A merge counts only if the attempt
+    /// succeeded, since its node may still have had to upload the results.
     pub(crate) fn release(&mut self, task: TaskIndex, has_succeeded: bool) {
         let Some(worker) = self.workers.remove(&task) else { return };
         self.is_merged |= worker.has_merged && has_succeeded;
@@ -183,19 +193,20 @@ impl WorkQueue {
     pub(crate) fn dispatch(&mut self, is_running: impl Fn(TaskIndex) -> bool) -> Vec<AllocationId> {
         let mut granted = Vec::new();
         // A second batch hides the round trip. Near the end, it would leave other workers idle.
-        for (held, spared) in [(0, 0), (1, self.workers.len())] {
+        for (held, reserved) in [(0, 0), (1, self.workers.len())] {
             let ready = self
                 .workers
                 .iter()
-                .filter(|(task, it)| it.units.len() == held && is_running(**task));
-            let left = self.waiting.len() + (self.items.div_ceil(self.size) - self.next) as usize;
+                .filter(|(task, worker)| worker.units.len() == held && is_running(**task));
+            let remaining = self.waiting.len()
+                + (self.items.div_ceil(self.batch_size) - self.next_batch) as usize;
             let tasks: Vec<_> =
-                ready.map(|(task, _)| *task).take(left.saturating_sub(spared)).collect();
+                ready.map(|(task, _)| *task).take(remaining.saturating_sub(reserved)).collect();
             for task in tasks {
                 let Some(worker) = self.workers.get_mut(&task) else { continue };
                 worker.units.push(self.waiting.pop().unwrap_or_else(|| {
-                    self.next += 1;
-                    Unit::Score(self.next - 1)
+                    self.next_batch += 1;
+                    Unit::Score(self.next_batch - 1)
                 }));
                 granted.push(worker.allocation);
             }
@@ -205,28 +216,29 @@ impl WorkQueue {
 
     /// Whether the module's invariant holds.
     pub(crate) fn adds_up(&self) -> bool {
-        let mut open = self.waiting.clone();
+        let mut unfinished = self.waiting.clone();
         for (_, worker) in self.workers.iter() {
-            open.extend(
+            unfinished.extend(
                 worker.units.iter().copied().chain(worker.has_merged.then_some(Unit::Merge)),
             );
         }
-        open.sort_unstable();
-        let items = open.iter().map(|unit| match unit {
-            Unit::Score(batch) => self.len(*batch),
+        unfinished.sort_unstable();
+        let items = unfinished.iter().map(|unit| match unit {
+            Unit::Score(batch) => self.batch_len(*batch),
             Unit::List | Unit::Merge => 0,
         });
-        open.is_sorted_by(|a, b| a < b)
-            && open.contains(&Unit::List) == self.list.is_none()
-            && open.contains(&Unit::Merge) == (self.is_scored() && !self.is_merged)
-            && self.done + items.sum::<u32>() == self.next.saturating_mul(self.size).min(self.items)
+        unfinished.is_sorted_by(|a, b| a < b)
+            && unfinished.contains(&Unit::List) == self.list.is_none()
+            && unfinished.contains(&Unit::Merge) == (self.is_scored() && !self.is_merged)
+            && self.done + items.sum::<u32>()
+                == self.next_batch.saturating_mul(self.batch_size).min(self.items)
     }
 
     fn is_scored(&self) -> bool {
         self.list.is_some() && self.done == self.items
     }
 
-    fn len(&self, batch: u32) -> u32 {
-        self.size.min(self.items - batch * self.size)
+    fn batch_len(&self, batch: u32) -> u32 {
+        self.batch_size.min(self.items - batch * self.batch_size)
     }
 }

@@ -1,46 +1,50 @@
-//! The cluster's time, as each member keeps it.
+//! Cluster time, as each coordinator tracks it.
 //!
-//! Every entry of the log carries the cluster's time by the clock of its leader. In between each
-//! member carries the time on by its own boot clock, whoever leads; so a new leader goes on where
-//! the old one was, and not at the last entry, however long ago that was (docs/adr/0006).
+//! Every log entry carries the cluster time according to its leader. Between entries, each
+//! coordinator advances that time by its own boot clock, whether or not it leads. So a new leader
+//! continues from the old leader's time, and not from the last entry, which may be old
+//! (docs/adr/0006).
 //!
-//! **Invariant.** A clock never goes back, and never ahead of the time that a leader would give:
-//! what it hears is of some moment ago at least.
+//! **Invariant.** The clock never runs backwards, and is never ahead of the time that a leader
+//! would assign, since every time that it receives is from the past.
 
 use crate::mutant;
 
-/// By how much another member's time is ahead at least when it is worth taking over.
-const NEWS_MS: u64 = 500;
+/// Another coordinator's time is adopted only if it is ahead by more than this.
+const ADOPTION_THRESHOLD_MS: u64 = 500;
 
-/// The cluster's time, as one member keeps it. Nothing was heard of it at first.
+/// One coordinator's view of cluster time. It reads 0 until it first receives a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterClock {
-    /// What was heard last that was news, and what the own boot clock showed then.
-    heard: Option<(u64, u64)>,
+    /// The last adopted cluster time, and the local boot clock at that moment.
+    anchor: Option<(u64, u64)>,
 }
 
 impl ClusterClock {
-    /// The cluster's time when the boot clock of this member shows `local_ms`.
+    /// The cluster time when this coordinator's boot clock reads `local_ms`.
     #[must_use]
     pub fn now_ms(&self, local_ms: u64) -> u64 {
-        let Some((cluster_ms, heard_ms)) = self.heard else { return 0 };
-        let since_ms = local_ms.saturating_sub(heard_ms);
-        let since_ms = if mutant!("quiet_time_lost") { since_ms.min(500) } else { since_ms };
-        cluster_ms.saturating_add(since_ms)
+        let Some((cluster_ms, anchor_local_ms)) = self.anchor else { return 0 };
+        let elapsed_ms = local_ms.saturating_sub(anchor_local_ms);
+        let elapsed_ms = if mutant!("quiet_time_lost") { elapsed_ms.min(500) } else { elapsed_ms };
+        cluster_ms.saturating_add(elapsed_ms)
     }
 
-    /// Another member has told its time. What it is ahead by a little is no news: clocks are read
-    /// in whole milliseconds, and members that took over each other's fractions would run fast.
+    /// Adopts another coordinator's time, unless it is only slightly ahead. Clocks are read in
+    /// whole milliseconds, and coordinators that adopted each other's rounding errors would run
+    /// fast.
     pub fn learn(&mut self, cluster_ms: u64, local_ms: u64) {
-        if self.heard.is_none() || cluster_ms > self.now_ms(local_ms).saturating_add(NEWS_MS) {
+        if self.anchor.is_none()
+            || cluster_ms > self.now_ms(local_ms).saturating_add(ADOPTION_THRESHOLD_MS)
+        {
             self.hear(cluster_ms, local_ms);
         }
     }
 
-    /// An entry was applied that has this time.
+    /// Advances the clock to the time of an applied log entry, if that is ahead.
     pub fn hear(&mut self, cluster_ms: u64, local_ms: u64) {
-        if self.heard.is_none() || cluster_ms > self.now_ms(local_ms) {
-            self.heard = Some((cluster_ms, local_ms));
+        if self.anchor.is_none() || cluster_ms > self.now_ms(local_ms) {
+            self.anchor = Some((cluster_ms, local_ms));
         }
     }
 }
@@ -50,17 +54,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_goes_on_from_what_was_heard_and_never_back() {
+    fn time_advances_from_the_last_adopted_value_and_never_runs_backwards() {
         let mut clock = ClusterClock::default();
         assert_eq!(clock.now_ms(9_000), 0);
         clock.hear(100, 7_000);
         assert_eq!((clock.now_ms(7_050), clock.now_ms(6_000)), (150, 100));
-        // The entry of a quiet hour ago, applied once more.
+        // Applying an old entry again does not set the clock back.
         clock.hear(120, 7_500);
         assert_eq!(clock.now_ms(7_500), 600);
-        // Others were there while this member was not.
-        clock.learn(700 + NEWS_MS, 7_600);
-        assert_eq!(clock.now_ms(7_600), 700, "its clock is as good as theirs");
+        // Other coordinators kept time while this one was down.
+        clock.learn(700 + ADOPTION_THRESHOLD_MS, 7_600);
+        assert_eq!(clock.now_ms(7_600), 700, "a small difference is ignored");
         clock.learn(5_000, 7_600);
         assert_eq!(clock.now_ms(7_601), 5_001);
         assert_eq!(clock.now_ms(u64::MAX), u64::MAX - 7_600 + 5_000);

@@ -1,35 +1,35 @@
-//! The encoding of values: as bytes, as a hash without all the bytes in memory, and back.
+//! CBOR helpers: encoding to bytes, streaming hashes of the encoding, and decoding of lists.
 //!
-//! Every command hashes its reply and events, and some records. Their bytes are written to a small
-//! buffer on the stack, and each time that it is full it goes into the hash. What comes out depends
-//! on the bytes alone, not on the steps in which they were written.
+//! Every command hashes its reply, its events and some records. Their bytes go into a small buffer
+//! on the stack, which is hashed whenever it is full. The hash depends only on the bytes, and not
+//! on how they were split into writes.
 
 use minicbor::decode::{Decode, Decoder, Error as DecodeError};
 use minicbor::encode::{Encode, Encoder, Write};
 use std::convert::Infallible;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Bytes that go into the hash at once.
-const BLOCK: usize = 1024;
+/// The number of bytes that are hashed at a time.
+const BLOCK_BYTES: usize = 1024;
 
-/// The hash of the encoding of a value, on top of an earlier hash.
-pub(crate) fn hash_on<T: Encode<()>>(before: u64, value: &T) -> u64 {
-    let mut sink = Sink { hash: before, len: 0, block: [0; BLOCK] };
-    Encoder::new(&mut sink).encode(value).expect("writing to memory does not fail");
-    xxh3_64_with_seed(&sink.block[..sink.len], sink.hash)
+/// Hashes the encoding of a value, chained to the earlier hash `seed`.
+pub(crate) fn hash_on<T: Encode<()>>(seed: u64, value: &T) -> u64 {
+    let mut writer = HashWriter { hash: seed, len: 0, block: [0; BLOCK_BYTES] };
+    Encoder::new(&mut writer).encode(value).expect("writing to memory does not fail");
+    xxh3_64_with_seed(&writer.block[..writer.len], writer.hash)
 }
 
 /// The encoding of a value.
 pub(crate) fn bytes_of<T: Encode<()>>(value: &T) -> Vec<u8> {
-    let mut bytes = Bytes(Vec::new());
+    let mut bytes = VecWriter(Vec::new());
     Encoder::new(&mut bytes).encode(value).expect("writing to memory does not fail");
     bytes.0
 }
 
-/// Takes bytes, and keeps them. The one of the library is not inlined, and called for every number.
-struct Bytes(Vec<u8>);
+/// Collects bytes in a vector. The library's writer is not inlined, and is called for every number.
+struct VecWriter(Vec<u8>);
 
-impl Write for Bytes {
+impl Write for VecWriter {
     type Error = Infallible;
 
     #[inline]
@@ -39,55 +39,56 @@ impl Write for Bytes {
     }
 }
 
-/// Reads a list into a vector without spare room. The plain way leaves room for four at least,
-/// and most jobs have one group: a million of them would take more memory than before a restart.
+/// Decodes a list without the spare capacity of the default decoder, which allocates at least four
+/// elements. Most jobs have one group, so a million jobs would use more memory after a restart.
 pub(crate) fn exact_list<'b, C, T: Decode<'b, C>>(
-    d: &mut Decoder<'b>,
+    decoder: &mut Decoder<'b>,
     ctx: &mut C,
 ) -> Result<Vec<T>, DecodeError> {
-    let len = d.array()?.ok_or_else(|| DecodeError::message("a list has a length"))?;
-    // What is claimed may be wrong, and must not be reserved unseen.
+    let len = decoder.array()?.ok_or_else(|| DecodeError::message("a list has a length"))?;
+    // The declared length may be corrupt, so limit the preallocation.
     let mut list = Vec::with_capacity(len.min(16) as usize);
     for _ in 0..len {
-        list.push(T::decode(d, ctx)?);
+        list.push(T::decode(decoder, ctx)?);
     }
     Ok(list)
 }
 
-/// Takes bytes, and keeps their hash.
-struct Sink {
+/// Hashes the bytes that are written to it.
+struct HashWriter {
     hash: u64,
-    /// Bytes of the block that were written.
+    /// The number of bytes in `block`.
     len: usize,
-    block: [u8; BLOCK],
+    block: [u8; BLOCK_BYTES],
 }
 
-impl Sink {
-    /// Fills blocks to the brim.
+impl HashWriter {
+    /// Hashes each block that `bytes` completes, and buffers the remainder.
     #[cold]
-    fn write_over(&mut self, mut bytes: &[u8]) {
-        while self.len + bytes.len() >= BLOCK {
-            let (now, rest) = bytes.split_at(BLOCK - self.len);
-            self.block[self.len..].copy_from_slice(now);
+    fn write_across_blocks(&mut self, mut bytes: &[u8]) {
+        while self.len + bytes.len() >= BLOCK_BYTES {
+            let (head, rest) = bytes.split_at(BLOCK_BYTES - self.len);
+            self.block[self.len..].copy_from_slice(head);
             self.hash = xxh3_64_with_seed(&self.block, self.hash);
-            (self.len, bytes) = (0, rest);
+            self.len = 0;
+            bytes = rest;
         }
         self.block[..bytes.len()].copy_from_slice(bytes);
         self.len = bytes.len();
     }
 }
 
-impl Write for Sink {
+impl Write for HashWriter {
     type Error = Infallible;
 
     #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         let end = self.len + bytes.len();
-        if end < BLOCK {
+        if end < BLOCK_BYTES {
             self.block[self.len..end].copy_from_slice(bytes);
             self.len = end;
         } else {
-            self.write_over(bytes);
+            self.write_across_blocks(bytes);
         }
         Ok(())
     }
@@ -97,31 +98,31 @@ impl Write for Sink {
 mod tests {
     use super::*;
 
-    /// The same by hand, over all bytes at once.
-    fn by_hand(before: u64, bytes: &[u8]) -> u64 {
-        let mut blocks = bytes.chunks_exact(BLOCK);
-        let hash = blocks.by_ref().fold(before, |hash, block| xxh3_64_with_seed(block, hash));
+    /// A simple implementation of the same hash, over the complete encoding.
+    fn reference_hash(seed: u64, bytes: &[u8]) -> u64 {
+        let mut blocks = bytes.chunks_exact(BLOCK_BYTES);
+        let hash = blocks.by_ref().fold(seed, |hash, block| xxh3_64_with_seed(block, hash));
         xxh3_64_with_seed(blocks.remainder(), hash)
     }
 
     #[test]
-    fn the_hash_is_that_of_the_bytes_whatever_the_steps() {
+    fn the_hash_does_not_depend_on_how_writes_are_split() {
         for len in [0, 1, 100, 500, 1_022, 1_023, 1_024, 1_025, 2_047, 2_048, 5_000] {
             let text = "x".repeat(len);
-            let whole = (1_u8, &*text, vec![7_u64; len / 3], u64::MAX);
-            let bytes = minicbor::to_vec(&whole).unwrap();
-            assert_eq!(hash_on(9, &whole), by_hand(9, &bytes), "{len}");
+            let value = (1_u8, &*text, vec![7_u64; len / 3], u64::MAX);
+            let bytes = minicbor::to_vec(&value).unwrap();
+            assert_eq!(hash_on(9, &value), reference_hash(9, &bytes), "{len}");
         }
     }
 
     #[test]
-    fn every_byte_and_the_hash_before_count() {
+    fn the_hash_depends_on_every_byte_and_on_the_seed() {
         let values = [vec![0_u8; 3_000], vec![0; 2_999]];
         let mut hashes = vec![hash_on(0, &values[0]), hash_on(1, &values[0])];
         hashes.push(hash_on(0, &values[1]));
-        for at in [0, 1_500, 2_999] {
+        for index in [0, 1_500, 2_999] {
             let mut value = values[0].clone();
-            value[at] = 1;
+            value[index] = 1;
             hashes.push(hash_on(0, &value));
         }
         hashes.sort_unstable();

@@ -1,7 +1,7 @@
 //! Facts that apply produces: for watchers, for history, and for the leader's actuators.
 //!
-//! Followers drop them, the leader acts on them; both hash them, so that members which disagree
-//! notice it.
+//! Followers drop events, and the leader acts on them. Both hash them, so that coordinators detect
+//! a divergence.
 
 use crate::command::{Actor, Object, Rejection, Reply};
 use crate::provision::BudgetChange;
@@ -16,10 +16,10 @@ use yard_common::state::{JobState, NodeState, TaskState};
 /// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Event {
-    /// An object came, changed or went, other than by the facts below.
+    /// An object was created, changed or removed, in a way that no other event covers.
     #[n(0)]
     Changed(#[n(0)] Object),
-    /// A job moved. `Queued` from nothing: it is new.
+    /// A job changed state. A new job starts with `Queued`.
     #[n(1)]
     Job {
         /// The job.
@@ -29,23 +29,23 @@ pub enum Event {
         #[n(1)]
         state: JobState,
     },
-    /// Tasks moved.
+    /// Tasks changed state.
     #[n(2)]
     Tasks {
         /// Their job.
         #[n(0)]
         job: JobId,
-        /// Which.
+        /// The tasks.
         #[n(1)]
         tasks: TaskRange,
         /// Their new state.
         #[n(2)]
         state: TaskState,
-        /// Why, when an attempt or the task ended.
+        /// The exit cause, if an attempt or the task ended.
         #[n(3)]
         cause: Option<ExitCause>,
     },
-    /// Attempts hold resources now.
+    /// Attempts were allocated resources.
     #[n(3)]
     Granted {
         /// The allocation.
@@ -54,36 +54,37 @@ pub enum Event {
         /// Their job.
         #[n(1)]
         job: JobId,
-        /// Which tasks.
+        /// The tasks.
         #[n(2)]
         tasks: TaskRange,
         /// The number of each of these attempts.
         #[n(3)]
         attempt: AttemptNumber,
     },
-    /// An attempt is over: history keeps this for good.
+    /// An attempt has ended. The history keeps this permanently.
     #[n(4)]
     AttemptEnded {
         /// Its job.
         #[n(0)]
         job: JobId,
-        /// Which tasks.
+        /// The tasks.
         #[n(1)]
         tasks: TaskRange,
         /// The number of each of these attempts.
         #[n(2)]
         attempt: AttemptNumber,
-        /// Why.
+        /// The exit cause.
         #[n(3)]
         cause: ExitCause,
-        /// Where it ran, in the order of the gang; the first share's node only for a chain.
+        /// The allocation on which it ran.
         #[n(4)]
         allocation: AllocationId,
     },
-    /// Resources are free, or left behind on their nodes until seen reaped.
+    /// An allocation was released. Its resources are free, or stay in use on a node until the node
+    /// reports them reaped.
     #[n(5)]
     Freed(#[n(0)] AllocationId),
-    /// A node moved.
+    /// A node changed state.
     #[n(6)]
     Node {
         /// The node.
@@ -93,7 +94,7 @@ pub enum Event {
         #[n(1)]
         state: NodeState,
     },
-    /// The desired set of a node has a new version: push it.
+    /// The desired set of a node has a new version, which the leader must send.
     #[n(7)]
     Desired {
         /// The node.
@@ -103,10 +104,10 @@ pub enum Event {
         #[n(1)]
         generation: Generation,
     },
-    /// An ended job left the state; history has it.
+    /// A finished job was removed from the state. It remains in the history.
     #[n(8)]
     Forgotten(#[n(0)] JobId),
-    /// All ranks of an attempt fell silent, or one of them does something again.
+    /// All ranks of an attempt have stalled, or one of them is active again.
     #[n(9)]
     Silence {
         /// Its job.
@@ -118,11 +119,11 @@ pub enum Event {
         /// Its number.
         #[n(2)]
         attempt: AttemptNumber,
-        /// Since when they have been silent, in `cluster_ms`; none: they are no longer.
+        /// When the stall began, in cluster time; `None` if it has ended.
         #[n(3)]
         since_ms: Option<u64>,
     },
-    /// The shares of an attempt on a node are over without a word from it.
+    /// An attempt's assignments on a node have ended without a report from that node.
     #[n(10)]
     ShareLost {
         /// The allocation.
@@ -144,11 +145,11 @@ pub enum Event {
         /// The attempt that reported it.
         #[n(2)]
         attempt: AttemptNumber,
-        /// How far the job had come.
+        /// The job's training step.
         #[n(3)]
         step: u64,
     },
-    /// Of the nodes that were just placed, these run nothing: they are spares.
+    /// These nodes of a new placement are spares, and run nothing.
     #[n(12)]
     Spares {
         /// The allocation.
@@ -166,37 +167,37 @@ pub enum Event {
     Budget(#[n(0)] BudgetChange),
 }
 
-/// Who asked what and how it ended; written for every command that is not refused as stale.
+/// The audit record of a command. One is written unless the command is rejected as stale.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Audit {
     /// Position in the log.
     #[n(0)]
     pub index: LogIndex,
-    /// Who asked.
+    /// The caller.
     #[n(1)]
     pub actor: Actor,
-    /// As which request.
+    /// The request id.
     #[n(2)]
     pub request: Option<RequestId>,
     /// When, in milliseconds UTC since 1970.
     #[n(3)]
     pub wall_ms: u64,
-    /// Family of the command. Never its body: it may hold what must not be shown.
+    /// The family of the command. Its body is omitted, since it may be confidential.
     #[n(4)]
     pub family: String,
-    /// What came of it.
+    /// The reply or the rejection.
     #[n(5)]
     pub outcome: Result<Reply, Rejection>,
 }
 
-/// What applying one command yields.
+/// The result of applying one command.
 #[must_use]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The answer for whoever asked.
+    /// The reply to the caller.
     pub reply: Result<Reply, Rejection>,
     /// What happened, in order.
     pub events: Vec<Event>,
-    /// The record of it.
+    /// The audit record.
     pub audit: Audit,
 }

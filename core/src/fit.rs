@@ -1,8 +1,8 @@
-//! Feasibility of nodes: whether a node can take a share of a gang, by the predicates that the
-//! scheduler places by, that apply checks again, and that `explain` counts.
+//! Whether a node can take a *share*, which is one node's part of a gang. The scheduler places by
+//! these predicates, apply checks them again, and `explain` counts their failures.
 //!
-//! They come in three steps. *Ever*: could the node as it is built run the share, were it empty?
-//! *Open*: may anything new run there at this time? *Room*: is enough of it free?
+//! There are three checks. [`ever`]: could the node run the share if it were empty? [`open`]: does
+//! it accept new work at this time? [`FreeResources::take`]: are enough of its resources free?
 
 use crate::command::capability;
 use crate::job::{Group, Shape};
@@ -18,7 +18,7 @@ use yard_common::state::NodeState;
 /// Why a node cannot take a share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unfit {
-    /// It is of a pool that the job or its queue does not use.
+    /// It is in a pool that the job or its queue does not use.
     Pool,
     /// The job excludes it by name.
     Excluded,
@@ -28,9 +28,9 @@ pub enum Unfit {
     Label,
     /// It is a spot machine and the job avoids those, or the reverse.
     Spot,
-    /// Its agent cannot do what the job needs.
+    /// Its agent lacks a capability that the job needs.
     Incapable,
-    /// It lacks devices of the model, memory or MIG profile that is asked for.
+    /// It has no devices of the requested model, memory or MIG profile.
     GpuKind,
     /// It has too few CPUs, even when empty.
     CpusEver,
@@ -40,26 +40,26 @@ pub enum Unfit {
     DiskEver,
     /// It has too few fitting GPUs, even when empty.
     GpusEver,
-    /// It is silent, or was removed.
+    /// It is unreachable, or was removed.
     NotUp,
     /// It is cordoned.
     Cordoned,
-    /// Something is wrong with it.
+    /// It is unhealthy.
     Unwell,
-    /// It has not done the setup of its pool.
+    /// It has not completed the setup of its pool.
     Setup,
-    /// It lacks a directory or program of the job, and others have it; or a volume of the job does
-    /// not answer there.
+    /// It lacks a directory or program that the job needs and other nodes have, or a volume of the
+    /// job is unreachable from it.
     Lacks,
-    /// Its agent is away for maintenance.
+    /// Its agent is down for maintenance.
     Maintenance,
     /// It is being drained.
     Draining,
-    /// It will be drained before the attempt would have to end.
+    /// A drain is scheduled, and the attempt might still be running by then.
     PlannedDrain,
-    /// Something runs there, and whole machines are asked for.
+    /// The job needs exclusive nodes, and this one is in use.
     NotIdle,
-    /// It holds as many assignments as a node may.
+    /// It holds the maximum number of assignments.
     Full,
     /// Too few CPUs are free.
     Cpus,
@@ -72,39 +72,39 @@ pub enum Unfit {
 }
 
 impl Unfit {
-    /// Whether the node could never take the share, as it is built and labelled.
+    /// Whether the node could never take the share, given its hardware and labels.
     #[must_use]
     pub fn is_for_ever(self) -> bool {
         self <= Unfit::GpusEver
     }
 
-    /// Whether the node is one of those that were asked for, and has not got enough.
+    /// Whether the node matches the job's selectors, but is too small even when empty.
     #[must_use]
     pub fn is_too_small(self) -> bool {
         (Unfit::CpusEver..=Unfit::GpusEver).contains(&self)
     }
 }
 
-/// What a share takes from a node.
+/// The resources that a share needs on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand<'a> {
     /// CPU, memory and disk.
     pub amounts: Amounts,
     /// GPUs.
     pub gpus: &'a GpuRequest,
-    /// Whole machines.
+    /// Whether the share needs the whole node.
     pub exclusive: bool,
 }
 
 impl<'a> Demand<'a> {
-    /// What a share of a group takes in a pool.
+    /// The demand of one share of a group, with the amounts that apply in `pool`.
     #[must_use]
     pub fn of(shape: &Shape, group: &'a Group, pool: &Pool) -> Demand<'a> {
         let amounts = pool.amounts_of(group);
         Demand { amounts, gpus: &group.gpus, exclusive: shape.exclusive }
     }
 
-    /// What it takes of this node: all of it, for whole machines.
+    /// The amounts that the share takes on this node: all of them if it is exclusive.
     #[must_use]
     pub fn amounts_on(&self, node: &Node) -> Amounts {
         if self.exclusive { node.facts.amounts } else { self.amounts }
@@ -131,7 +131,7 @@ pub fn may_use_pool(shape: &Shape, queue_pools: &[PoolId], pool: PoolId) -> bool
         && (queue_pools.is_empty() || queue_pools.contains(&pool))
 }
 
-/// Whether the job accepts machines that are bought in this way.
+/// Whether the job accepts machines of this capacity type, spot or on-demand.
 ///
 /// # Errors
 /// [`Unfit::Spot`].
@@ -157,18 +157,18 @@ pub fn allowed(shape: &Shape, queue_pools: &[PoolId], node: &Node) -> Result<(),
     if !place.only_nodes.is_empty() && !named(&place.only_nodes) {
         return Err(Unfit::NotNamed);
     }
-    let carries = |label: &(String, String)| node.facts.labels.binary_search(label).is_ok();
-    let level =
-        |level: &Option<String>| level.as_ref().is_none_or(|level| label_of(node, level).is_some());
-    if !place.labels.iter().all(carries) || !level(&place.within) {
+    let has_label = |label: &(String, String)| node.facts.labels.binary_search(label).is_ok();
+    let has_topology_level =
+        place.within.as_ref().is_none_or(|level| label_of(node, level).is_some());
+    if !place.labels.iter().all(has_label) || !has_topology_level {
         return Err(Unfit::Label);
     }
-    let mut lacks = place.needs.iter().flatten().filter(|name| !node.facts.can(name));
-    match lacks.next() {
+    let mut missing = place.needs.iter().flatten().filter(|name| !node.facts.can(name));
+    match missing.next() {
         None => Ok(()),
         Some(_) if mutant!("capability_ignored") => Ok(()),
         Some(first)
-            if std::iter::once(first).chain(lacks).all(|one| capability::is_volume(one)) =>
+            if std::iter::once(first).chain(missing).all(|name| capability::is_volume(name)) =>
         {
             Err(Unfit::Lacks)
         }
@@ -180,16 +180,18 @@ pub fn allowed(shape: &Shape, queue_pools: &[PoolId], node: &Node) -> Result<(),
 #[must_use]
 pub fn label_of<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
     let labels = &node.facts.labels;
-    let at = labels.binary_search_by(|(probe, _)| probe.as_str().cmp(key)).ok()?;
-    Some(&labels[at].1)
+    let index = labels.binary_search_by(|(probe, _)| probe.as_str().cmp(key)).ok()?;
+    Some(&labels[index].1)
 }
 
-/// Whether the node could run the share, were it empty. `model`: the one of the gang, if chosen.
+/// Whether the node could run the share if it were empty. `model` is the gang's GPU model, if one
+/// was chosen.
 ///
 /// # Errors
-/// What it lacks.
+/// The resource that the node lacks.
 pub fn ever(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> Result<(), Unfit> {
-    let (need, have) = (&demand.amounts, &node.facts.amounts);
+    let need = &demand.amounts;
+    let have = &node.facts.amounts;
     if need.cpu_milli > have.cpu_milli {
         return Err(Unfit::CpusEver);
     }
@@ -214,10 +216,10 @@ pub fn ever(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> Result<(),
     }
 }
 
-/// Whether anything new may run on the node at this time, for as long as it may take.
+/// Whether the node accepts new work that starts at `now_ms` and has this time limit.
 ///
 /// # Errors
-/// Why not.
+/// The reason why it does not.
 pub fn open(node: &Node, now_ms: u64, time_limit_ms: Option<u64>) -> Result<(), Unfit> {
     if node.state != NodeState::Up {
         return Err(Unfit::NotUp);
@@ -252,19 +254,19 @@ pub fn open(node: &Node, now_ms: u64, time_limit_ms: Option<u64>) -> Result<(), 
     }
 }
 
-/// What is free on a node, to be taken piece by piece while a gang is put together.
+/// The free resources of a node, from which shares are subtracted while a gang is placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreeResources {
     /// CPU, memory and disk.
     pub amounts: Amounts,
-    /// Parts of each device by position; 0 for one that is not healthy.
+    /// The free parts of each device, by position; 0 for an unhealthy device.
     pub parts: Vec<u16>,
     /// Whether nothing runs there.
     pub idle: bool,
 }
 
 impl FreeResources {
-    /// What is free on a node.
+    /// The currently free resources of a node.
     #[must_use]
     pub fn of(node: &Node) -> FreeResources {
         let devices = 0..node.facts.devices.len();
@@ -275,7 +277,7 @@ impl FreeResources {
         }
     }
 
-    /// What a node has when nothing runs on it.
+    /// The resources of a node when nothing runs on it.
     #[must_use]
     pub fn when_empty(node: &Node) -> FreeResources {
         let parts = |device| if node.may_grant(device) { GPU_PARTS } else { 0 };
@@ -283,9 +285,10 @@ impl FreeResources {
         FreeResources { amounts: node.facts.amounts, parts, idle: true }
     }
 
-    /// Takes as much of a share as there is.
+    /// Subtracts a share without checking that it fits, saturating at zero.
     pub fn subtract(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
-        (self.amounts, self.idle) = (self.amounts.saturating_sub(amounts), false);
+        self.amounts = self.amounts.saturating_sub(amounts);
+        self.idle = false;
         for position in gpus.devices.positions() {
             if let Some(parts) = self.parts.get_mut(position) {
                 *parts = parts.saturating_sub(gpus.parts);
@@ -293,17 +296,17 @@ impl FreeResources {
         }
     }
 
-    /// Takes a share, or nothing of it.
+    /// Subtracts a share if all of it fits, and changes nothing otherwise.
     ///
     /// # Errors
-    /// What is not free, or why the GPUs are not those that are asked for.
+    /// The resource that is not free, or how the GPUs differ from the request.
     pub fn take(
         &mut self,
         demand: &Demand<'_>,
         node: &Node,
         grant: &GpuGrant,
     ) -> Result<(), Unfit> {
-        let left = self.left(&demand.amounts_on(node), demand.exclusive)?;
+        let remaining = self.left(&demand.amounts_on(node), demand.exclusive)?;
         check_grant(demand, node, grant)?;
         for position in grant.devices.positions() {
             if self.parts.get(position).is_none_or(|free| *free < grant.parts) {
@@ -313,15 +316,15 @@ impl FreeResources {
         for position in grant.devices.positions() {
             self.parts[position] -= grant.parts;
         }
-        self.amounts = left;
+        self.amounts = remaining;
         self.idle = false;
         Ok(())
     }
 
-    /// What would be left of CPU, memory and disk.
+    /// The CPU, memory and disk that would remain after subtracting `need`.
     ///
     /// # Errors
-    /// What there is too little of.
+    /// The resource that is insufficient.
     pub fn left(&self, need: &Amounts, exclusive: bool) -> Result<Amounts, Unfit> {
         if exclusive && !self.idle {
             return Err(Unfit::NotIdle);
@@ -336,16 +339,17 @@ impl FreeResources {
     }
 }
 
-/// Whether the GPUs are of the number and kind that is asked for, and all of one model.
+/// Checks that the GPUs are of the requested number and kind, and all of one model.
 fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(), Unfit> {
-    let device = |position: usize| node.facts.devices.get(position);
+    let device_at = |position: usize| node.facts.devices.get(position);
     let accepted = |position: usize| {
-        device(position).is_some_and(|d| node.may_grant(d) && demand.gpus.accepts(d))
+        device_at(position)
+            .is_some_and(|device| node.may_grant(device) && demand.gpus.accepts(device))
     };
     if demand.exclusive {
-        let all = node.healthy().map(|(position, _)| position).collect();
-        let enough = ever(demand, None, node);
-        return if *grant == GpuGrant::whole(all) { enough } else { Err(Unfit::Gpus) };
+        let healthy = node.healthy().map(|(position, _)| position).collect();
+        let fits = ever(demand, None, node);
+        return if *grant == GpuGrant::whole(healthy) { fits } else { Err(Unfit::Gpus) };
     }
     let (count, parts) = match demand.gpus.count {
         GpuCount::None => (0, 0),
@@ -355,7 +359,7 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     if grant.devices.len() != count || grant.parts != parts {
         return Err(Unfit::Gpus);
     }
-    let mut models = grant.devices.positions().filter_map(device).map(|d| &d.model);
+    let mut models = grant.devices.positions().filter_map(device_at).map(|device| &device.model);
     let first = models.next();
     if !grant.devices.positions().all(accepted) || !models.all(|model| Some(model) == first) {
         return Err(Unfit::GpuKind);
@@ -363,7 +367,7 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     Ok(())
 }
 
-/// The GPU model of a grant, or nothing without GPUs.
+/// The GPU model of a grant; `None` without GPUs.
 #[must_use]
 pub fn model_of<'a>(node: &'a Node, grant: &GpuGrant) -> Option<&'a str> {
     let position = grant.devices.positions().next()?;

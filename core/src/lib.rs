@@ -1,7 +1,7 @@
 //! Every decision of Trainyard, as pure functions over plain data.
 //!
 //! No clock, no randomness, no I/O, no threads: same inputs, same outputs, byte for byte. Times
-//! come in as milliseconds; what is to be done goes out as plain values.
+//! come in as milliseconds; actions are returned as plain values.
 //!
 //! The replicated state machine:
 //!
@@ -12,30 +12,29 @@
 //! - `apply`: `State::apply`, the only way to change it, one file per family of commands
 //! - `detail`: text that apply produces, as stable keys and rewordable messages (docs/adr/0058)
 //! - `event`: facts that apply produces, and audit records
-//! - `table`: the containers of the state: cloned in constant time, changed by copying little
-//!   (docs/adr/0003)
-//! - `clock`: the cluster's time, as each coordinator carries it on between entries (docs/adr/0006)
-//! - `encoding`: values as bytes, as hashes of their bytes, and back
+//! - `table`: the copy-on-write containers of the state, cloned in constant time (docs/adr/0003)
+//! - `clock`: cluster time, as each coordinator advances it between entries (docs/adr/0006)
+//! - `encoding`: CBOR encoding of values, and hashes of that encoding
 //!
-//! What leaders and agents decide by:
+//! The decisions of leaders and agents:
 //!
-//! - `job`: what decisions need of a job file, and the compiler that makes it (docs/adr/0005)
-//! - `fit`: whether a node can take its part of a gang, as scheduler, apply and `explain` all ask
+//! - `job`: compiles a job file into the data that decisions need (docs/adr/0005)
+//! - `fit`: whether a node can take its part of a gang, for the scheduler, apply and `explain`
 //! - `launch`: launchers, one file each; from a job to the launch spec that an agent carries out
 //!   (docs/adr/0034)
-//! - `locality`: which nodes have what a job would otherwise copy (docs/adr/0044)
-//! - `agent`: what a node shall hold, what it reports, and what its agent does next
+//! - `locality`: which nodes have cached a job's data (docs/adr/0044)
+//! - `agent`: desired sets, reports, and the agent's automaton
 //! - `lease`: leases of nodes, judged by a majority of the coordinators, and the argument for their
 //!   safety
 //! - `retry`: whether a task gets another attempt, and when
-//! - `notice`: what follows when a cloud announces the end of a machine (docs/adr/0049)
+//! - `notice`: the response to a cloud's maintenance and eviction notices (docs/adr/0049)
 //! - `search`: the trials of a hyperparameter search, and early stopping (docs/adr/0073)
 //! - `batch`: the work queue of a batch scoring job (docs/adr/0074)
-//! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
+//! - `stall`: whether ranks make progress, and which of them are outliers (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
 //! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
 //! - `sharing`: queue policies, fair share, preemption rules and reservations (docs/adr/0079)
-//! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
+//! - `voters`: the next step of a change of Raft membership
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //! - `limits`: the limits that this crate enforces.
 //!

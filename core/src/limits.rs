@@ -25,184 +25,186 @@ pub const GROWTH_TRIAL_MS: u64 = 300_000;
 
 // --- Names and text --------------------------------------------------------------------------
 
-/// A reason that a user gives for a cancel, hold or drain.
+/// Bytes of the reason that a user gives for a cancel, hold or drain.
 pub const REASON_BYTES_MAX: usize = 512;
 
 // --- Jobs ------------------------------------------------------------------------------------
 
 /// Jobs that may wait for one job.
 pub const DEPENDENTS_MAX: usize = 10_000;
-/// Arrays that may wait for one array index by index; each costs work at every exit of it.
+/// Arrays that may depend on one array index by index. Each adds work whenever a task of it exits.
 pub const EACH_DEPENDENTS_MAX: usize = 16;
-/// Jobs of one user that have not ended, unless an operator set another limit for that user;
-/// further ones are refused.
+/// Unfinished jobs of one user, unless an operator set another limit for that user. Further jobs
+/// are rejected.
 pub const OWNER_JOBS_MAX: u64 = 200_000;
-/// What those take of the memory of each coordinator, in bytes, unless an operator set another
-/// limit for that user: their files, and those of the jobs that they wait for; further jobs are
-/// refused.
+/// Bytes of coordinator memory for one user's unfinished jobs, unless an operator set another limit
+/// for that user. It counts their job files, and those of their dependencies. Further jobs are
+/// rejected.
 pub const OWNER_JOB_BYTES_MAX: u64 = 512 << 20;
-/// What a job counts there beside its file, in bytes: one with a short file takes room too.
+/// Bytes that each job counts toward [`OWNER_JOB_BYTES_MAX`] in addition to its job file.
 pub const JOB_RECORD_BYTES: u64 = 1_024;
 
 // --- Cluster ---------------------------------------------------------------------------------
 
-/// Pools, queues, workspaces, each.
+/// The number of pools, of queues and of workspaces, counted separately.
 pub const HOLDERS_MAX: usize = 10_000;
-/// Nodes on which attempts of a job failed that it remembers, to go elsewhere.
+/// Nodes that a job remembers, and avoids, because its attempts failed there.
 pub const FAILED_NODES_MAX: usize = 8;
-/// Tasks of a job that fail one after the other on one node, while others succeed elsewhere, until
-/// the job stays away from it.
+/// A job avoids a node after this many of its tasks fail there in a row, while others succeed
+/// elsewhere.
 pub const FAILURES_IN_A_ROW: u32 = 3;
-/// Times that a node is lost within `NODE_FAILURE_WINDOW_MS`, together with what it ran, until it
-/// is cordoned.
+/// A node is cordoned after it is lost, with its attempts, this many times within
+/// `NODE_FAILURE_WINDOW_MS`.
 pub const NODE_LOSSES_MAX: usize = 3;
-/// What concerns more than one node in so many has no cause on any one of them.
+/// A problem that affects more than one in this many nodes is not blamed on any single node.
 pub const WIDESPREAD_ONE_IN: usize = 5;
-/// Reports of one agent that wait for the coordinator; beyond it nothing new is prepared. What is
-/// already there goes on: it adds a bounded number.
+/// Unacknowledged reports of one agent. At this limit it prepares no new assignments. Existing ones
+/// continue, and add a bounded number of reports.
 pub const AGENT_OUTBOX_MAX: usize = 16_384;
-/// Length of the unix login of a user: a domain may be part of it.
+/// Bytes of a user's Unix login, which may include a domain.
 pub const LOGIN_BYTES_MAX: usize = 128;
 /// Users.
 pub const PRINCIPALS_MAX: usize = 100_000;
 /// Role grants of one user.
 pub const GRANTS_MAX: usize = 256;
-/// Join and login tokens that are not used yet.
+/// Unused join and login tokens.
 pub const TOKENS_MAX: usize = 100_000;
 /// Revoked identities.
 pub const REVOCATIONS_MAX: usize = 100_000;
-/// Settings, secrets and volumes, each.
+/// The number of settings, of secrets and of volumes, counted separately.
 pub const DEFINITIONS_MAX: usize = 100_000;
-/// A setting's value, a volume definition.
+/// Bytes of a setting's value, or of a volume definition.
 pub const DEFINITION_BYTES_MAX: usize = 64 * 1024;
 /// Experiments of the cluster.
 pub const EXPERIMENTS_MAX: usize = 1_000_000;
 
 // --- One command -----------------------------------------------------------------------------
 
-/// Timers that one command lets fire; the rest fires with the next.
+/// Timers that fire during one command. The remaining ones fire during the next.
 pub const TIMERS_PER_APPLY_MAX: usize = 1_024;
-/// Ended jobs that one command forgets.
+/// Finished jobs that one command removes from the state.
 pub const FORGET_PER_APPLY_MAX: usize = 256;
 /// Records that one command adds to the rolling digest.
 pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
 
 // --- Memory and time -------------------------------------------------------------------------
 
-/// Remembered requests that made no job; the oldest of whoever made most are forgotten first.
+/// Deduplication entries for requests that created no job. The oldest entries of the caller with
+/// the most are dropped first.
 pub const DEDUP_ENTRIES_MAX: usize = 100_000;
-/// How long those are remembered, in milliseconds: 10 minutes.
+/// How long a deduplication entry is kept, in milliseconds: 10 minutes.
 pub const DEDUP_LIFE_MS: u64 = 10 * 60 * 1_000;
-/// Ended jobs in the state; the oldest of whoever has most leave first.
+/// Finished jobs in the state. The oldest jobs of the user with the most are removed first.
 pub const ENDED_JOBS_MAX: usize = 100_000;
-/// What they take of the memory of each coordinator, in bytes; the same leave first.
+/// Bytes of coordinator memory for finished jobs. They are removed in the same order.
 pub const ENDED_BYTES_MAX: u64 = 1 << 30;
-/// What each of them counts there at least, in bytes: so there are never more than that.
+/// The minimum bytes that a finished job counts, so that [`ENDED_BYTES_MAX`] also limits their
+/// number to [`ENDED_JOBS_MAX`].
 pub const ENDED_JOB_BYTES_LEAST: u64 = ENDED_BYTES_MAX.div_ceil(ENDED_JOBS_MAX as u64);
-/// Rows of the usage roll-up: (day, owner, queue, model). The oldest days leave first.
+/// Rows of the usage roll-up: (day, owner, queue, model). The oldest days are dropped first.
 pub const USAGE_ROWS_MAX: usize = 1_000_000;
-/// How long an agent may take until an assignment is ready beyond the job's own
-/// `prepare_timeout`, in milliseconds.
+/// How long an agent may take to make an assignment ready, beyond the job's own `prepare_timeout`,
+/// in milliseconds.
 pub const BARRIER_SLACK_MS: u64 = 60 * 1_000;
 
-// --- What machines must have -----------------------------------------------------------------
+// --- Path checks -----------------------------------------------------------------------------
 
-/// Paths that jobs did not find somewhere and that are remembered; the oldest are forgotten first.
+/// Remembered paths that a job did not find on some node. The oldest are dropped first.
 pub const MISSING_MAX: usize = 128;
-/// How long one that nobody was found to have is remembered, in milliseconds: 10 minutes.
+/// How long a path is remembered if no node was found to have it, in milliseconds: 10 minutes.
 pub const MISSING_MS: u64 = 10 * 60 * 1_000;
-/// How long one that some nodes have and others lack is remembered after a job missed it last, in
-/// milliseconds: a day. To learn of it anew costs one attempt.
+/// How long a path that only some nodes have is remembered after a job last missed it, in
+/// milliseconds: a day. Discovering it again costs one attempt.
 pub const MISSING_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
-/// Nodes that are asked whether they have what another one lacks.
+/// Nodes that are asked to check a path that another node lacks.
 pub const MISSING_ASKED: usize = 2;
-/// How long their answer is waited for, in milliseconds; then it is missing everywhere.
+/// The timeout for their answers, in milliseconds. The path then counts as missing everywhere.
 pub const MISSING_ASKED_MS: u64 = 1_500;
-/// Tasks that wait for an answer and go on as soon as it is there; others go on after that time.
+/// Tasks that continue as soon as a path check is answered. Further tasks wait for the timeout.
 pub const MISSING_WAITS_MAX: usize = 1_024;
-/// How often a task goes elsewhere for what a node lacks; then it has failed.
+/// How often a task moves to another node because of a missing path, before it fails.
 pub const ELSEWHERE_MAX: u16 = 2;
 
 // --- The setup of a pool ---------------------------------------------------------------------
 
-/// How long it may take, in milliseconds: at least.
+/// The shortest timeout of a pool's setup, in milliseconds.
 pub const SETUP_MS_MIN: u64 = 1_000;
-/// At most: a day.
+/// The longest timeout of a pool's setup, in milliseconds: a day.
 pub const SETUP_MS_MAX: u64 = 24 * 3_600 * 1_000;
 
 // --- Backups and restores --------------------------------------------------------------------
 
-/// Numbers of jobs that a restore leaves out at least, and for each second since the backup: those
-/// that were given out meanwhile are not given out again.
+/// The minimum number of job ids that a restore skips, so that ids assigned after the backup are
+/// not reused.
 pub const RESTORE_JOBS_LEAST: u64 = 1_000_000;
-/// See [`RESTORE_JOBS_LEAST`].
+/// Job ids that a restore skips for each second since the backup. See [`RESTORE_JOBS_LEAST`].
 pub const RESTORE_JOBS_PER_S: u64 = 10_000;
 /// Attempt numbers that a restore skips, in addition to one for each second since the backup.
 pub const RESTORE_ATTEMPTS_LEAST: u32 = 1_000;
 /// The highest attempt number that a restore skips to, so that numbers never overflow.
 pub const RESTORE_ATTEMPT_MAX: u32 = 1 << 30;
-/// Ids of users and nodes that a restore skips at least: their certificates stay valid.
+/// The minimum number of user and node ids that a restore skips. Certificates issued after the
+/// backup stay valid, so their ids must not be reused.
 pub const RESTORE_IDS_LEAST: u64 = 10_000;
-/// See [`RESTORE_IDS_LEAST`].
+/// User and node ids that a restore skips for each second since the backup.
 pub const RESTORE_IDS_PER_S: u64 = 4;
-/// The most ids of nodes that one restore leaves out: tables of nodes are kept by id.
+/// The most node ids that one restore skips, since node tables are indexed by id.
 pub const RESTORE_NODES_MAX: u64 = 1 << 20;
-/// The most ids of users that one restore leaves out: eight years of seconds.
+/// The most user ids that one restore skips: enough for a backup that is eight years old.
 pub const RESTORE_USERS_MAX: u64 = 1 << 30;
 
-// --- Silence of attempts ---------------------------------------------------------------------
+// --- Stall detection -------------------------------------------------------------------------
 
-/// Time between two looks at an assignment that counts as silence, at most: what nobody saw, since
-/// the machine slept or its agent was away, is none.
+/// The most time between two samples of an assignment that counts as inactivity. Time that went
+/// unobserved, because the node was suspended or its agent was down, does not count.
 pub const STALL_GAP_MS_MAX: u64 = 10_000;
-/// Between two warnings of one assignment at least: each is an entry of the log.
+/// The minimum interval between two stall reports of one assignment, since each is a log entry.
 pub const STALL_AGAIN_MS: u64 = 60_000;
-/// How much later an attempt that was to end for its silence is looked at again, if a machine of it
-/// is out of touch just then.
+/// How long the stop of a stalled attempt is deferred if one of its nodes is unreachable.
 pub const STALL_DEFER_MS: u64 = 10_000;
-/// Of a CPU, what a rank may use and be silent, in thousandths.
+/// CPU usage up to which a rank counts as inactive, in thousandths of a CPU.
 pub const STALL_CPU_MILLI: u64 = 10;
-/// Bytes that a rank may read and write, or send and get, each second, and be silent.
+/// Bytes per second of I/O, or of network traffic, up to which a rank counts as inactive.
 pub const STALL_BYTES_PER_S: u64 = 1_024;
 
-// --- What people are told --------------------------------------------------------------------
+// --- Explanations ----------------------------------------------------------------------------
 
-/// Requests that ended tasks, of which a job remembers who made them, and why.
+/// Cancel requests whose caller and reason a job remembers.
 pub const CANCELS_KEPT_MAX: usize = 8;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// Tasks of a job whose checkpoints are remembered beyond their end. Of more, that of a task goes
-/// when the task ends.
+/// Tasks of a job whose checkpoints are remembered after they finish. In a job with more tasks, a
+/// task's checkpoint is forgotten when the task finishes.
 pub const CHECKPOINTS_ENDED_MAX: usize = 16;
 
 // --- Fencing ---------------------------------------------------------------------------------
 
-/// Nodes that decide together whether one of them goes on while nobody leads, itself included.
-/// Larger fleets ask so many, spread over all of them.
+/// Nodes that decide together whether one of them keeps running while the cluster has no leader,
+/// including that node. A larger fleet uses this many, spread over all of its nodes.
 pub const ARBITERS_MAX: usize = 15;
-/// Promises that an arbiter keeps; the oldest go. It is asked for some fifteen nodes, and a promise
-/// matters until the ranks of that node have ended.
+/// Promises that an arbiter keeps; the oldest are dropped first. It is asked about some fifteen
+/// nodes, and a promise matters until the ranks of that node have exited.
 pub const ARBITER_PROMISES_MAX: usize = 256;
-/// The same under a single coordinator: where agents cannot ask each other, its restart would
-/// end all jobs.
+/// The default fence time with a single coordinator. It is long because, where agents cannot reach
+/// each other, a restart of the coordinator would otherwise kill all jobs.
 pub const FENCE_ALONE_MS: u64 = 3_600_000;
-/// The longest one.
+/// The longest fence time.
 pub const FENCE_MS_MAX: u64 = FENCE_ALONE_MS;
-/// How long before their end by the fence ranks get their stop signal, at most. Each second of it
-/// is one less in which a network may heal.
+/// The longest time by which the stop signal precedes the kill of fenced ranks. Each second of it
+/// is one less in which the network can recover.
 pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
 
 // --- Health ----------------------------------------------------------------------------------
 
 /// Conditions of one node: some for each device, and those of the machine.
 pub const CONDITIONS_MAX: usize = 4 * NODE_DEVICES_MAX + 16;
-/// GPUs of one node that operators hold back.
+/// GPUs of one node that operators have taken out of service.
 pub const HELD_BACK_MAX: usize = NODE_DEVICES_MAX;
-/// How long a node is cordoned, in milliseconds, until it may come back by a clean check: 10
-/// minutes. Doubles with each cordon that no success came between.
+/// How long a node stays cordoned before a clean health check may restore it, in milliseconds: 10
+/// minutes. It doubles with each further cordon without a success in between.
 pub const CORDON_MS: u64 = 10 * 60 * 1_000;
-/// How often it doubles.
+/// How often [`CORDON_MS`] doubles at most.
 pub const CORDON_DOUBLINGS_MAX: u32 = 6;
 
 // --- Images ----------------------------------------------------------------------------------
@@ -212,19 +214,20 @@ pub const IMAGE_PINS_MAX: usize = 16;
 
 // --- Notices ---------------------------------------------------------------------------------
 
-/// The name of a notice, for people.
+/// Bytes of the display name of a notice.
 pub const NOTICE_BYTES_MAX: usize = 128;
 
 // --- Repairs ---------------------------------------------------------------------------------
 
-/// How long an attempt has to run until the retries after failures of machines begin anew.
+/// How long an attempt must run for its task's budget of infrastructure retries to be reset.
 pub const RETRY_HEALTHY_MS: u64 = 3_600_000;
-/// Gangs that are repaired at a time; further ones wait in their queues as any other task.
+/// Gangs that are repaired concurrently. Further ones wait in their queues like any other task.
 pub const REPAIRS_MAX: usize = 256;
-/// How long a repair waits until its own nodes are rid of the last attempt, though others are free.
+/// How long a repair waits for the last attempt to be reaped on its own nodes, even if other nodes
+/// are free.
 pub const REPAIR_REAP_MS: u64 = 5_000;
-/// How long ranks may go on after a machine of their gang failed, in milliseconds, if the job's own
-/// grace is not shorter.
+/// The grace period of ranks after a node of their gang has failed, in milliseconds, unless the
+/// job's own is shorter.
 pub const REPAIR_GRACE_MS: u64 = 2_000;
 /// How long after a checkpoint an elastic gang may be stopped to grow, in milliseconds.
 pub const GROW_WINDOW_MS: u64 = 5_000;
@@ -273,9 +276,10 @@ pub const OFFERING_BACKOFF_MS: u64 = 30_000;
 pub const OFFERING_BACKOFF_MS_MAX: u64 = 15 * 60_000;
 /// Machines that fail in a row until a pool's circuit breaker opens.
 pub const BREAKER_FAILURES: u32 = 3;
-/// How long it first stays open, in milliseconds: 5 minutes. It doubles with each further failure.
+/// How long the breaker first stays open, in milliseconds: 5 minutes. It doubles with each further
+/// failure.
 pub const BREAKER_MS: u64 = 5 * 60_000;
-/// How long it stays open at most, in milliseconds: an hour.
+/// How long the breaker stays open at most, in milliseconds: an hour.
 pub const BREAKER_MS_MAX: u64 = 3_600_000;
 /// Pauses of a pool, or of one gang's orders, with no machine doing work in between. The last one
 /// lasts until an operator resets the pool.
@@ -298,7 +302,7 @@ pub const WASTE_MEMORY_MS: u64 = 3_600_000;
 pub const DELETION_MS_MAX: u64 = 20 * 60_000;
 /// The interval between reviews of spending, in milliseconds.
 pub const SPENDING_REVIEW_MS: u64 = 60_000;
-/// The same in a cluster with budgets.
+/// The interval between reviews of spending in a cluster with budgets, in milliseconds.
 pub const BUDGET_REVIEW_MS: u64 = 10_000;
 /// The longest outage of all coordinators that is charged, in milliseconds: 90 days. It limits the
 /// effect of a leader with a wrong clock.

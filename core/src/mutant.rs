@@ -1,10 +1,10 @@
-//! Mutation testing: deliberate bugs, each one line that somebody could have written by mistake,
-//! behind `mutant!("name")`. The simulator lists them and must catch every one.
+//! Mutation testing: deliberate, plausible one-line bugs behind `mutant!("name")`. The simulator
+//! lists them, and must catch every one.
 //!
-//! They exist in builds with the feature `mutants` only, all of them in one build, and one is
-//! chosen as the process starts. In every other build the question is the constant `false`.
+//! A build with the feature `mutants` contains all of them, and one is chosen when the process
+//! starts. In every other build, the macro is the constant `false`.
 
-/// Whether the deliberate bug of this name is in force.
+/// Whether the deliberate bug with this name is enabled.
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {
@@ -12,7 +12,7 @@ macro_rules! mutant {
     };
 }
 
-/// Never: this build has no deliberate bugs.
+/// Always `false`: this build has no deliberate bugs.
 #[cfg(not(feature = "mutants"))]
 #[must_use]
 #[inline(always)]
@@ -30,7 +30,7 @@ pub fn is_chosen(name: &str) -> bool {
     CHOSEN.get().is_some_and(|chosen| chosen == name)
 }
 
-/// Puts one bug in force for the life of the process. The first choice stays.
+/// Enables one bug for the lifetime of the process. Later calls have no effect.
 #[cfg(feature = "mutants")]
 pub fn choose(name: &str) {
     CHOSEN.get_or_init(|| name.into());

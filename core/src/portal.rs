@@ -13,7 +13,7 @@ pub enum PortalCommand {
     /// Finds, links or creates the user whom the identity provider has authenticated.
     #[n(0)]
     SignIn(#[n(0)] SignIn),
-    /// Sets where the roles of a user with single sign-on come from; none: unlinks the user.
+    /// Sets where the roles of a user with single sign-on come from. `None` unlinks the user.
     #[n(1)]
     SetSso(#[n(0)] PrincipalId, #[n(1)] Option<RoleSource>),
     /// Replaces the webhooks that jobs can name.
@@ -102,7 +102,7 @@ pub struct Webhook {
     /// The name that jobs use.
     #[n(0)]
     pub name: String,
-    /// The workspaces whose jobs may use it; empty: all.
+    /// The workspaces whose jobs may use it. If the list is empty, all may.
     #[n(1)]
     pub workspaces: Vec<String>,
 }
@@ -161,19 +161,19 @@ pub struct Subscription {
 #[must_use]
 pub fn subscriptions(notify: &[Notify]) -> Option<Vec<Subscription>> {
     use Trigger::{Cancelled, Failed, Retried, Stalled, Started, Succeeded};
-    let mut all = Vec::new();
+    let mut distinct = Vec::new();
     for entry in notify {
         for trigger in [Started, Retried, Stalled, Succeeded, Failed, Cancelled] {
             let is_end = [Succeeded, Failed, Cancelled].contains(&trigger);
             let is_named =
                 |on: &NotifyOn| *on == trigger.event() || is_end && *on == NotifyOn::Ended;
-            let one = Subscription { webhook: entry.webhook.as_str().into(), trigger };
-            if entry.on.iter().any(is_named) && !all.contains(&one) {
-                all.push(one);
+            let subscription = Subscription { webhook: entry.webhook.as_str().into(), trigger };
+            if entry.on.iter().any(is_named) && !distinct.contains(&subscription) {
+                distinct.push(subscription);
             }
         }
     }
-    (!all.is_empty()).then_some(all)
+    (!distinct.is_empty()).then_some(distinct)
 }
 
 /// Identifies a notification, and orders those of a job by time.
@@ -213,10 +213,11 @@ pub struct Notification {
 /// Notifications, from their event until the portal acknowledges them or their job is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Outbox {
-    /// As the portal last reported them.
+    /// The webhooks, as the portal last reported them.
     #[n(0)]
     pub webhooks: Ordered<String, Webhook>,
-    /// At most one per subscription, so the jobs limit their number.
+    /// Undelivered notifications. There is at most one per subscription, so the number of jobs
+    /// limits their number.
     #[n(1)]
     pub pending: Ordered<NotificationId, Notification>,
     /// Why the last undelivered notification of a job failed.

@@ -1,13 +1,13 @@
 //! Retry policy: whether a task that ended gets another attempt, and when.
 //!
-//! [`decide`] is a pure function of the exit cause, the job's policy and what its tries have
-//! spent so far. Invariants:
-//! - a machine's fault never spends the user's budget, and the user's never the machines' (P9);
-//! - a counter never passes the limit that it is checked against;
+//! [`decide`] is a pure function of the exit cause, the job's policy and the retries used so far.
+//! Invariants:
+//! - an infrastructure fault never spends the user's budget, nor the reverse (P9);
+//! - a counter never exceeds the limit that it is checked against;
 //! - a success, a cancel and a failed dependency end the task whatever the policy says;
-//! - the back-off rises with the tries that one budget has spent, from the policy's minimum to
-//!   its maximum; after a lost machine there is none. There is no jitter here: every member must
-//!   decide the same. Tasks that fail together wait in the queue's order, which spreads them.
+//! - the back-off grows with the retries spent from one budget, from the policy's minimum to its
+//!   maximum; after a lost node there is none. There is no jitter, since every coordinator must
+//!   decide the same. Tasks that fail together wait in queue order, which spreads them out.
 
 use crate::feature;
 use crate::limits::{ELSEWHERE_MAX, RETRY_HEALTHY_MS, RETRY_RULES_MAX};
@@ -23,13 +23,13 @@ use yard_common::state::TaskState;
 #[cfg(test)]
 mod tests;
 
-/// The end of an attempt that needs renewed registry credentials.
+/// The exit cause of an attempt that needs renewed registry credentials.
 pub(crate) const CREDENTIALS_EXPIRED: ExitCause =
     ExitCause::PrepareFailed(PrepareStep::ImageCredentials);
-/// The end of an attempt that needs the lost encryption key of a secret.
+/// The exit cause of an attempt that needs a secret whose encryption key is lost.
 pub(crate) const SECRET_KEY_LOST: ExitCause = ExitCause::PrepareFailed(PrepareStep::SecretKey);
 
-/// How often a task may be tried again, by who is to blame: `retry` of a job.
+/// How often a task may be retried, by class of fault: the job field `retry`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryPolicy {
     /// Retries after faults of machines, disks, networks or Trainyard itself.
@@ -47,10 +47,11 @@ pub struct RetryPolicy {
     /// Longest wait, in milliseconds.
     #[n(4)]
     pub backoff_max_ms: u64,
-    /// Limits for single causes, at most `RETRY_RULES_MAX`; each stands in for the class budget.
+    /// Limits for specific causes, at most `RETRY_RULES_MAX`. Each replaces the class budget.
     #[n(5)]
     pub rules: Vec<RetryRule>,
-    /// After how long an attempt was healthy, in milliseconds; `None`: `RETRY_HEALTHY_MS`.
+    /// How long an attempt must run to reset the `infra` budget, in milliseconds; `None` means
+    /// `RETRY_HEALTHY_MS`.
     #[n(6)]
     pub healthy_ms: Option<u64>,
 }
@@ -69,10 +70,10 @@ impl Default for RetryPolicy {
     }
 }
 
-/// One entry of `retry.on`: causes that match have this budget of their own.
+/// One entry of `retry.on`: a separate budget for the causes that match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryRule {
-    /// Which causes.
+    /// The causes that the rule applies to.
     #[n(0)]
     pub on: CausePattern,
     /// Retries after them; 0 forbids any, whatever the class budget says.
@@ -83,7 +84,7 @@ pub struct RetryRule {
 /// Which exit causes a rule is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CausePattern {
-    /// This cause and no other: `exited: {75: 5}`. Goes before `Kind`.
+    /// Exactly this cause: `exited: {75: 5}`. Takes precedence over `Kind`.
     #[n(0)]
     Exactly(#[n(0)] ExitCause),
     /// Every cause of this one's kind, whatever its code, signal or detail: `out_of_memory: 1`.
@@ -92,7 +93,7 @@ pub enum CausePattern {
 }
 
 impl CausePattern {
-    /// Whether the pattern speaks of the cause.
+    /// Whether the pattern matches the cause.
     #[must_use]
     pub fn matches(self, cause: ExitCause) -> bool {
         match self {
@@ -105,7 +106,7 @@ impl CausePattern {
 }
 
 impl From<RetryCause> for CausePattern {
-    /// A cause with its number stands for that number alone; without, for all of its kind.
+    /// A cause with a number matches only that number; without one, it matches its whole kind.
     fn from(cause: RetryCause) -> CausePattern {
         let exactly = |number: u32, make: fn(i32) -> ExitCause| {
             CausePattern::Exactly(make(i32::try_from(number).unwrap_or(i32::MAX)))
@@ -131,11 +132,11 @@ impl From<RetryCause> for CausePattern {
     }
 }
 
-/// What the tries of one task have spent so far. Every run of every array holds one.
+/// The retries that one task has spent, per budget. Every run of tasks in an array holds one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Tries {
-    /// Spent of `RetryPolicy::infra`. One above it, if the loss of a spot machine was taken for a
-    /// reclaim and charged afterwards, when no retry was left.
+    /// Spent of `RetryPolicy::infra`. It exceeds that limit by one if the loss of a spot machine
+    /// was first counted as a reclaim, and was charged here later, when no retry remained.
     #[n(0)]
     pub infra: u16,
     /// Spent of `RetryPolicy::user`.
@@ -147,7 +148,8 @@ pub struct Tries {
     /// Spent of each rule, by its position.
     #[n(3)]
     pub rules: [u16; RETRY_RULES_MAX],
-    /// How often it went elsewhere, since a node lacked what others have: that is no try.
+    /// How often the task moved because its node lacked a path that others have. This is not a
+    /// retry.
     #[n(4)]
     pub elsewhere: Option<NonZeroU16>,
 }
@@ -156,8 +158,8 @@ pub struct Tries {
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A new attempt, not before the wait is over. A suspended or requeued task comes here too;
-    /// whoever asked for that decides what holds it.
+    /// A new attempt, after a delay. A suspended or requeued task also gets this verdict; the
+    /// request that stopped it decides what holds it back.
     Retry {
         /// The wait, in milliseconds.
         after_ms: u64,
@@ -168,14 +170,14 @@ pub enum Verdict {
     End(TaskEnd),
 }
 
-/// How a task ends for good.
+/// The final outcome of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskEnd {
-    /// It did what was asked.
+    /// Its last attempt succeeded.
     Succeeded,
     /// Its budget is spent, or it must not be tried again.
     Failed,
-    /// Its owner or an operator ended it.
+    /// Its owner or an operator canceled it.
     Cancelled,
 }
 
@@ -191,8 +193,8 @@ impl TaskEnd {
     }
 }
 
-/// Decides after an attempt that ended with `cause`, in a cluster of a feature level. A gang passes
-/// the cause that came first.
+/// Decides whether to retry after an attempt that ended with `cause`, at the cluster's feature
+/// level. For a gang, pass the first cause.
 ///
 /// # Panics
 /// If the policy holds more rules than a task has counters for.
@@ -210,57 +212,60 @@ pub fn decide(
     let fault = match (cause, cause.fault()) {
         (_, Fault::None) => return Verdict::End(TaskEnd::Succeeded),
         (ExitCause::Cancelled, _) => return Verdict::End(TaskEnd::Cancelled),
-        // A new attempt would wait for the same end of the same job.
+        // A new attempt would depend on the same failed job.
         (ExitCause::DependencyFailed, _) => return Verdict::End(TaskEnd::Failed),
-        // Each further attempt would hold its nodes, and find the same.
+        // Each further attempt would occupy nodes, only to find the code missing again.
         (ExitCause::PrepareFailed(PrepareStep::CodeLost), _) => {
             return Verdict::End(TaskEnd::Failed);
         }
-        // It was for the good of the task itself.
+        // A resize benefits the task, and costs no retry.
         (ExitCause::Resized, _) if level >= feature::RECOVERY => {
             return Verdict::Retry { after_ms: 0, tries };
         }
         (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries },
-        // `StoppedWithGang` should not come here. If it does, it spends the machines' budget: the
-        // user is not to blame, and a retry that spends nothing could go on for ever.
+        // `StoppedWithGang` should not get here. If it does, it spends the `infra` budget: the user
+        // is not to blame, and a retry that spends nothing could repeat forever.
         (_, fault @ (Fault::User | Fault::Infra | Fault::Reclaim)) => fault,
     };
-    let mut after = tries;
+    let mut updated = tries;
     let (spent, limit) = match (rule_for(cause, policy), fault) {
-        (Some(rule), _) => (&mut after.rules[rule], Some(policy.rules[rule].limit)),
-        (None, Fault::User) => (&mut after.user, Some(policy.user)),
-        (None, Fault::Reclaim) => (&mut after.reclaimed, policy.preempted),
+        (Some(rule), _) => (&mut updated.rules[rule], Some(policy.rules[rule].limit)),
+        (None, Fault::User) => (&mut updated.user, Some(policy.user)),
+        (None, Fault::Reclaim) => (&mut updated.reclaimed, policy.preempted),
         // It waits for a person, which may take longer than `infra` lasts (docs/adr/0071).
         (None, Fault::Infra) if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
-            (&mut after.reclaimed, policy.preempted)
+            (&mut updated.reclaimed, policy.preempted)
         }
-        (None, Fault::Infra) if mutant!("infra_pays_user") => (&mut after.user, Some(policy.user)),
+        (None, Fault::Infra) if mutant!("infra_pays_user") => {
+            (&mut updated.user, Some(policy.user))
+        }
         (None, Fault::Infra | Fault::None | Fault::Request) => {
-            (&mut after.infra, Some(policy.infra))
+            (&mut updated.infra, Some(policy.infra))
         }
     };
     if limit.is_some_and(|limit| *spent >= limit) {
         return Verdict::End(TaskEnd::Failed);
     }
-    // Who lost its resources did nothing wrong, and its place in the queue is its wait. A machine
-    // that is lost does not come back for a wait, and others are as good now as later.
-    let lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
-    let after_ms = if fault == Fault::Reclaim || lost { 0 } else { backoff_ms(policy, *spent) };
+    // A preempted task did nothing wrong, and already waits in the queue. After a lost node, a
+    // delay does not help: the node does not return, and other nodes are as good now as later.
+    let is_node_lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
+    let after_ms =
+        if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent) };
     *spent = spent.saturating_add(1);
-    Verdict::Retry { after_ms, tries: after }
+    Verdict::Retry { after_ms, tries: updated }
 }
 
-/// Where a task goes that did not find something on a node.
+/// When to retry a task on another node, after it missed a path on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Elsewhere {
-    /// To one that has it, at once.
+    /// Immediately, on a node that has the path.
     Now,
-    /// Once it is known who has it, or after so many milliseconds.
+    /// Once a node with the path is known, or after this many milliseconds.
     After(u64),
 }
 
-/// The next attempt of a task that did not find something on a node which others may have: that is
-/// no try. None: it has gone elsewhere for that often enough.
+/// The verdict for a task that missed a path that other nodes may have. The move costs no retry.
+/// `None` if the task has already moved `ELSEWHERE_MAX` times.
 pub(crate) fn go_elsewhere(elsewhere: Elsewhere, tries: Tries) -> Option<Verdict> {
     let count = tries.elsewhere.map_or(0, NonZeroU16::get).saturating_add(1);
     let after_ms = match elsewhere {
@@ -271,9 +276,9 @@ pub(crate) fn go_elsewhere(elsewhere: Elsewhere, tries: Tries) -> Option<Verdict
     (count <= ELSEWHERE_MAX).then_some(Verdict::Retry { after_ms, tries })
 }
 
-/// What a task has spent when its attempt ends that ran for at least so long. Machines that are
-/// lost every few weeks are no reason to give up a training of months: after a healthy hour that
-/// budget and its back-off begin anew. Others do not: a program that fails every two hours fails.
+/// Resets the `infra` budget and its back-off if the attempt ran for the policy's healthy time, an
+/// hour by default. Losing a node every few weeks must not fail a training run of months. The other
+/// budgets are not reset: a program that fails every two hours is broken.
 #[must_use]
 pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, tries: Tries, ran_ms: u64) -> Tries {
     let healthy_ms = policy.healthy_ms.unwrap_or(RETRY_HEALTHY_MS);
@@ -281,7 +286,7 @@ pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, tries: Tries, ran_ms: 
     if healthy { Tries { infra: 0, ..tries } } else { tries }
 }
 
-/// The rule that speaks of the cause: an exact one if there is any, else the first of its kind.
+/// The index of the rule for a cause: an exact match if there is one, else the first of its kind.
 fn rule_for(cause: ExitCause, policy: &RetryPolicy) -> Option<usize> {
     let matching = || {
         let rules = policy.rules.iter().enumerate();

@@ -1,41 +1,41 @@
-//! Stall detection: whether ranks do anything, judged from what they wrote, computed and moved.
+//! Stall detection: whether ranks are active, judged by their logs, computation and I/O.
 //!
-//! A rank is silent while nothing of this is seen: a byte of output, CPU time, bytes that it reads
-//! or writes, bytes on connections, work of its GPUs. All but output have noise: what programs that
-//! wait for something that never comes still do, such as heartbeats and threads that look around.
-//! So each of them fills a bucket that leaks as fast as noise may come, and counts when it is full.
+//! A rank is *silent* while it shows none of these: log output, CPU time, file I/O, network traffic
+//! and GPU work. CPU, I/O and traffic are noisy, since even a hung program sends heartbeats and
+//! polls. So each of them fills a leaky bucket that drains at the rate of the noise, and counts as
+//! activity only when the bucket overflows.
 //!
-//! Time counts between two looks, and of each gap no more than `STALL_GAP_MS_MAX`: while a machine
-//! sleeps, or its agent is away, nobody looks, and what nobody saw is no silence.
+//! Of the time between two samples, at most `STALL_GAP_MS_MAX` counts as silence. No samples are
+//! taken while the node is suspended or its agent is down, and unobserved time is not silence.
 
 use crate::limits::{
     STALL_AGAIN_MS, STALL_BYTES_PER_S, STALL_CPU_MILLI, STALL_GAP_MS_MAX, STALL_ODD_MAX,
 };
 
-/// The most CPU time at once that is noise, in microseconds.
+/// The largest burst of CPU time that counts as noise, in microseconds.
 const CPU_BURST_US: u64 = 500_000;
-/// The most bytes at once that are noise.
+/// The largest burst of bytes that counts as noise.
 const BYTES_BURST: u64 = 64 * 1_024;
-/// Whoever fell silent so much before the others fell silent first.
+/// A rank counts as the first to stall if it went silent this long before all others.
 const LEAD_MS: u64 = 2 * STALL_GAP_MS_MAX;
 
-/// Counters of a rank, or of an assignment. They rise from look to look; one that fell was begun
-/// anew, and tells nothing then.
+/// Activity counters of a rank or an assignment. They increase from sample to sample. A counter
+/// that decreased was reset, so its difference is meaningless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// Bytes of output.
+    /// Bytes of stdout and stderr.
     pub log_bytes: u64,
     /// CPU time in microseconds.
     pub cpu_us: u64,
-    /// Bytes read and written, whatever from and to.
+    /// Bytes read and written, on any kind of file.
     pub io_bytes: u64,
-    /// Bytes that connections carried since somebody looked at them.
+    /// Bytes of network traffic since the connections were first sampled.
     pub net_bytes: u64,
     /// Whether one of its GPUs worked.
     pub gpu_busy: bool,
 }
 
-/// The silence of one rank, or of one assignment.
+/// Measures how long one rank or one assignment has been silent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdleTimer {
     at_ms: u64,
@@ -47,70 +47,83 @@ pub struct IdleTimer {
     net: Bucket,
 }
 
-/// Who is looked at, and how long must they be silent to be told.
+/// The parameters that scale the noise allowance of an [`IdleTimer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StallThreshold {
     /// Ranks whose counters were added up.
     pub ranks: u32,
-    /// From when on silence matters, in milliseconds.
+    /// How long a silence must last to count as a stall, in milliseconds.
     pub silence_ms: u64,
 }
 
 impl IdleTimer {
-    /// The first look. What was before it is unknown.
+    /// Starts from a first sample. Activity before it is unknown.
     #[must_use]
-    pub fn new(at_ms: u64, signs: Activity) -> IdleTimer {
-        let (cpu, io, net) = Default::default();
-        IdleTimer { at_ms, last: signs, silent_ms: 0, moved: false, cpu, io, net }
+    pub fn new(at_ms: u64, activity: Activity) -> IdleTimer {
+        IdleTimer {
+            at_ms,
+            last: activity,
+            silent_ms: 0,
+            moved: false,
+            cpu: Bucket::default(),
+            io: Bucket::default(),
+            net: Bucket::default(),
+        }
     }
 
-    /// The next look.
-    pub fn look(&mut self, at_ms: u64, signs: Activity, scale: StallThreshold) {
-        let ms = at_ms.saturating_sub(self.at_ms);
-        let (ranks, last) = (u64::from(scale.ranks.max(1)), self.last);
+    /// Records the next sample.
+    pub fn look(&mut self, at_ms: u64, activity: Activity, threshold: StallThreshold) {
+        let elapsed_ms = at_ms.saturating_sub(self.at_ms);
+        let ranks = u64::from(threshold.ranks.max(1));
+        let last = self.last;
         let noise = |per_s: u64, for_ms: u64| per_s.saturating_mul(for_ms) / 1_000;
-        let bucket = |bucket: &mut Bucket, before: u64, now: u64, per_s: u64, burst: u64| {
+        let overflows = |bucket: &mut Bucket, before: u64, now: u64, per_s: u64, burst: u64| {
             let amount = now.saturating_sub(before);
-            // A full bucket of short patience is no more than as much noise again.
-            let burst = burst.min(noise(per_s, scale.silence_ms));
-            bucket.fill(amount, noise(per_s.saturating_mul(ranks), ms), burst)
+            // With a short threshold, limit the burst to the noise of one threshold period.
+            let burst = burst.min(noise(per_s, threshold.silence_ms));
+            bucket.fill(amount, noise(per_s.saturating_mul(ranks), elapsed_ms), burst)
         };
         let cpu_us_per_s = STALL_CPU_MILLI * 1_000;
-        let cpu = bucket(&mut self.cpu, last.cpu_us, signs.cpu_us, cpu_us_per_s, CPU_BURST_US);
-        let bytes = STALL_BYTES_PER_S;
-        let io = bucket(&mut self.io, last.io_bytes, signs.io_bytes, bytes, BYTES_BURST);
-        let net = bucket(&mut self.net, last.net_bytes, signs.net_bytes, bytes, BYTES_BURST);
-        self.moved = signs.log_bytes != last.log_bytes || signs.gpu_busy || cpu || io || net;
-        let more_ms = self.silent_ms.saturating_add(ms.min(STALL_GAP_MS_MAX));
-        self.silent_ms = if self.moved { 0 } else { more_ms };
-        (self.at_ms, self.last) = (at_ms.max(self.at_ms), signs);
+        let cpu =
+            overflows(&mut self.cpu, last.cpu_us, activity.cpu_us, cpu_us_per_s, CPU_BURST_US);
+        let bytes_per_s = STALL_BYTES_PER_S;
+        let io =
+            overflows(&mut self.io, last.io_bytes, activity.io_bytes, bytes_per_s, BYTES_BURST);
+        let net =
+            overflows(&mut self.net, last.net_bytes, activity.net_bytes, bytes_per_s, BYTES_BURST);
+        self.moved = activity.log_bytes != last.log_bytes || activity.gpu_busy || cpu || io || net;
+        let extended_ms = self.silent_ms.saturating_add(elapsed_ms.min(STALL_GAP_MS_MAX));
+        self.silent_ms = if self.moved { 0 } else { extended_ms };
+        self.at_ms = at_ms.max(self.at_ms);
+        self.last = activity;
     }
 
-    /// Somebody that it stands for did something.
+    /// Resets the timer, because a rank that it covers was active.
     pub fn wake(&mut self) {
-        (self.silent_ms, self.moved) = (0, true);
+        self.silent_ms = 0;
+        self.moved = true;
     }
 
-    /// For how long nothing was seen, in milliseconds, up to the last look.
+    /// How long no activity was seen, in milliseconds, as of the last sample.
     #[must_use]
     pub fn silent_ms(&self) -> u64 {
         self.silent_ms
     }
 
-    /// Whether the last look saw something.
+    /// Whether the last sample showed activity.
     #[must_use]
     pub fn moved(&self) -> bool {
         self.moved
     }
 }
 
-/// What came beyond the noise.
+/// A leaky bucket that accumulates activity in excess of the noise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Bucket(u64);
 
 impl Bucket {
-    /// Takes an amount in, of which so much may be noise. Returns whether the rest is more than
-    /// `burst` by now; it is then empty again.
+    /// Adds `amount` and leaks `noise`. Returns whether the level now exceeds `burst`, and if so
+    /// empties the bucket.
     fn fill(&mut self, amount: u64, noise: u64, burst: u64) -> bool {
         self.0 = self.0.saturating_add(amount).saturating_sub(noise);
         let is_full = self.0 > burst;
@@ -121,87 +134,91 @@ impl Bucket {
     }
 }
 
-/// What the coordinator is to hear of an assignment.
+/// A change in an assignment's activity, to be reported to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallReport {
-    /// It has been silent for so long, in milliseconds.
+    /// It has been silent for this many milliseconds.
     Silent(u64),
-    /// It does something again.
+    /// It is active again.
     Active,
 }
 
-/// Decides what is told of one assignment: that it fell silent, once, and that it is no longer so.
+/// Decides when to report that an assignment has stalled, and that it has resumed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StallReporter {
-    /// When silence was told last.
-    told_ms: Option<u64>,
+    /// When a stall was last reported.
+    reported_ms: Option<u64>,
 }
 
 impl StallReporter {
-    /// `silence_ms`: from when on silence is told; none: never. `is_told`: what the coordinator was
-    /// told last is that it is silent.
+    /// Returns the report that is due, if any. `silence_ms` is the threshold for a stall; `None`
+    /// disables stall reports. `is_reported_silent` is whether the last report was `Silent`.
     pub fn news(
         &mut self,
         timer: &IdleTimer,
         at_ms: u64,
         silence_ms: Option<u64>,
-        is_told: bool,
+        is_reported_silent: bool,
     ) -> Option<StallReport> {
-        if is_told {
-            // A look that saw nothing yet, as the agent has just started, says nothing.
+        if is_reported_silent {
+            // Require observed activity: the timer of a restarted agent has seen nothing yet.
             return timer.moved().then_some(StallReport::Active);
         }
         let silent_ms = timer.silent_ms();
-        let is_due = silence_ms.is_some_and(|least_ms| silent_ms >= least_ms);
-        // What flickers is told of now and then, and not each time.
-        let is_new =
-            self.told_ms.is_none_or(|told_ms| at_ms.saturating_sub(told_ms) >= STALL_AGAIN_MS);
-        if !is_due || !is_new {
+        let is_due = silence_ms.is_some_and(|threshold_ms| silent_ms >= threshold_ms);
+        // Rate-limit the reports of an assignment that flaps.
+        let is_interval_over = self
+            .reported_ms
+            .is_none_or(|reported_ms| at_ms.saturating_sub(reported_ms) >= STALL_AGAIN_MS);
+        if !is_due || !is_interval_over {
             return None;
         }
-        self.told_ms = Some(at_ms);
+        self.reported_ms = Some(at_ms);
         Some(StallReport::Silent(silent_ms))
     }
 }
 
-/// How the ranks of an attempt differ.
+/// The ranks of an attempt whose activity differs from that of the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outliers {
-    /// Not at all, or in no way that says something.
+    /// There is no significant difference.
     Nobody,
-    /// All are silent. This one has been for so much longer than the next one, in milliseconds.
+    /// All ranks are silent, and one went silent well before the others.
     First {
         /// The rank.
         rank: u32,
-        /// How much longer.
+        /// How long before the next rank it went silent, in milliseconds.
         lead_ms: u64,
     },
-    /// These are silent, while most are not; the first few, those that are so for longest first.
+    /// These ranks are silent, and at least half are active. Lists the few that are silent longest.
     Silent(Vec<u32>),
-    /// These are not, while most are silent; the first few.
+    /// These ranks are active, and most are silent. Lists only the first few.
     Active(Vec<u32>),
 }
 
-/// Which ranks are the odd ones out. `ranks`: each with how long it has been silent.
+/// Finds the outliers among `ranks`, which pairs each rank with how long it has been silent.
 #[must_use]
 pub fn outliers(ranks: &[(u32, u64)], silence_ms: u64) -> Outliers {
     let mut ranks = ranks.to_vec();
     ranks.sort_by_key(|(rank, silent_ms)| (std::cmp::Reverse(*silent_ms), *rank));
     let is_silent = |(_, silent_ms): &&(u32, u64)| *silent_ms >= silence_ms;
-    let silent = ranks.iter().take_while(is_silent).count();
-    let name =
-        |some: &[(u32, u64)]| some.iter().map(|(rank, _)| *rank).take(STALL_ODD_MAX).collect();
+    let silent_count = ranks.iter().take_while(is_silent).count();
+    let first_ranks = |entries: &[(u32, u64)]| {
+        entries.iter().map(|(rank, _)| *rank).take(STALL_ODD_MAX).collect()
+    };
     match ranks.as_slice() {
         [] | [_] => Outliers::Nobody,
-        [(rank, longest_ms), (_, next_ms), ..] if silent == ranks.len() => {
+        [(rank, longest_ms), (_, next_ms), ..] if silent_count == ranks.len() => {
             match longest_ms.saturating_sub(*next_ms) {
                 lead_ms if lead_ms >= LEAD_MS => Outliers::First { rank: *rank, lead_ms },
                 _ => Outliers::Nobody,
             }
         }
-        _ if silent == 0 => Outliers::Nobody,
-        ranks if 2 * silent <= ranks.len() => Outliers::Silent(name(&ranks[..silent])),
-        ranks => Outliers::Active(name(&ranks[silent..])),
+        _ if silent_count == 0 => Outliers::Nobody,
+        ranks if 2 * silent_count <= ranks.len() => {
+            Outliers::Silent(first_ranks(&ranks[..silent_count]))
+        }
+        ranks => Outliers::Active(first_ranks(&ranks[silent_count..])),
     }
 }
 

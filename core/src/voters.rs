@@ -1,12 +1,13 @@
-//! Changes of the members: who gets the log and who votes, as the leader's next step.
+//! Raft membership changes: the leader's next step in adding and removing learners and voters.
 //!
-//! The state says what is wanted: who joined, who is to leave. The log says what is. A leader
-//! takes one step at a time from the one to the other, and whichever leads next goes on there.
+//! The state holds the desired membership: which members have joined, and which must leave. The
+//! Raft log holds the actual membership. A leader moves toward the desired one a step at a time,
+//! and the next leader continues from there.
 //!
-//! **Invariants.** Nobody votes before it has nearly all of the log and answers. A set of voters of
-//! which no majority answers is never asked for: it could not even be left again. Without being
-//! asked, a leader makes no even number of voters, since one more than an odd number only adds one
-//! that can fail; and it takes nobody's vote who is not to leave.
+//! **Invariants.** A member becomes a voter only if it responds and has nearly all of the log. The
+//! leader never proposes a voter set without a responsive majority, since that change could not be
+//! undone. Unless asked to, it does not promote to an even number of voters, since the extra voter
+//! only adds a member that can fail. It never demotes a voter that is not leaving.
 
 use crate::state::Member;
 use crate::table::Ordered;
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_common::limits::VOTERS_MAX;
 
-/// How the members are, as their leader sees it.
+/// The leader's view of the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// The leader.
@@ -23,11 +24,11 @@ pub struct Standing {
     pub voters: BTreeSet<MemberId>,
     /// Whether a change is under way.
     pub changing: bool,
-    /// Those that get the log and do not vote.
+    /// The members that receive the log and do not vote.
     pub learners: BTreeSet<MemberId>,
-    /// Those that answered lately, the leader included.
+    /// The members that responded recently, including the leader.
     pub answers: BTreeSet<MemberId>,
-    /// Those that have nearly all of the log.
+    /// The members that have nearly all of the log.
     pub caught_up: BTreeSet<MemberId>,
 }
 
@@ -35,47 +36,48 @@ pub struct Standing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Step {
-    /// All is as it is wanted, or cannot be for the moment.
+    /// The membership is as desired, or no step is possible now.
     Nothing,
-    /// This one is to get the log.
+    /// Add this member as a learner.
     Listen(MemberId),
-    /// This one, which does not vote, is to get it no more.
+    /// Remove this learner.
     Forget(MemberId),
-    /// These are to vote.
+    /// Change the voters to this set.
     Vote(BTreeSet<MemberId>),
-    /// The leader is to leave: this one is to lead.
+    /// Transfer leadership to this member, because the leader is leaving.
     HandOver(MemberId),
-    /// This one has left: its record can go.
+    /// Delete the record of this member, which has left.
     Left(MemberId),
 }
 
 impl Standing {
-    /// Whether these voters could work: a majority of them answers.
+    /// Whether a majority of these voters responds.
     #[must_use]
     pub fn works(&self, voters: &BTreeSet<MemberId>) -> bool {
         2 * voters.intersection(&self.answers).count() > voters.len()
     }
 
-    /// The voters that would be left without this one.
+    /// The voters that would remain without `id` and without those that are already leaving.
     #[must_use]
     pub fn without(&self, id: MemberId, members: &Ordered<MemberId, Member>) -> BTreeSet<MemberId> {
-        let stays = |other: &&MemberId| **other != id && !leaves(members, **other);
+        let stays = |other: &&MemberId| **other != id && !is_leaving(members, **other);
         self.voters.iter().filter(stays).copied().collect()
     }
 
     /// The next step.
     pub fn next(&self, members: &Ordered<MemberId, Member>) -> Step {
-        // One without a record founded the cluster, or was added apart from it: it stays.
-        if let Some(id) = self.learners.iter().find(|id| leaves(members, **id)) {
+        // A member without a record founded the cluster or was added directly to Raft: it stays.
+        if let Some(id) = self.learners.iter().find(|id| is_leaving(members, **id)) {
             return Step::Forget(*id);
         }
-        let is_new = |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
-        let mut left = members.iter().filter(|(id, it)| it.leaves && is_new(id));
-        if let Some((id, _)) = left.next().filter(|_| !self.changing) {
+        let is_outside = |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
+        let mut departed = members.iter().filter(|(id, member)| member.leaves && is_outside(id));
+        if let Some((id, _)) = departed.next().filter(|_| !self.changing) {
             return Step::Left(*id);
         }
-        let mut joined = members.iter().filter(|(_, it)| it.joined.is_some() && !it.leaves);
-        if let Some((id, _)) = joined.find(|(id, _)| is_new(id)) {
+        let mut joined =
+            members.iter().filter(|(_, member)| member.joined.is_some() && !member.leaves);
+        if let Some((id, _)) = joined.find(|(id, _)| is_outside(id)) {
             return Step::Listen(*id);
         }
         let wanted = self.wanted(members);
@@ -85,41 +87,42 @@ impl Standing {
         if wanted.contains(&self.leader) {
             return Step::Vote(wanted);
         }
-        let fit = |id: &&MemberId| {
+        let can_lead = |id: &&MemberId| {
             self.voters.contains(*id) && self.answers.contains(*id) && self.caught_up.contains(*id)
         };
-        wanted.iter().find(fit).map_or(Step::Nothing, |id| Step::HandOver(*id))
+        wanted.iter().find(can_lead).map_or(Step::Nothing, |id| Step::HandOver(*id))
     }
 
-    /// Who is to vote.
+    /// The desired set of voters.
     fn wanted(&self, members: &Ordered<MemberId, Member>) -> BTreeSet<MemberId> {
         let mut wanted: BTreeSet<MemberId> =
-            self.voters.iter().filter(|id| !leaves(members, **id)).copied().collect();
-        // One without a record was added apart from it, by somebody who says when it votes.
+            self.voters.iter().filter(|id| !is_leaving(members, **id)).copied().collect();
+        // A learner without a record was added directly to Raft, by a caller that also promotes it.
         let joined = |id: &MemberId| members.get(id).is_some_and(|member| !member.leaves);
         let ready = |id: &&MemberId| {
             joined(id) && self.answers.contains(*id) && self.caught_up.contains(*id)
         };
-        let mut spare = Vec::new();
+        let mut optional = Vec::new();
         for id in self.learners.iter().filter(ready) {
             if wanted.len() == VOTERS_MAX {
                 return wanted;
             }
-            match members.get(id).is_some_and(|member| member.votes) {
-                true => drop(wanted.insert(*id)),
-                false => spare.push(*id),
+            if members.get(id).is_some_and(|member| member.votes) {
+                wanted.insert(*id);
+            } else {
+                optional.push(*id);
             }
         }
-        spare.truncate(VOTERS_MAX - wanted.len());
-        if (wanted.len() + spare.len()).is_multiple_of(2) {
-            spare.pop();
+        optional.truncate(VOTERS_MAX - wanted.len());
+        if (wanted.len() + optional.len()).is_multiple_of(2) {
+            optional.pop();
         }
-        wanted.extend(spare);
+        wanted.extend(optional);
         wanted
     }
 }
 
-fn leaves(members: &Ordered<MemberId, Member>, id: MemberId) -> bool {
+fn is_leaving(members: &Ordered<MemberId, Member>, id: MemberId) -> bool {
     members.get(&id).is_some_and(|member| member.leaves)
 }
 
@@ -133,9 +136,10 @@ mod tests {
         numbers.iter().copied().map(MemberId).collect()
     }
 
-    /// Led by 1; everybody answers and has caught up.
+    /// Member 1 leads, and all members respond and have caught up.
     fn standing(voters: &[u64], learners: &[u64]) -> Standing {
-        let (voters, learners) = (ids(voters), ids(learners));
+        let voters = ids(voters);
+        let learners = ids(learners);
         let all: BTreeSet<MemberId> = voters.union(&learners).copied().collect();
         Standing {
             leader: MemberId(1),
@@ -147,7 +151,7 @@ mod tests {
         }
     }
 
-    /// Records: joined, and asked to vote or to leave.
+    /// The records of members that have joined, were asked to vote, or were asked to leave.
     fn members(joined: &[u64], vote: &[u64], leave: &[u64]) -> Ordered<MemberId, Member> {
         let mut members = Ordered::default();
         for id in ids(joined).union(&ids(leave)) {
@@ -169,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn who_joined_listens_first() {
+    fn a_new_member_becomes_a_learner_first() {
         let standing = standing(&[1], &[2]);
         assert_eq!(standing.next(&members(&[2, 3], &[], &[])), Step::Listen(MemberId(3)));
     }
 
     #[test]
-    fn the_number_of_voters_stays_odd_unless_somebody_asks() {
+    fn the_number_of_voters_stays_odd_unless_a_promotion_is_requested() {
         let next = |voters: &[u64], learners: &[u64], vote: &[u64]| {
             let joined: Vec<u64> = voters[1..].iter().chain(learners).copied().collect();
             standing(voters, learners).next(&members(&joined, vote, &[]))
@@ -186,36 +190,36 @@ mod tests {
         assert_eq!(next(&[1, 2], &[3], &[]), Step::Vote(ids(&[1, 2, 3])));
         assert_eq!(next(&[1, 2, 3], &[4], &[]), Step::Nothing);
         assert_eq!(next(&[1, 2, 3], &[4, 5], &[]), Step::Vote(ids(&[1, 2, 3, 4, 5])));
-        assert_eq!(next(&[1, 2, 3, 4], &[], &[]), Step::Nothing, "nobody loses the vote");
+        assert_eq!(next(&[1, 2, 3, 4], &[], &[]), Step::Nothing, "no voter is demoted");
         let many: Vec<u64> = (2..=12).collect();
         let Step::Vote(voters) = next(&[1], &many, &many) else { panic!("they are to vote") };
         assert_eq!(voters.len(), VOTERS_MAX);
     }
 
     #[test]
-    fn nobody_votes_who_is_behind_or_silent() {
+    fn a_lagging_or_unresponsive_learner_is_not_promoted() {
         let members = members(&[2, 3], &[], &[]);
         let mut behind = standing(&[1], &[2, 3]);
         behind.caught_up.remove(&MemberId(3));
         assert_eq!(behind.next(&members), Step::Nothing);
-        let mut silent = standing(&[1], &[2, 3]);
-        silent.answers.remove(&MemberId(2));
-        assert_eq!(silent.next(&members), Step::Nothing);
+        let mut unresponsive = standing(&[1], &[2, 3]);
+        unresponsive.answers.remove(&MemberId(2));
+        assert_eq!(unresponsive.next(&members), Step::Nothing);
     }
 
     #[test]
-    fn who_is_to_leave_leaves_if_the_rest_can_work() {
-        let leaves = members(&[2, 3], &[], &[3]);
+    fn a_voter_is_removed_only_if_the_rest_have_a_quorum() {
+        let records = members(&[2, 3], &[], &[3]);
         let mut standing = standing(&[1, 2, 3], &[]);
-        assert_eq!(standing.next(&leaves), Step::Vote(ids(&[1, 2])));
-        // It is dead: as good a reason as any.
+        assert_eq!(standing.next(&records), Step::Vote(ids(&[1, 2])));
+        // The leaving voter may also be dead.
         standing.answers.remove(&MemberId(3));
-        assert_eq!(standing.next(&leaves), Step::Vote(ids(&[1, 2])));
-        assert!(standing.works(&standing.without(MemberId(3), &leaves)));
-        // Another one is dead: the two that would be left could decide nothing.
+        assert_eq!(standing.next(&records), Step::Vote(ids(&[1, 2])));
+        assert!(standing.works(&standing.without(MemberId(3), &records)));
+        // Another voter is dead: the two remaining voters would have no quorum.
         standing.answers = ids(&[1, 3]);
-        assert_eq!(standing.next(&leaves), Step::Nothing);
-        assert!(!standing.works(&standing.without(MemberId(3), &leaves)));
+        assert_eq!(standing.next(&records), Step::Nothing);
+        assert!(!standing.works(&standing.without(MemberId(3), &records)));
     }
 
     #[test]
@@ -227,20 +231,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_to_leave_hands_over_first() {
-        let leaves = members(&[2, 3], &[], &[1]);
+    fn a_leaving_leader_transfers_leadership_first() {
+        let records = members(&[2, 3], &[], &[1]);
         let mut standing = standing(&[1, 2, 3], &[]);
         standing.caught_up.remove(&MemberId(2));
-        assert_eq!(standing.next(&leaves), Step::HandOver(MemberId(3)));
+        assert_eq!(standing.next(&records), Step::HandOver(MemberId(3)));
         standing.answers = ids(&[1]);
-        assert_eq!(standing.next(&leaves), Step::Nothing, "nobody could take over");
+        assert_eq!(standing.next(&records), Step::Nothing, "no member could take over");
     }
 
     #[test]
-    fn learners_that_are_to_leave_go_and_then_their_records() {
+    fn a_leaving_learner_is_removed_before_its_record() {
         let standing = standing(&[1], &[2, 3]);
         assert_eq!(standing.next(&members(&[2, 3], &[], &[2])), Step::Forget(MemberId(2)));
-        // Nobody said that 3, which has no record, is to go, or to vote.
+        // Member 3 has no record, so it is neither removed nor promoted.
         assert_eq!(standing.next(&members(&[2], &[], &[])), Step::Nothing);
         assert_eq!(standing.next(&members(&[2, 3], &[], &[4])), Step::Left(MemberId(4)));
     }
