@@ -1,5 +1,5 @@
-//! The failure detector of a leader: votes on all silent nodes, and the commands that follow from
-//! them.
+//! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
+//! derives commands from them.
 
 use crate::loss_vote::SUSPECT_MS;
 use crate::outvoting::Outvoting;
@@ -15,85 +15,91 @@ use yard_core::lease::{
 use yard_core::mutant;
 use yard_core::state::{Node, State};
 
-/// How long an agent's word about its lease counts, in milliseconds.
+/// How long an agent's report that it holds its lease stays valid, in milliseconds.
 pub const HELD_MS: u64 = 5_000;
 const _: () = assert!(heartbeat::INTERVAL_MS_MAX < HELD_MS);
 
-/// How long a member may go without an answer before its last word about nodes is no longer
-/// believed, in milliseconds. A leader asks several times within it.
+/// How long a coordinator may fail to reply before its last report about nodes is distrusted, in
+/// milliseconds. The leader polls several times within this period.
 pub const MUTE_MS: u64 = 3_000;
 
-/// A loss is near from so long before the end of a lease to so long after it, in milliseconds.
+/// A loss is imminent from this long before a lease expires until this long after, in milliseconds.
 const NEAR_MS: (u64, u64) = (600, 2_000);
 
-/// How long a node is waited for once most of its arbiters are heard again, in milliseconds. Nodes
-/// do not all notice at the same moment that a cut has healed, and their ranks have outlived it.
-const HEALING_MS: u64 = 10_000;
+/// How long the leader waits for a node once most of its arbiters are reachable again, in
+/// milliseconds. Nodes do not all reconnect at the same moment after a partition, and their ranks
+/// have survived it.
+const RECONNECT_GRACE_MS: u64 = 10_000;
 
-/// What a leader knows about silent nodes.
+/// The leader's knowledge about unreachable nodes.
 #[derive(Debug, Default)]
 pub struct FailureDetector {
-    /// How long each node has been silent towards each member that said so, in milliseconds.
+    /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
     silent_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
-    /// When each voter answered last, or was first waited for, by the leader's boot clock.
-    answered_ms: BTreeMap<MemberId, u64>,
+    /// When each voter last replied, or was first polled, by the leader's boot clock.
+    replied_ms: BTreeMap<MemberId, u64>,
     /// Votes on nodes, with the lease and the membership that they are about.
     votes: BTreeMap<NodeId, (LeaseId, Membership, LossVote)>,
-    /// Since when a node is silent, by the leader's boot clock.
-    since_ms: BTreeMap<NodeId, u64>,
-    /// Nodes whose agent was on leave, and since when, by the leader's boot clock, it is not; none:
-    /// it still is. What was silence before is none now.
-    on_leave: BTreeMap<NodeId, Option<u64>>,
-    /// When the limit let a node go last.
+    /// Since when each node has been unreachable, by the leader's boot clock.
+    unreachable_since_ms: BTreeMap<NodeId, u64>,
+    /// When each node's maintenance ended, by the leader's boot clock; `None` while it lasts.
+    /// Heartbeats that were missed before that time do not count.
+    maintenance_ended_ms: BTreeMap<NodeId, Option<u64>>,
+    /// When the eviction limit last allowed an eviction.
     evicted_ms: Option<u64>,
-    /// Leases that a majority has promised away.
-    over: BTreeMap<NodeLease, Over>,
-    /// What arbiters have written down.
+    /// The leases that a majority has promised not to renew.
+    expired_leases: BTreeMap<NodeLease, ExpiredLease>,
+    /// The promises and rolls that arbiters have persisted.
     outvoting: Outvoting,
 }
 
-/// A lease that is over, of a node that is not given up yet. Times are of the leader's boot clock.
+/// An expired lease whose node is not marked `Lost` yet. Times are from the leader's boot clock.
 #[derive(Clone, Copy, Debug)]
-struct Over {
-    /// Since when that is known.
+struct ExpiredLease {
+    /// When the leader learned that the lease had expired.
     since_ms: u64,
-    /// When most of its arbiters were silent last, and its ranks may have gone on with their help.
-    in_company_ms: Option<u64>,
+    /// When most of the node's arbiters were last unreachable too, and may have kept its ranks
+    /// running by vouching for it.
+    arbiters_unreachable_ms: Option<u64>,
 }
 
-/// What a leader does about silence now.
+/// The result of one sweep of the failure detector.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// To be proposed.
+    /// The commands to propose.
     pub commands: Vec<NodeCommand>,
-    /// Nodes that a majority would give up, and the limit holds back.
+    /// Nodes that would be marked `Lost`, but that the eviction limit holds back.
     pub held_back: Vec<NodeId>,
-    /// Those that may run on beyond a cut, as too few of their arbiters are heard.
+    /// Nodes that may still run jobs behind a partition, since too few of their arbiters are
+    /// reachable.
     pub undecided: Vec<NodeId>,
-    /// For each arbiter the leases that it is to promise away, in place of those told before.
+    /// For each arbiter, the leases that it must promise not to vouch for. This replaces earlier
+    /// requests.
     pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
-    /// To be proposed as well: the next roll.
+    /// The command for the next roll, which is to be proposed too.
     pub roll: Option<Cluster>,
-    /// Whether a node is about to be lost. Its work waits for the next look, so that comes soon.
+    /// Whether a node with jobs is about to be lost. Their recovery waits for the next sweep, which
+    /// should therefore run soon.
     pub is_near: bool,
 }
 
 impl FailureDetector {
-    /// Begins a vote on each node, and drops those that nobody needs.
+    /// Starts a vote on each monitored node, and drops obsolete votes and records.
     pub fn prepare(&mut self, state: &State) {
         let membership = &state.membership;
         self.silent_ms.retain(|id, _| state.nodes.get(*id).is_some());
-        self.since_ms.retain(|id, _| state.nodes.get(*id).is_some());
-        self.on_leave.retain(|id, _| state.nodes.get(*id).is_some());
-        self.over.retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|n| n.lease == *lease));
+        self.unreachable_since_ms.retain(|id, _| state.nodes.get(*id).is_some());
+        self.maintenance_ended_ms.retain(|id, _| state.nodes.get(*id).is_some());
+        self.expired_leases
+            .retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|node| node.lease == *lease));
         self.outvoting.prepare(state);
-        self.votes.retain(|id, (lease, under, _)| {
+        self.votes.retain(|id, (lease, vote_membership, _)| {
             let node = state.nodes.get(*id);
             node.is_some_and(|node| node.state != NodeState::Lost && node.lease == *lease)
-                && under == membership
+                && vote_membership == membership
         });
-        for (id, node) in watched(state).filter(|(_, node)| node.state != NodeState::Lost) {
+        for (id, node) in monitored_nodes(state).filter(|(_, node)| node.state != NodeState::Lost) {
             self.votes.entry(id).or_insert_with(|| {
                 let vote = LossVote::new(id, node.lease, membership.clone());
                 (node.lease, membership.clone(), vote)
@@ -101,42 +107,44 @@ impl FailureDetector {
         }
     }
 
-    /// The leases that a member is asked to promise away: those of nodes that a majority does not
-    /// hear. A member whose link to a node is cut would promise the lease of one that is well, and
-    /// each further lease that it got for that.
+    /// The leases for which a coordinator is asked to promise: those of nodes that are suspect to a
+    /// majority. Otherwise a coordinator with a broken link to a healthy node would promise for its
+    /// lease, and for each lease that replaced it.
     ///
-    /// Of a node that it hears a member is always asked: it promises nothing then, and tells what
-    /// it promised to an earlier leader, which would go unseen otherwise.
+    /// A coordinator is also always asked about the nodes whose heartbeats it receives. It makes no
+    /// new promise then, but repeats any promise to an earlier leader, which would otherwise go
+    /// unnoticed.
     #[must_use]
     pub fn asks(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
         let votes = self.votes.iter().filter(|(node, (_, membership, _))| {
             self.silent_ms.get(node).is_some_and(|silent_ms| {
-                let hears = silent_ms.get(&member).is_some_and(|&ms| ms <= SUSPECT_MS);
-                hears || is_suspect(membership, silent_ms)
+                let sees_node = silent_ms.get(&member).is_some_and(|&ms| ms <= SUSPECT_MS);
+                sees_node || is_suspect(membership, silent_ms)
             })
         });
         votes.map(|(node, (lease, ..))| (*node, *lease)).collect()
     }
 
-    /// Counts what a member said: how long each node has been silent towards it, in milliseconds,
-    /// and what it makes of the leases that it was asked about. `now_ms`: the leader's boot clock.
+    /// Records a coordinator's reply: the time since each node's last heartbeat, in milliseconds,
+    /// and its votes on the requested leases. `now_ms` is from the leader's boot clock.
     pub fn count(
         &mut self,
         by: MemberId,
         silent_ms: &[(NodeId, u64)],
-        said: &[LeaseVote],
+        lease_votes: &[LeaseVote],
         now_ms: u64,
     ) {
-        self.answered_ms.insert(by, now_ms);
+        self.replied_ms.insert(by, now_ms);
         for (node, silent_ms) in silent_ms {
             self.silent_ms.entry(*node).or_default().insert(by, *silent_ms);
         }
-        for said in said {
-            match said {
+        for lease_vote in lease_votes {
+            match lease_vote {
                 LeaseVote::Promised(promise) => {
-                    // Nobody promises for others.
-                    let own = promise.member == by;
-                    if let Some((_, _, vote)) = self.votes.get_mut(&promise.node).filter(|_| own) {
+                    // A coordinator cannot promise on behalf of another.
+                    let is_own = promise.member == by;
+                    if let Some((_, _, vote)) = self.votes.get_mut(&promise.node).filter(|_| is_own)
+                    {
                         vote.on_promise(promise);
                     }
                 }
@@ -149,56 +157,57 @@ impl FailureDetector {
         }
     }
 
-    /// An arbiter has written terms down.
+    /// Records that an arbiter has persisted its terms.
     pub fn on_receipt(&mut self, by: NodeId, receipt: Receipt) {
         self.outvoting.on_receipt(by, receipt);
     }
 
-    /// What follows from what was said. `held`: the lease that a node's agent held when it said so
-    /// last, and when that was, by the leader's boot clock as `now_ms` is.
+    /// Derives commands from the replies so far. `reported_lease` gives the lease that a node's
+    /// agent last reported holding, and when. That time and `now_ms` are from the leader's boot
+    /// clock.
     pub fn judge(
         &mut self,
         state: &State,
-        held: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
+        reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> Verdict {
         let roll = self.outvoting.next_roll(state, now_ms);
         let mut verdict = Verdict { roll, ..Verdict::default() };
         let interval_ms = heartbeat::proposed_ms(state.nodes.len());
-        let mute = self.mute(&state.membership, now_ms);
-        for (id, node) in watched(state) {
+        let unresponsive = self.unresponsive_voters(&state.membership, now_ms);
+        for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
-            let holds =
-                held(id).is_some_and(|(held, at_ms)| held == lease && now_ms <= at_ms + HELD_MS);
+            let holds_lease = reported_lease(id)
+                .is_some_and(|(held, at_ms)| held == lease && now_ms <= at_ms + HELD_MS);
             let silent_ms = self.silent_ms.entry(id).or_default();
-            let silent = state.membership.is_majority(|member| {
-                let is_silent = silent_ms.get(&member).is_some_and(|&ms| ms > SUSPECT_MS);
-                // It may hear the node, and only the leader not; the node would know.
-                is_silent || !holds && mute.contains(&member)
+            let is_down = state.membership.is_majority(|member| {
+                let is_overdue = silent_ms.get(&member).is_some_and(|&ms| ms > SUSPECT_MS);
+                // An unresponsive coordinator may still serve the node, which then holds its lease.
+                is_overdue || !holds_lease && unresponsive.contains(&member)
             });
-            if silent {
-                let quiet_ms = state.membership.majority_ms(|by| silent_ms.get(&by).copied());
+            if is_down {
+                let unseen_ms = state.membership.majority_ms(|by| silent_ms.get(&by).copied());
                 let lease_ms = state.lease_ms(node.pool);
-                let quiet_ms =
-                    quiet_ms.unwrap_or(0) + heartbeat::allowance_ms(interval_ms, lease_ms);
-                self.since_ms.entry(id).or_insert(now_ms.saturating_sub(quiet_ms));
+                let unseen_ms =
+                    unseen_ms.unwrap_or(0) + heartbeat::allowance_ms(interval_ms, lease_ms);
+                self.unreachable_since_ms.entry(id).or_insert(now_ms.saturating_sub(unseen_ms));
                 let near_ms = lease_ms.saturating_sub(NEAR_MS.0)..lease_ms + NEAR_MS.1;
-                verdict.is_near |= near_ms.contains(&quiet_ms) && !node.allocations.is_empty();
+                verdict.is_near |= near_ms.contains(&unseen_ms) && !node.allocations.is_empty();
             } else {
-                self.since_ms.remove(&id);
+                self.unreachable_since_ms.remove(&id);
             }
             let away = node.is_away(state.now_ms());
-            let counted_ms = self.counted_ms(id, away, now_ms);
-            let suspect = silent && counted_ms > SUSPECT_MS;
+            let monitored_ms = self.monitored_for_ms(id, away, now_ms);
+            let suspect = is_down && monitored_ms > SUSPECT_MS;
             let commands = &mut verdict.commands;
             match node.state {
                 NodeState::Up if suspect && !away => {
                     commands.push(NodeCommand::Suspect { node: id, lease });
                 }
-                NodeState::Suspect if !silent && !away => {
+                NodeState::Suspect if !is_down && !away => {
                     commands.push(NodeCommand::Returned { node: id, lease });
                 }
-                NodeState::Lost if holds => {
+                NodeState::Lost if holds_lease => {
                     commands.push(NodeCommand::Returned { node: id, lease });
                 }
                 NodeState::Up | NodeState::Suspect | NodeState::Lost | NodeState::Removed => {}
@@ -206,99 +215,123 @@ impl FailureDetector {
             let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
             match vote.map_or(Outcome::Open, |(_, _, vote)| vote.outcome()) {
                 Outcome::Open => {}
-                Outcome::Lift(lift) if !silent => commands.push(NodeCommand::Lift(lift)),
-                // A minority hears it: it could hold no further lease either.
+                Outcome::Lift(lift) if !is_down => commands.push(NodeCommand::Lift(lift)),
+                // Only a minority can reach the node, so it could not hold a new lease either.
                 Outcome::Lift(_) => {}
-                // It was silent for long enough, and is heard again: on leave, held back by the
-                // limit, or just now. The promises must not keep it from a lease.
-                Outcome::Lost(_) if !silent => {
+                // The lease expired, but the node is reachable again: it was in maintenance, was
+                // held back by the limit, or has just returned. It needs a new lease.
+                Outcome::Lost(_) if !is_down => {
                     commands.push(NodeCommand::Lift(Lift { node: id, lease }));
                 }
-                // Its ranks count on time that is not over, or its agent had no time to be heard.
+                // Its ranks still rely on maintenance, or its agent has had no time to reconnect.
                 Outcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
-                        || counted_ms <= state.lease_ms(node.pool) => {}
-                Outcome::Lost(lost) => self.give_up(state, node, lost, now_ms, &mut verdict),
+                        || monitored_ms <= state.lease_ms(node.pool) => {}
+                Outcome::Lost(lost) => self.try_mark_lost(state, node, lost, now_ms, &mut verdict),
             }
         }
         verdict
     }
 
-    /// Gives a node up whose lease is over, unless what runs there has more time than the lease.
-    fn give_up(&mut self, state: &State, node: &Node, lost: Lost, now_ms: u64, to: &mut Verdict) {
-        let (id, lease) = (lost.node, lost.lease);
-        let first = Over { since_ms: now_ms, in_company_ms: None };
-        let over = self.over.entry((id, lease)).or_insert(first);
+    /// Marks a node with an expired lease `Lost`, unless its jobs may outlive the lease and must
+    /// still be waited for.
+    fn try_mark_lost(
+        &mut self,
+        state: &State,
+        node: &Node,
+        lost: Lost,
+        now_ms: u64,
+        verdict: &mut Verdict,
+    ) {
+        let Lost { node: id, lease, .. } = lost;
+        let new_expiry = ExpiredLease { since_ms: now_ms, arbiters_unreachable_ms: None };
+        let expiry = self.expired_leases.entry((id, lease)).or_insert(new_expiry);
         if node.is_taken(state.now_ms()) {
-            // Its provider has announced this silence: the network is not to blame.
-            let is_over = now_ms.saturating_sub(over.since_ms) >= state.patience_ms(node);
-            return to.commands.extend(is_over.then_some(NodeCommand::Lost(lost)));
+            // The cloud announced this shutdown, so the network is not the cause.
+            let has_waited = now_ms.saturating_sub(expiry.since_ms) >= state.patience_ms(node);
+            return verdict.commands.extend(has_waited.then_some(NodeCommand::Lost(lost)));
         }
         let needs_arbiters = state.outlives_lease(node) && !mutant!("arbiters_not_asked");
-        let is_heard = |one| state.nodes.get(one).is_some() && !self.since_ms.contains_key(&one);
-        if needs_arbiters && !state.rolls.outvote(id, is_heard) {
-            over.in_company_ms = Some(now_ms);
-            return to.undecided.push(id);
+        let is_reachable = |arbiter| {
+            state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
+        };
+        if needs_arbiters && !state.rolls.outvote(id, is_reachable) {
+            expiry.arbiters_unreachable_ms = Some(now_ms);
+            return verdict.undecided.push(id);
         }
-        let heals = over.in_company_ms.is_some_and(|at_ms| now_ms < at_ms + HEALING_MS);
-        let is_patient = now_ms.saturating_sub(over.since_ms) < state.patience_ms(node);
-        if heals && !mutant!("last_heard_is_lost") || is_patient && !mutant!("job_lease_ignored") {
+        let is_healing =
+            expiry.arbiters_unreachable_ms.is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
+        let has_longer_job_lease = now_ms.saturating_sub(expiry.since_ms) < state.patience_ms(node);
+        if is_healing && !mutant!("last_heard_is_lost")
+            || has_longer_job_lease && !mutant!("job_lease_ignored")
+        {
             return;
         }
-        let alone_ms = over.in_company_ms.unwrap_or(over.since_ms);
+        let fence_start_ms = expiry.arbiters_unreachable_ms.unwrap_or(expiry.since_ms);
         if needs_arbiters {
-            Outvoting::ask(state, (id, lease), &mut to.given_up);
+            Outvoting::ask(state, (id, lease), &mut verdict.given_up);
             if !self.outvoting.is_outvoted(state, (id, lease)) {
                 return;
             }
         }
-        // A fence after its last renewal or poll, a network that heals finds nothing running there.
+        // One fence time after the last renewal or poll, the ranks are dead and not worth sparing.
         let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
-        let is_spared = state.is_evicted_slowly(node) && now_ms < alone_ms + fence_ms;
-        match is_spared && !self.may_evict(state, id, now_ms) {
-            true => to.held_back.push(id),
-            false => to.commands.push(NodeCommand::Lost(lost)),
+        let is_spared = state.is_evicted_slowly(node) && now_ms < fence_start_ms + fence_ms;
+        if is_spared && !self.try_evict(state, id, now_ms) {
+            verdict.held_back.push(id);
+        } else {
+            verdict.commands.push(NodeCommand::Lost(lost));
         }
     }
 
-    /// Voters that do not answer. What a dead one heard last is no sign of life of a node that may
-    /// have died with it. If most do not answer, it is the leader that is cut off, and knows
-    /// nothing about anybody.
-    fn mute(&mut self, membership: &Membership, now_ms: u64) -> BTreeSet<MemberId> {
-        self.answered_ms.retain(|member, _| membership.is_voter(*member));
+    /// The voters that do not reply. The last report of a dead coordinator is no evidence that a
+    /// node is alive, since both may have failed together. Empty if most voters do not reply: then
+    /// the leader itself is partitioned, and knows nothing about any node.
+    fn unresponsive_voters(&mut self, membership: &Membership, now_ms: u64) -> BTreeSet<MemberId> {
+        self.replied_ms.retain(|member, _| membership.is_voter(*member));
         let voters = membership.voters.iter().chain(membership.joint.iter().flatten());
-        let is_mute = |member: &MemberId| {
-            let answered_ms = *self.answered_ms.entry(*member).or_insert(now_ms);
-            now_ms.saturating_sub(answered_ms) > MUTE_MS
+        let is_unresponsive = |member: &MemberId| {
+            let replied_ms = *self.replied_ms.entry(*member).or_insert(now_ms);
+            now_ms.saturating_sub(replied_ms) > MUTE_MS
         };
-        let mute: BTreeSet<MemberId> = voters.copied().filter(is_mute).collect();
-        let is_in_touch = membership.is_majority(|member| !mute.contains(&member));
-        if is_in_touch { mute } else { BTreeSet::new() }
+        let unresponsive: BTreeSet<MemberId> = voters.copied().filter(is_unresponsive).collect();
+        let has_quorum = membership.is_majority(|member| !unresponsive.contains(&member));
+        if has_quorum { unresponsive } else { BTreeSet::new() }
     }
 
-    /// For how long silence of a node has meant something.
-    fn counted_ms(&mut self, id: NodeId, away: bool, now_ms: u64) -> u64 {
+    /// For how long missed heartbeats of a node have counted: 0 during maintenance, the time since
+    /// its end afterwards, and `u64::MAX` if the node had none.
+    fn monitored_for_ms(&mut self, id: NodeId, away: bool, now_ms: u64) -> u64 {
         if away {
-            self.on_leave.insert(id, None);
+            self.maintenance_ended_ms.insert(id, None);
             return 0;
         }
         if mutant!("leave_is_silence") {
             return u64::MAX;
         }
-        let since_ms = self.on_leave.get_mut(&id).map(|since_ms| *since_ms.get_or_insert(now_ms));
+        let since_ms =
+            self.maintenance_ended_ms.get_mut(&id).map(|since_ms| *since_ms.get_or_insert(now_ms));
         since_ms.map_or(u64::MAX, |since_ms| now_ms.saturating_sub(since_ms))
     }
 
-    /// Whether the limit lets a silent node go.
-    fn may_evict(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
-        let since_ms = self.since_ms.get(&id).copied().unwrap_or(now_ms);
+    /// Whether the eviction limit allows marking an unreachable node `Lost` now. If the limit
+    /// applies and allows it, the eviction is recorded.
+    fn try_evict(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
+        let since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
         let is_unexpected =
-            |id: NodeId| !state.nodes.get(id).is_some_and(|it| state.is_leaving(it));
-        let silences = self.since_ms.iter().filter(|(id, _)| is_unexpected(**id));
-        let mut silences: Vec<u64> = silences.map(|(_, since_ms)| *since_ms).collect();
-        silences.sort_unstable();
+            |id: NodeId| !state.nodes.get(id).is_some_and(|node| state.is_leaving(node));
+        let failure_times_ms =
+            self.unreachable_since_ms.iter().filter(|(id, _)| is_unexpected(**id));
+        let mut failure_times_ms: Vec<u64> =
+            failure_times_ms.map(|(_, since_ms)| *since_ms).collect();
+        failure_times_ms.sort_unstable();
         let nodes = state.nodes.len() as u64;
-        match EvictionLimitRule::default().judge(since_ms, &silences, nodes, self.evicted_ms) {
+        match EvictionLimitRule::default().judge(
+            since_ms,
+            &failure_times_ms,
+            nodes,
+            self.evicted_ms,
+        ) {
             EvictionLimit::Off => true,
             EvictionLimit::On { next_ms } if next_ms <= now_ms => {
                 self.evicted_ms = Some(now_ms);
@@ -309,9 +342,10 @@ impl FailureDetector {
     }
 }
 
-/// The nodes whose silence counts. A machine that has joined and is still starting its agent holds
-/// no jobs, and its boot timeout applies. Marking it `Lost` would only delay its first job.
-fn watched(state: &State) -> impl Iterator<Item = (NodeId, &Node)> {
+/// The nodes whose missed heartbeats count. A machine that has joined and is still starting its
+/// agent holds no jobs, and its boot timeout applies. Marking it `Lost` would only delay its first
+/// job.
+fn monitored_nodes(state: &State) -> impl Iterator<Item = (NodeId, &Node)> {
     state.nodes.iter().filter(|(_, node)| node.machine.is_none() || node.has_connected())
 }
 

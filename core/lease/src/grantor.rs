@@ -1,4 +1,5 @@
-//! The lease grantor of a member: which renewals it answers, and which leases it may promise away.
+//! A coordinator's lease grantor: decides which renewals to acknowledge, and when to promise that a
+//! lease is never renewed again.
 
 use crate::loss_vote::SUSPECT_MS;
 use std::collections::BTreeMap;
@@ -8,95 +9,99 @@ use yard_core::lease::membership::{Membership, MembershipId};
 use yard_core::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
 use yard_core::lease::times::LeaseTimes;
 
-/// A member that did not say for longer that it lives, in milliseconds, stood still: its process
-/// was stopped, its machine suspended, or its processors taken away.
+/// A longer gap between calls of [`LeaseGrantor::lives`] is a stall, in milliseconds: the process
+/// was stopped or starved of CPU, or its machine was suspended.
 pub const STILL_MS: u64 = 1_000;
 
-/// What one member knows about the leases of all nodes. All times are of its own boot clock.
+/// One coordinator's view of the leases of all nodes. All times are from its own boot clock.
 ///
-/// Invariants: a lease that is promised away is never answered, from the very instant at which
-/// the promise is made up. Only the committed lease of a node is answered, and only while the
-/// latest membership in this member's log is applied: an answer under a membership thus knows
-/// every loss that was committed before it.
+/// Invariants: a lease is never acknowledged from the instant at which a promise for it is created.
+/// Only a node's committed lease is acknowledged, and only while the latest membership in this
+/// coordinator's log is applied. An acknowledgment under a membership therefore reflects every loss
+/// that was committed before that membership.
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
-    /// The longest lease that any node may have. What was answered before a restart is
-    /// forgotten, so the wait after it covers every node.
+    /// The longest lease that any node may have. A restart forgets all acknowledgments, so the wait
+    /// after it must cover every node.
     longest: LeaseTimes,
     started_ms: u64,
-    /// When it said last that it lives; none: it never does.
+    /// The time of the last call of `lives`; `None` if there was none.
     alive_ms: Option<u64>,
-    /// Since when it has not stood still: what was said to it before lies unread, or is lost.
-    awake_ms: u64,
+    /// When the last stall ended, or the process started. Earlier messages are unread or lost.
+    resumed_ms: u64,
     /// The membership as applied.
     membership: Membership,
-    /// Since when that is so, as far as this process can tell: its start at the earliest.
-    settled_ms: u64,
+    /// When this process applied the membership, or started if that is later.
+    membership_applied_ms: u64,
     /// The latest membership entry of the log, applied or not.
     appended: MembershipId,
-    nodes: BTreeMap<NodeId, Seen>,
+    nodes: BTreeMap<NodeId, NodeRecord>,
 }
 
-/// What a member knows about one node.
+/// A coordinator's record of one node.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct NodeRecord {
     /// The committed lease, as applied; `None` before the node is applied after a restart.
     current: Option<LeaseId>,
-    /// When anything of the node arrived last; answered or not, the node was alive.
-    heard_ms: Option<u64>,
-    /// Its silence counts from here at the earliest: this member stood still before, and was deaf.
-    awake_ms: u64,
-    /// How long its lease lasts, as it said last; `None` before it is heard after a restart.
+    /// When the last renewal arrived. Even a refused one shows that the node was alive.
+    last_renewal_ms: Option<u64>,
+    /// Missed heartbeats count from this time at the earliest: the node's join, or the end of a
+    /// stall in which this coordinator received nothing.
+    resumed_ms: u64,
+    /// The lease duration of the last renewal; `None` until the first one after a restart.
     lease_ms: Option<u64>,
-    /// The node does not count as silent before: a lease after it was heard, answered or not.
-    spoke_until_ms: u64,
-    /// Until when the holder may count on this member; with slack for clocks and kill.
-    counted_on_ms: Option<u64>,
+    /// No new promise is made until this time: one lease duration after the last renewal, even a
+    /// refused one.
+    no_promise_until_ms: u64,
+    /// Until when the holder may rely on this coordinator, including clock slack and kill time.
+    relied_on_until_ms: Option<u64>,
     promise: Option<Promised>,
-    /// The heartbeat interval that it announced last.
+    /// The heartbeat interval that the node announced last.
     interval_ms: Option<u64>,
 }
 
-/// All leases of a node up to this one are promised away.
+/// A promise not to renew this lease of a node, or any earlier one.
 #[derive(Clone, Copy, Debug)]
 struct Promised {
     lease: LeaseId,
     durable: bool,
 }
 
-/// A member's answer to the leader's question whether a lease can be promised away.
+/// A coordinator's response to the leader's request to promise that a lease is not renewed.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Judgement {
-    /// Yes, once it is on disk: write [`Intent::record`], sync, then [`LeaseGrantor::confirm`].
+    /// The promise must be persisted first: write [`Intent::record`], sync, and then call
+    /// [`LeaseGrantor::confirm`].
     Persist(Intent),
-    /// Yes, and the disk is at it.
+    /// The promise is still being written to disk.
     Pending,
-    /// Yes, and it is on disk; send it (again).
+    /// The promise is durable. Send it, even if it was sent before.
     Promised(Promise),
-    /// Not yet.
+    /// The coordinator cannot promise yet.
     Heard {
-        /// How long the node has been silent towards this member.
+        /// The time since this coordinator last received a heartbeat from the node.
         silent_ms: u64,
-        /// How long this member will have to go on waiting if the node stays silent.
+        /// The remaining wait, if the node sends no further renewal.
         left_ms: u64,
     },
-    /// Another lease is the committed one as far as this member has applied.
+    /// In this coordinator's applied state, the node's committed lease is a different one.
     OtherLease {
         /// That lease, if the node is known.
         current: Option<LeaseId>,
     },
 }
 
-/// A promise that is not on disk yet. It can become a message through [`LeaseGrantor::confirm`]
-/// only. Dropping it is safe and leaves the lease unanswered by this member.
+/// A promise that is not on disk yet. Only [`LeaseGrantor::confirm`] turns it into a message.
+/// Dropping it is safe: this coordinator then keeps refusing the lease.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Intent(Promise);
 
 impl Intent {
-    /// What must be durable before [`LeaseGrantor::confirm`]. Many records may share one sync.
+    /// The record that must be durable before [`LeaseGrantor::confirm`]. Many records may share one
+    /// sync.
     #[must_use]
     pub fn record(&self) -> PromiseRecord {
         PromiseRecord { node: self.0.node, lease: self.0.lease }
@@ -104,11 +109,12 @@ impl Intent {
 }
 
 impl LeaseGrantor {
-    /// A member that starts now, with the membership as its state machine has it. It answers at
-    /// once, and promises nothing before the longest lease it may have forgotten is over.
+    /// The grantor of a coordinator that starts now, with the membership of its state machine. It
+    /// acknowledges renewals immediately, but promises nothing until the longest lease that it may
+    /// have forgotten has expired.
     ///
-    /// `longest`: longest lease of any pool, the same on all members. It may be lowered only
-    /// when no node has had a longer one for that long.
+    /// `longest` is the longest lease of any pool, and is the same on all coordinators. It may be
+    /// lowered only when no node has had a longer lease for that long.
     #[must_use]
     pub fn new(
         member: MemberId,
@@ -121,16 +127,16 @@ impl LeaseGrantor {
             longest,
             started_ms: now_ms,
             alive_ms: None,
-            awake_ms: now_ms,
-            settled_ms: now_ms,
+            resumed_ms: now_ms,
+            membership_applied_ms: now_ms,
             appended: membership.id,
             membership,
             nodes: BTreeMap::new(),
         }
     }
 
-    /// Takes back the promises found on disk; to be called before the first renewal is answered.
-    /// A restore from backup starts a new life of the cluster, in which old promises are void.
+    /// Loads the promises from disk. Call this before the first renewal is handled. A restore from
+    /// a backup starts a new incarnation of the cluster, in which old promises are void.
     pub fn restore(&mut self, records: impl IntoIterator<Item = PromiseRecord>) {
         for record in records {
             let promise = &mut self.nodes.entry(record.node).or_default().promise;
@@ -139,43 +145,45 @@ impl LeaseGrantor {
         }
     }
 
-    /// This member lives now. To be called several times within [`STILL_MS`], and before each
-    /// question is answered: one that stood still was deaf, and must not take that for the silence
-    /// of nodes. It promises the lease of none before that one had the time to renew.
+    /// Records that this coordinator is running. Call this several times per [`STILL_MS`], and
+    /// before each request from the leader is handled.
+    ///
+    /// A stalled coordinator receives nothing, and must not mistake that for missed heartbeats.
+    /// After a stall, it makes no promise for a node until the node has had time to renew.
     pub fn lives(&mut self, now_ms: u64) {
         let last_ms = self.alive_ms.map_or(now_ms, |last_ms| last_ms.max(now_ms));
-        let still = |alive_ms: &u64| now_ms.saturating_sub(*alive_ms) > STILL_MS;
-        if let Some(alive_ms) = self.alive_ms.filter(still) {
-            self.stood_still(alive_ms, now_ms);
+        let is_stall = |alive_ms: &u64| now_ms.saturating_sub(*alive_ms) > STILL_MS;
+        if let Some(alive_ms) = self.alive_ms.filter(is_stall) {
+            self.on_stall(alive_ms, now_ms);
         }
         self.alive_ms = Some(last_ms);
     }
 
-    /// This member stood still from one time to another.
-    fn stood_still(&mut self, since_ms: u64, now_ms: u64) {
-        self.awake_ms = now_ms;
+    /// Handles a stall of this coordinator from `since_ms` to `now_ms`.
+    fn on_stall(&mut self, since_ms: u64, now_ms: u64) {
+        self.resumed_ms = now_ms;
         let proposed_ms = self.proposed_interval_ms();
-        for seen in self.nodes.values_mut() {
-            let suspect_ms = SUSPECT_MS + seen.allowance_ms(proposed_ms, self.longest);
-            // One that was silent already is not heard by that.
-            if since_ms.saturating_sub(seen.quiet_from_ms(self.started_ms)) <= suspect_ms {
-                seen.awake_ms = now_ms;
+        for entry in self.nodes.values_mut() {
+            let suspect_ms = SUSPECT_MS + entry.allowance_ms(proposed_ms, self.longest);
+            // A stall does not excuse a node that was already suspect.
+            if since_ms.saturating_sub(entry.unseen_since_ms(self.started_ms)) <= suspect_ms {
+                entry.resumed_ms = now_ms;
             }
         }
     }
 
-    /// The latest membership entry in this member's log is now this one. To be called before
-    /// the append is acknowledged, and also when a new leader cut the log back.
+    /// Records the latest membership entry in this coordinator's log. Call this before the append
+    /// is acknowledged, and also after a new leader has truncated the log.
     pub fn membership_appended(&mut self, latest: MembershipId) {
         self.appended = latest;
     }
 
-    /// A membership was applied, and with it every entry before it.
+    /// Records that a membership was applied, and with it every earlier entry.
     pub fn membership_applied(&mut self, membership: Membership, now_ms: u64) {
         if membership.id > self.membership.id {
             self.appended = self.appended.max(membership.id);
             self.membership = membership;
-            self.settled_ms = now_ms;
+            self.membership_applied_ms = now_ms;
         }
     }
 
@@ -185,48 +193,50 @@ impl LeaseGrantor {
         &self.membership
     }
 
-    /// The committed lease of a node, from a snapshot or as a command is applied.
+    /// Records the committed lease of a node, from a snapshot or from an applied command.
     pub fn lease_applied(&mut self, node: NodeId, lease: LeaseId) {
         // A node that has just joined needs time for its first heartbeat.
-        let joined = |now_ms| Seen {
-            awake_ms: now_ms,
-            spoke_until_ms: now_ms + self.longest.lease_ms(),
-            ..Seen::default()
+        let joined = |now_ms| NodeRecord {
+            resumed_ms: now_ms,
+            no_promise_until_ms: now_ms + self.longest.lease_ms(),
+            ..NodeRecord::default()
         };
-        let seen = self.nodes.entry(node).or_insert(self.alive_ms.map(joined).unwrap_or_default());
+        let entry = self.nodes.entry(node).or_insert(self.alive_ms.map(joined).unwrap_or_default());
         assert!(
-            seen.current.is_none_or(|current| current <= lease),
+            entry.current.is_none_or(|current| current <= lease),
             "the committed lease of node {node} fell from {:?} to {lease}",
-            seen.current
+            entry.current
         );
-        seen.current = Some(lease);
+        entry.current = Some(lease);
     }
 
-    /// The node left the cluster; its id is never used again. Its record may be erased from disk
-    /// when a durable snapshot covers the removal: a restart from an older one brings the node
-    /// back for a while, and then its promise must be there.
+    /// Forgets a removed node, whose id is never used again. Its record may be erased from disk
+    /// only once a durable snapshot covers the removal: a restart from an older snapshot brings the
+    /// node back for a while, and then needs its promise.
     pub fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// Answers a renewal.
+    /// Acknowledges a renewal.
     ///
     /// # Errors
-    /// The reason why this member does not answer. The holder then gains nothing from it.
+    /// The reason why this coordinator refuses the renewal. A refusal extends no deadline.
     pub fn on_renewal(&mut self, renewal: &Renewal, now_ms: u64) -> Result<Ack, Refusal> {
         let settled = self.is_settled();
         let known = self.nodes.get_mut(&renewal.node);
-        let Some((seen, current)) = known.and_then(|seen| seen.current.map(|c| (seen, c))) else {
+        let Some((entry, current)) =
+            known.and_then(|entry| entry.current.map(|lease| (entry, lease)))
+        else {
             return Err(Refusal::UnknownNode);
         };
-        seen.heard_ms = seen.heard_ms.max(Some(now_ms));
+        entry.last_renewal_ms = entry.last_renewal_ms.max(Some(now_ms));
         let lease_ms = renewal.lease_ms.min(self.longest.lease_ms());
-        seen.spoke_until_ms = seen.spoke_until_ms.max(now_ms.saturating_add(lease_ms));
-        seen.lease_ms = Some(lease_ms);
+        entry.no_promise_until_ms = entry.no_promise_until_ms.max(now_ms.saturating_add(lease_ms));
+        entry.lease_ms = Some(lease_ms);
         if renewal.lease != current {
             return Err(Refusal::OtherLease { current });
         }
-        let promised = seen.promise.is_some_and(|promised| renewal.lease <= promised.lease);
+        let promised = entry.promise.is_some_and(|promised| renewal.lease <= promised.lease);
         if promised {
             return Err(Refusal::Promised);
         }
@@ -236,8 +246,8 @@ impl LeaseGrantor {
         if !settled {
             return Err(Refusal::Unsettled);
         }
-        let over_ms = now_ms.saturating_add(self.longest.promise_wait_of(renewal.lease_ms));
-        seen.counted_on_ms = seen.counted_on_ms.max(Some(over_ms));
+        let until_ms = now_ms.saturating_add(self.longest.promise_wait_of(renewal.lease_ms));
+        entry.relied_on_until_ms = entry.relied_on_until_ms.max(Some(until_ms));
         Ok(Ack {
             member: self.member,
             node: renewal.node,
@@ -247,67 +257,72 @@ impl LeaseGrantor {
         })
     }
 
-    /// The leader asks whether this lease can be promised away.
+    /// Handles the leader's request to promise that this lease is never renewed again.
     ///
-    /// From [`Judgement::Persist`] on the lease is not answered any more, before anything is on
-    /// disk: a renewal that is answered while the disk works would outlive the promise.
+    /// Renewals are refused as soon as this returns [`Judgement::Persist`], before anything is on
+    /// disk: a renewal that was acknowledged during the write would outlive the promise.
     pub fn ask(&mut self, node: NodeId, lease: LeaseId, now_ms: u64) -> Judgement {
         let silent_ms = self.silent_ms(node, now_ms);
-        let (ready_ms, settled) = (self.ready_ms(node), self.is_settled());
+        let wait_end_ms = self.wait_end_ms(node);
+        let settled = self.is_settled();
         let promise = Promise { member: self.member, node, lease, membership: self.membership.id };
-        let Some(seen) = self.nodes.get_mut(&node).filter(|seen| seen.current == Some(lease))
+        let Some(entry) = self.nodes.get_mut(&node).filter(|entry| entry.current == Some(lease))
         else {
-            let current = self.nodes.get(&node).and_then(|seen| seen.current);
+            let current = self.nodes.get(&node).and_then(|entry| entry.current);
             return Judgement::OtherLease { current };
         };
-        // Strictly later: clocks are read in whole milliseconds, and equal readings may hide
-        // one that has not passed.
         if !settled {
             return Judgement::Heard { silent_ms, left_ms: self.longest.promise_wait_ms() };
         }
-        if now_ms <= ready_ms {
-            return Judgement::Heard { silent_ms, left_ms: (ready_ms - now_ms).saturating_add(1) };
+        // The time must be strictly later: clocks are read in whole milliseconds, so at an equal
+        // reading the last millisecond may not have passed.
+        if now_ms <= wait_end_ms {
+            return Judgement::Heard {
+                silent_ms,
+                left_ms: (wait_end_ms - now_ms).saturating_add(1),
+            };
         }
-        match seen.promise {
+        match entry.promise {
             Some(known) if known.lease >= lease && known.durable => Judgement::Promised(promise),
             Some(known) if known.lease >= lease => Judgement::Pending,
-            // A node that was refused a moment ago is on its way to the next lease. Promised away
-            // before its first renewal, that one would be followed by another, and so for ever.
-            Some(_) | None if now_ms <= seen.spoke_until_ms => {
-                let left_ms = (seen.spoke_until_ms - now_ms).saturating_add(1);
+            // A node that was just refused is about to switch to the next lease. A promise before
+            // its first renewal would force yet another lease, and so on forever.
+            Some(_) | None if now_ms <= entry.no_promise_until_ms => {
+                let left_ms = (entry.no_promise_until_ms - now_ms).saturating_add(1);
                 Judgement::Heard { silent_ms, left_ms }
             }
             Some(_) | None => {
-                seen.promise = Some(Promised { lease, durable: false });
+                entry.promise = Some(Promised { lease, durable: false });
                 Judgement::Persist(Intent(promise))
             }
         }
     }
 
-    /// The record of the intent is on disk: here is the promise to send.
+    /// Records that the intent is durable, and returns the promise to send.
     pub fn confirm(&mut self, intent: Intent) -> Promise {
         let Intent(promise) = intent;
-        let known = self.nodes.get_mut(&promise.node).and_then(|seen| seen.promise.as_mut());
+        let known = self.nodes.get_mut(&promise.node).and_then(|entry| entry.promise.as_mut());
         if let Some(known) = known.filter(|known| known.lease == promise.lease) {
             known.durable = true;
         }
         promise
     }
 
-    /// For how long nothing has arrived from the node, as far as this process can tell.
+    /// The time since the node's last renewal arrived, as far as this process knows.
     #[must_use]
     pub fn last_seen_ms(&self, node: NodeId, now_ms: u64) -> u64 {
-        let seen = self.nodes.get(&node);
-        let never_ms = self.started_ms.max(self.awake_ms);
-        let from_ms = seen.map_or(never_ms, |seen| seen.quiet_from_ms(self.started_ms));
+        let entry = self.nodes.get(&node);
+        let unknown_node_ms = self.started_ms.max(self.resumed_ms);
+        let from_ms = entry.map_or(unknown_node_ms, |entry| entry.unseen_since_ms(self.started_ms));
         now_ms.saturating_sub(from_ms)
     }
 
-    /// The same without the allowance for a long heartbeat interval. Suspicion depends on this.
+    /// [`Self::last_seen_ms`] minus the allowance for a long heartbeat interval. Suspicion depends
+    /// on this value.
     #[must_use]
     pub fn silent_ms(&self, node: NodeId, now_ms: u64) -> u64 {
-        let seen = self.nodes.get(&node).copied().unwrap_or_default();
-        let allowance_ms = seen.allowance_ms(self.proposed_interval_ms(), self.longest);
+        let entry = self.nodes.get(&node).copied().unwrap_or_default();
+        let allowance_ms = entry.allowance_ms(self.proposed_interval_ms(), self.longest);
         self.last_seen_ms(node, now_ms).saturating_sub(allowance_ms)
     }
 
@@ -317,9 +332,9 @@ impl LeaseGrantor {
         heartbeat::proposed_ms(self.nodes.len())
     }
 
-    /// A node has announced its heartbeat interval.
+    /// Records the heartbeat interval that a node has announced.
     pub fn on_interval(&mut self, node: NodeId, interval_ms: u64) {
-        self.nodes.entry(node).and_modify(|seen| seen.interval_ms = Some(interval_ms));
+        self.nodes.entry(node).and_modify(|entry| entry.interval_ms = Some(interval_ms));
     }
 
     /// Whether the latest membership of the log is applied.
@@ -327,22 +342,22 @@ impl LeaseGrantor {
         self.appended == self.membership.id
     }
 
-    /// After this time nobody counts on an answer that this member gave to the node: neither on
-    /// one that it remembers, nor on one from before its start, nor on one under a membership
-    /// that was replaced. And the node has had the time to be heard.
-    fn ready_ms(&self, node: NodeId) -> u64 {
-        let seen = self.nodes.get(&node);
-        let counted_on_ms = seen.and_then(|seen| seen.counted_on_ms);
+    /// The time after which this coordinator may promise. The node then relies on none of its
+    /// acknowledgments: neither a recorded one, nor one from before its start, nor one under a
+    /// replaced membership. The node has also had time to renew after the last stall.
+    fn wait_end_ms(&self, node: NodeId) -> u64 {
+        let entry = self.nodes.get(&node);
+        let relied_on_until_ms = entry.and_then(|entry| entry.relied_on_until_ms);
         let longest_ms = self.longest.promise_wait_ms();
-        let lease_ms = seen.and_then(|seen| seen.lease_ms);
-        let own_ms = lease_ms.map_or(longest_ms, |ms| self.longest.promise_wait_of(ms));
-        let forgotten_ms = self.settled_ms.saturating_add(longest_ms);
-        let woken_ms = self.awake_ms.saturating_add(own_ms);
-        forgotten_ms.max(woken_ms).max(counted_on_ms.unwrap_or(0))
+        let lease_ms = entry.and_then(|entry| entry.lease_ms);
+        let node_wait_ms = lease_ms.map_or(longest_ms, |ms| self.longest.promise_wait_of(ms));
+        let after_settling_ms = self.membership_applied_ms.saturating_add(longest_ms);
+        let after_stall_ms = self.resumed_ms.saturating_add(node_wait_ms);
+        after_settling_ms.max(after_stall_ms).max(relied_on_until_ms.unwrap_or(0))
     }
 }
 
-impl Seen {
+impl NodeRecord {
     fn allowance_ms(&self, proposed_ms: u64, longest: LeaseTimes) -> u64 {
         heartbeat::allowance_ms(
             self.interval_ms.unwrap_or(proposed_ms),
@@ -350,9 +365,9 @@ impl Seen {
         )
     }
 
-    /// Since when nothing has come of the node, as far as a member knows that started then.
-    fn quiet_from_ms(&self, started_ms: u64) -> u64 {
-        self.heard_ms.unwrap_or(started_ms).max(self.awake_ms)
+    /// Since when no renewal has arrived, for a coordinator that started at `started_ms`.
+    fn unseen_since_ms(&self, started_ms: u64) -> u64 {
+        self.last_renewal_ms.unwrap_or(started_ms).max(self.resumed_ms)
     }
 }
 
@@ -364,7 +379,9 @@ mod tests {
 
     #[test]
     fn a_longer_interval_delays_suspicion_but_not_the_end_of_the_lease() {
-        let (node, lease, member) = (NodeId(1), LeaseId(1), MemberId(1));
+        let node = NodeId(1);
+        let lease = LeaseId(1);
+        let member = MemberId(1);
         for (announced_ms, suspect_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)] {
             let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
             let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
@@ -381,7 +398,9 @@ mod tests {
 
     #[test]
     fn a_node_that_joins_has_a_lease_duration_for_its_first_heartbeat() {
-        let (node, lease, member) = (NodeId(1), LeaseId(1), MemberId(1));
+        let node = NodeId(1);
+        let lease = LeaseId(1);
+        let member = MemberId(1);
         let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
         let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
         grantor.lives(60_000);

@@ -1,4 +1,4 @@
-//! The lease holder of a node: until when it may count on its lease.
+//! The lease holder of a node: computes until when the node may rely on its lease.
 
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{LeaseId, MemberId, NodeId};
@@ -9,62 +9,65 @@ use yard_core::lease::message::{Ack, Renewal};
 use yard_core::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
 use yard_core::mutant;
 
-/// Memberships that are counted side by side. Answers of one round may name three while a change
-/// runs through: old, joint, new.
+/// Most memberships whose acknowledgments are counted concurrently. During a change, the
+/// acknowledgments of one renewal may name three: old, joint and new.
 pub const MEMBERSHIPS_KEPT_MAX: usize = 4;
 
 /// Whether a node holds its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseState {
-    /// A majority answers for it, until `until_ms` at least.
+    /// A majority has acknowledged the lease, which lasts at least until `until_ms`.
     Held {
         /// The strict deadline, by the node's boot clock.
         until_ms: u64,
     },
-    /// The strict deadline has passed, or never was. The same lease may be held again later,
-    /// unless it was promised away.
+    /// The strict deadline has passed, or there never was one. The same lease may be held again
+    /// later, unless coordinators have promised not to renew it.
     Expired,
 }
 
-/// The lease of one node as the node sees it. All times are of its own boot clock, which also
-/// runs while the machine is suspended.
+/// A node's view of its own lease. All times are from the node's boot clock, which also advances
+/// while the machine is suspended.
 ///
-/// Invariants: the end of the lease never moves back. Deadlines count from the *sending* of
-/// renewals: what was true when the answer came is unknown, what was asked after the sending is
-/// not. Only an answer to a renewal that was really sent, not longer ago than the lease, counts.
+/// Invariants: the expiry of the lease never moves back. Deadlines count from when a renewal was
+/// *sent*: a coordinator is known to have acknowledged it after that time, but not how long before
+/// the acknowledgment arrived. An acknowledgment counts only for a renewal that was really sent,
+/// within the last lease duration.
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
     times: LeaseTimes,
-    /// When renewals of this lease were sent; at most one lease ago.
-    sends: VecDeque<u64>,
+    /// When the renewals of this lease were sent, within the last lease duration.
+    send_times_ms: VecDeque<u64>,
     /// Ascending by membership id.
-    counts: Vec<Count>,
-    /// The deadlines that former leases of this node reached, by [`Deadline`].
+    tallies: Vec<AckTally>,
+    /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
+    /// leases. Indexed by [`Deadline`].
     inherited_ms: [Option<u64>; 3],
-    /// When the last poll of its arbiters was sent that it has won.
+    /// When the last won arbiter poll was sent.
     vouched_ms: Option<u64>,
-    /// The fence that the leader has told, and that under a single coordinator.
+    /// The fence times from the leader: with several coordinators, and with a single one.
     fence_ms: Option<(u64, u64)>,
 }
 
-/// The latest answered sending time of each member, under one membership.
+/// The send time of the latest renewal that each coordinator acknowledged under one membership.
 #[derive(Clone, Debug)]
-struct Count {
+struct AckTally {
     membership: Membership,
     sent_ms: BTreeMap<MemberId, u64>,
-    /// The latest one that a majority has answered.
+    /// The latest send time that a majority has acknowledged.
     majority_ms: Option<u64>,
 }
 
-impl Count {
-    fn answered(&mut self, member: MemberId, sent_ms: u64) {
+impl AckTally {
+    fn record_ack(&mut self, member: MemberId, sent_ms: u64) {
         let latest_ms = self.sent_ms.entry(member).or_insert(sent_ms);
         *latest_ms = sent_ms.max(*latest_ms);
-        self.majority_ms = match mutant!("ack_one_enough") {
-            true => self.sent_ms.values().copied().max(),
-            false => self.membership.majority_ms(|member| self.sent_ms.get(&member).copied()),
+        self.majority_ms = if mutant!("ack_one_enough") {
+            self.sent_ms.values().copied().max()
+        } else {
+            self.membership.majority_ms(|member| self.sent_ms.get(&member).copied())
         };
     }
 }
@@ -77,8 +80,8 @@ impl LeaseHolder {
             node,
             lease,
             times,
-            sends: VecDeque::new(),
-            counts: Vec::new(),
+            send_times_ms: VecDeque::new(),
+            tallies: Vec::new(),
             inherited_ms: [None; 3],
             vouched_ms: None,
             fence_ms: None,
@@ -91,14 +94,14 @@ impl LeaseHolder {
         self.lease
     }
 
-    /// The renewal to send to every member now, by all means before doing anything else.
+    /// Creates a renewal. The caller must send it to every coordinator before doing anything else.
     pub fn renewal(&mut self, now_ms: u64) -> Renewal {
-        self.drop_old_sends(now_ms);
-        if !self.sends.contains(&now_ms) {
-            self.sends.push_back(now_ms);
+        self.drop_expired_send_times(now_ms);
+        if !self.send_times_ms.contains(&now_ms) {
+            self.send_times_ms.push_back(now_ms);
         }
-        if self.sends.len() > RENEWALS_PER_LEASE_MAX as usize {
-            self.sends.pop_front();
+        if self.send_times_ms.len() > RENEWALS_PER_LEASE_MAX as usize {
+            self.send_times_ms.pop_front();
         }
         Renewal {
             node: self.node,
@@ -108,33 +111,36 @@ impl LeaseHolder {
         }
     }
 
-    /// Takes in an answer. Returns whether it counts: an answer for another node or lease, by a
-    /// member without a vote, or to a renewal that was never sent or is older than a lease,
-    /// changes nothing.
+    /// Records an acknowledgment, and returns whether it counts. It is ignored if it is for another
+    /// node or lease, from a non-voter, or for a renewal that was never sent or is older than the
+    /// lease duration.
     pub fn on_ack(&mut self, ack: &Ack, now_ms: u64) -> bool {
-        self.drop_old_sends(now_ms);
-        let ours = ack.node == self.node && ack.lease == self.lease;
-        if !ours || !self.sends.contains(&ack.sent_ms) || !ack.membership.is_voter(ack.member) {
+        self.drop_expired_send_times(now_ms);
+        let is_for_this_lease = ack.node == self.node && ack.lease == self.lease;
+        if !is_for_this_lease
+            || !self.send_times_ms.contains(&ack.sent_ms)
+            || !ack.membership.is_voter(ack.member)
+        {
             return false;
         }
-        let Some(count) = self.count_of(&ack.membership) else { return false };
-        count.answered(ack.member, ack.sent_ms);
+        let Some(tally) = self.tally_of(&ack.membership) else { return false };
+        tally.record_ack(ack.member, ack.sent_ms);
         true
     }
 
-    /// The time until which this deadline has been pushed, or `None` if no majority ever
-    /// answered. What it governs must be dead at that instant; `now >= deadline` is too late.
+    /// The current value of a deadline, or `None` if no majority has ever acknowledged a renewal.
+    /// The ranks that it governs must be dead at that instant; `now >= deadline` is too late.
     ///
-    /// A self-kill is that of the latest membership that a majority answered under, also if it was
-    /// later before: a node that has heard of further coordinators gives up the hour of a single
-    /// one. It is never before the end of the lease.
+    /// A self-kill deadline comes from the latest membership under which a majority acknowledged,
+    /// even if that moves it back: a node that renews under several coordinators loses the hour
+    /// that a single one granted. It is never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, deadline: Deadline) -> Option<u64> {
         let inherited_ms = self.inherited_ms[deadline as usize];
         let times = self.times();
-        let mut counted_ms = self.counts.iter().filter_map(|count| {
-            let after_ms = times.after_ms(deadline, &count.membership);
-            Some(count.majority_ms?.saturating_add(after_ms))
+        let mut counted_ms = self.tallies.iter().filter_map(|tally| {
+            let after_ms = times.after_ms(deadline, &tally.membership);
+            Some(tally.majority_ms?.saturating_add(after_ms))
         });
         match deadline {
             Deadline::Strict => counted_ms.max().max(inherited_ms),
@@ -147,7 +153,7 @@ impl LeaseHolder {
         }
     }
 
-    /// All deadlines, for the agent and its shims; 0: there is none yet.
+    /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0.
     #[must_use]
     pub fn deadlines(&self) -> Lease {
         let deadline_ms = |deadline| self.deadline_ms(deadline).unwrap_or(0);
@@ -161,18 +167,19 @@ impl LeaseHolder {
         }
     }
 
-    /// The times of its lease, with the fence of its pool.
+    /// The lease times, with the fence times of the node's pool.
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
         self.fence_ms.map_or(self.times, |(ms, alone_ms)| self.times.with_fence(ms, alone_ms))
     }
 
-    /// The leader has told the fence of the node's pool.
+    /// Records the fence times that the leader has sent for the node's pool.
     pub fn on_terms(&mut self, terms: &Terms) {
         self.fence_ms = Some((terms.fence_ms, terms.fence_alone_ms));
     }
 
-    /// A poll of its arbiters is won: nobody leads, and what outlives a lease goes on.
+    /// Records a won arbiter poll: the cluster has no leader, so `fenced` and `tolerant` ranks keep
+    /// running.
     pub fn on_poll_won(&mut self, poll: &Poll) {
         if !mutant!("outage_ends_jobs") {
             self.vouched_ms = self.vouched_ms.max(Some(poll.sent_ms));
@@ -188,17 +195,17 @@ impl LeaseHolder {
         }
     }
 
-    /// Whether a rank may start now, whatever isolation its job chose: a majority must answer for
-    /// the lease. A starter that was stopped between this question and the start is caught by
-    /// its shim, which looks at the deadline again before it lets the rank run.
+    /// Whether a rank may start now. Every isolation class needs a valid lease for that. If the
+    /// caller is paused between this check and the start, the shim catches it: it checks the
+    /// deadline again before it lets the rank run.
     #[must_use]
     pub fn may_start(&self, now_ms: u64) -> bool {
         matches!(self.state(now_ms), LeaseState::Held { .. })
     }
 
-    /// Goes over to the next committed lease, with times that may differ. Deadlines that were
-    /// reached stay; from now on only answers to the new lease count. A lease that is not newer
-    /// is ignored: the news came late.
+    /// Switches to a newer committed lease, whose times may differ. Existing deadlines remain, but
+    /// only acknowledgments of the new lease count from now on. A lease that is not newer comes
+    /// from a delayed message, and is ignored.
     pub fn succeed(&mut self, lease: LeaseId, times: LeaseTimes) {
         if lease <= self.lease {
             return;
@@ -207,56 +214,59 @@ impl LeaseHolder {
         self.lease = lease;
     }
 
-    /// Changes the duration of the same lease. Answers to earlier renewals stop counting, since
-    /// members granted those for the old duration. An answer names its renewal only by its time, so
-    /// nothing changes in the millisecond of a renewal.
+    /// Changes the duration of the current lease. Acknowledgments of earlier renewals stop
+    /// counting, since coordinators granted those for the old duration. An acknowledgment
+    /// identifies its renewal only by the send time, so this call does nothing in the millisecond
+    /// of a renewal.
     pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
-        if times != self.times && !self.sends.contains(&now_ms) {
+        if times != self.times && !self.send_times_ms.contains(&now_ms) {
             self.restart(times);
         }
     }
 
     fn restart(&mut self, times: LeaseTimes) {
-        self.keep_deadlines();
-        self.sends.clear();
-        self.counts.clear();
+        self.save_deadlines();
+        self.send_times_ms.clear();
+        self.tallies.clear();
         self.times = times;
     }
 
-    /// An answer that took a whole lease would push the strict deadline to a time that is past,
-    /// and says that the network is in no state to hold a lease.
-    fn drop_old_sends(&mut self, now_ms: u64) {
+    /// An acknowledgment that takes a whole lease duration would yield a strict deadline in the
+    /// past, and shows that the network is too slow to hold a lease.
+    fn drop_expired_send_times(&mut self, now_ms: u64) {
         let lease_ms = self.times.lease_ms();
-        self.sends.retain(|sent_ms| sent_ms.saturating_add(lease_ms) > now_ms);
+        self.send_times_ms.retain(|sent_ms| sent_ms.saturating_add(lease_ms) > now_ms);
     }
 
-    /// Writes down the deadlines before what they were counted from is dropped.
-    fn keep_deadlines(&mut self) {
+    /// Saves the deadlines, before the tallies that they derive from are dropped.
+    fn save_deadlines(&mut self) {
         self.inherited_ms = [Deadline::Strict, Deadline::Fenced, Deadline::Tolerant]
             .map(|deadline| self.deadline_ms(deadline));
     }
 
-    /// The count of this membership, made if need be. `None` if it is older than those that are
-    /// kept, or if another one of the same name is (which honest members never send).
-    fn count_of(&mut self, membership: &Membership) -> Option<&mut Count> {
-        let at = self.counts.partition_point(|count| count.membership.id < membership.id);
-        let known = self.counts.get(at).is_some_and(|c| c.membership.id == membership.id);
-        if known {
-            return Some(&mut self.counts[at]).filter(|count| count.membership == *membership);
+    /// The tally of this membership, created if necessary. `None` if the membership is older than
+    /// all that are kept, or if a different one has the same id (which correct coordinators never
+    /// send).
+    fn tally_of(&mut self, membership: &Membership) -> Option<&mut AckTally> {
+        let index = self.tallies.partition_point(|tally| tally.membership.id < membership.id);
+        let is_known =
+            self.tallies.get(index).is_some_and(|tally| tally.membership.id == membership.id);
+        if is_known {
+            return Some(&mut self.tallies[index]).filter(|tally| tally.membership == *membership);
         }
-        let mut at = at;
-        if self.counts.len() == MEMBERSHIPS_KEPT_MAX {
-            if at == 0 {
+        let mut index = index;
+        if self.tallies.len() == MEMBERSHIPS_KEPT_MAX {
+            if index == 0 {
                 return None;
             }
-            self.keep_deadlines();
-            self.counts.remove(0);
-            at -= 1;
+            self.save_deadlines();
+            self.tallies.remove(0);
+            index -= 1;
         }
         let membership = membership.clone();
-        let fresh = Count { membership, sent_ms: BTreeMap::new(), majority_ms: None };
-        self.counts.insert(at, fresh);
-        Some(&mut self.counts[at])
+        let fresh = AckTally { membership, sent_ms: BTreeMap::new(), majority_ms: None };
+        self.tallies.insert(index, fresh);
+        Some(&mut self.tallies[index])
     }
 }
 
@@ -273,7 +283,8 @@ mod tests {
             Ack { member: MemberId(1), node, lease, sent_ms, membership }
         };
         let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
-        let (early, long) = (ack(holder.renewal(0)), LeaseTimes::new(30_000, 500, 200).unwrap());
+        let early = ack(holder.renewal(0));
+        let long = LeaseTimes::new(30_000, 500, 200).unwrap();
         holder.set_times(long, 0);
         assert!(holder.on_ack(&early, 0));
         holder.set_times(long, 1);

@@ -1,50 +1,50 @@
-//! The vote of the members on whether a silent node is lost.
+//! The coordinators' vote on whether an unreachable node is lost.
 
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_core::lease::membership::{Membership, MembershipId};
 use yard_core::lease::message::{Lift, Lost, Promise};
 
-/// Silence after which a node counts as suspect, in milliseconds. Preparations may begin; they
-/// must be free of effects, since the node may be well.
+/// The time without a heartbeat after which a node is suspect, in milliseconds. Preparations for
+/// its loss may begin then, but must have no side effects, since the node may be healthy.
 pub const SUSPECT_MS: u64 = 1_000;
 
-/// The vote on one lease under one membership. A leader starts it when the node is suspect, asks
-/// all members again and again, and drops it when the node is heard again, the lease changed, or
-/// the membership did. A new leader starts anew; members repeat the promises they gave.
+/// The vote on one lease under one membership. The leader polls the coordinators repeatedly while
+/// the node is suspect, and drops the vote when the node is lost or its lease or the membership
+/// changes. A new leader starts a new vote, and the coordinators repeat their promises.
 #[derive(Clone, Debug)]
 pub struct LossVote {
     node: NodeId,
     lease: LeaseId,
     membership: Membership,
-    said: BTreeMap<MemberId, Vote>,
+    votes: BTreeMap<MemberId, Vote>,
 }
 
-/// The last word of a member; a promise is never taken back.
+/// A coordinator's latest vote. A promise is never withdrawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
     Promised,
     Heard { silent_ms: u64 },
 }
 
-/// What the leader may commit.
+/// The command that the leader may commit after a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Outcome {
-    /// Nothing yet; go on asking.
+    /// Undecided: keep polling.
     Open,
     /// The node is lost.
     Lost(Lost),
-    /// Members have promised, but the node is alive and would run on with fewer members than it
-    /// could: it gets a new lease.
+    /// Some coordinators have promised, but the node is alive. It gets a new lease, so that it can
+    /// renew with all coordinators again.
     Lift(Lift),
 }
 
 impl LossVote {
-    /// A vote without votes. `membership`: the latest one in the leader's own log.
+    /// Starts a vote. `membership` is the latest one in the leader's own log.
     #[must_use]
     pub fn new(node: NodeId, lease: LeaseId, membership: Membership) -> LossVote {
-        LossVote { node, lease, membership, said: BTreeMap::new() }
+        LossVote { node, lease, membership, votes: BTreeMap::new() }
     }
 
     /// Whether this vote is about this lease under this membership; if not, drop it.
@@ -61,43 +61,44 @@ impl LossVote {
             && promise.membership == self.membership.id
             && self.membership.is_voter(promise.member);
         if counts {
-            self.said.insert(promise.member, Vote::Promised);
+            self.votes.insert(promise.member, Vote::Promised);
         }
         counts
     }
 
-    /// A member has not promised, since it heard of the node this long ago.
+    /// Records that a coordinator has not promised, and last saw the node `silent_ms` ago.
     pub fn on_heard(&mut self, member: MemberId, silent_ms: u64) {
-        if self.membership.is_voter(member) && self.said.get(&member) != Some(&Vote::Promised) {
-            self.said.insert(member, Vote::Heard { silent_ms });
+        if self.membership.is_voter(member) && self.votes.get(&member) != Some(&Vote::Promised) {
+            self.votes.insert(member, Vote::Heard { silent_ms });
         }
     }
 
-    /// Whether a majority has promised; the lease is over then, by all clocks.
+    /// Whether a majority has promised. The lease has then expired by every clock.
     #[must_use]
     pub fn majority(&self) -> bool {
-        self.membership.is_majority(|member| self.said.get(&member) == Some(&Vote::Promised))
+        self.membership.is_majority(|member| self.votes.get(&member) == Some(&Vote::Promised))
     }
 
-    /// What follows from the votes so far.
+    /// The outcome of the votes so far.
     pub fn outcome(&self) -> Outcome {
         let (node, lease) = (self.node, self.lease);
         if self.majority() {
             return Outcome::Lost(Lost { node, lease, membership: self.membership.id });
         }
-        let promised = self.said.values().any(|said| *said == Vote::Promised);
-        let alive = self.said.values().any(|said| match said {
+        let has_promise = self.votes.values().any(|vote| *vote == Vote::Promised);
+        let is_alive = self.votes.values().any(|vote| match vote {
             Vote::Promised => false,
             Vote::Heard { silent_ms } => *silent_ms <= SUSPECT_MS,
         });
-        if promised && alive { Outcome::Lift(Lift { node, lease }) } else { Outcome::Open }
+        if has_promise && is_alive { Outcome::Lift(Lift { node, lease }) } else { Outcome::Open }
     }
 }
 
-/// Whether a node is suspect: a majority has heard nothing of it for longer than [`SUSPECT_MS`].
+/// Whether a node is suspect: a majority has had no heartbeat for longer than [`SUSPECT_MS`].
 ///
-/// `silent_ms`: how long the node has been silent towards each member that said so, each by its
-/// own clock. A hint for people and for preparations; nothing is given up on it.
+/// `silent_ms` has the time since the node's last heartbeat for each coordinator that reported one,
+/// by that coordinator's clock. Suspicion is only a hint for users and for preparations; it never
+/// suffices to mark a node `Lost`.
 #[must_use]
 pub fn is_suspect(membership: &Membership, silent_ms: &BTreeMap<MemberId, u64>) -> bool {
     membership.is_majority(|member| silent_ms.get(&member).is_some_and(|&ms| ms > SUSPECT_MS))
@@ -124,7 +125,7 @@ mod tests {
     fn a_majority_of_promises_is_a_loss() {
         let mut vote = LossVote::new(NODE, LEASE, three());
         assert!(vote.on_promise(&promise(1)));
-        assert!(vote.on_promise(&promise(1)), "again, but it is one member");
+        assert!(vote.on_promise(&promise(1)), "a repeated promise counts once");
         assert_eq!(vote.outcome(), Outcome::Open);
         assert!(vote.on_promise(&promise(3)));
         let lost = Lost { node: NODE, lease: LEASE, membership: MembershipId(LogIndex(9)) };
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_for_something_else_do_not_count() {
+    fn promises_for_another_node_lease_or_membership_or_by_a_non_voter_do_not_count() {
         let mut vote = LossVote::new(NODE, LEASE, three());
         let good = promise(1);
         for bad in [
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_is_lifted_once_the_node_is_heard() {
+    fn a_promise_is_lifted_once_the_node_is_reachable() {
         let mut vote = LossVote::new(NODE, LEASE, three());
         vote.on_heard(MemberId(2), 400);
         assert_eq!(vote.outcome(), Outcome::Open, "nothing to lift");
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_judged_by_a_majority() {
+    fn suspicion_needs_a_majority() {
         let silent = |times: [u64; 3]| -> BTreeMap<MemberId, u64> {
             (1..).map(MemberId).zip(times).collect()
         };

@@ -1,4 +1,4 @@
-//! The lease holder and the grantor, case by case.
+//! Unit tests of the lease holder and the lease grantor.
 
 use super::*;
 use crate::holder::MEMBERSHIPS_KEPT_MAX;
@@ -26,8 +26,8 @@ fn ack(member: u64, sent_ms: u64, membership: &Membership) -> Ack {
 
 fn holder(sends: &[u64]) -> LeaseHolder {
     let mut holder = LeaseHolder::new(NODE, LEASE, LeaseTimes::DEFAULT);
-    for &at in sends {
-        let _ = holder.renewal(at);
+    for &sent_ms in sends {
+        let _ = holder.renewal(sent_ms);
     }
     holder
 }
@@ -36,7 +36,7 @@ fn renewal(sent_ms: u64) -> Renewal {
     Renewal { node: NODE, lease: LEASE, sent_ms, lease_ms: 3_000 }
 }
 
-/// Member 1 of three, up since 0, that knows the node.
+/// The grantor of coordinator 1 of three. It started at time 0, and knows the node.
 fn grantor() -> LeaseGrantor {
     let mut grantor =
         LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), LeaseTimes::DEFAULT, 0);
@@ -52,7 +52,7 @@ fn intent(judgement: Judgement) -> Intent {
 }
 
 #[test]
-fn a_deadline_is_the_majority_th_largest_sending_time_plus_the_lease() {
+fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
     let three = membership(1, &[1, 2, 3]);
     let mut holder = holder(&[1_000, 1_500, 2_000]);
     assert_eq!(holder.state(2_100), LeaseState::Expired);
@@ -63,15 +63,16 @@ fn a_deadline_is_the_majority_th_largest_sending_time_plus_the_lease() {
     assert!(holder.on_ack(&ack(3, 1_500, &three), 2_100));
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500));
     assert!(holder.on_ack(&ack(3, 1_000, &three), 2_100));
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500), "a late answer takes nothing");
+    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500), "a late ack shortens nothing");
     assert!(holder.may_start(4_499) && !holder.may_start(4_500));
 }
 
 #[test]
 fn self_kill_times_follow_the_membership() {
-    let (one, three) = (membership(1, &[1]), membership(2, &[1, 2, 3]));
+    let single = membership(1, &[1]);
+    let three = membership(2, &[1, 2, 3]);
     let mut alone = holder(&[1_000]);
-    alone.on_ack(&ack(1, 1_000, &one), 1_000);
+    alone.on_ack(&ack(1, 1_000, &single), 1_000);
     assert_eq!(alone.deadline_ms(Deadline::Fenced), Some(3_601_000));
     let mut many = holder(&[1_000]);
     many.on_ack(&ack(1, 1_000, &three), 1_000);
@@ -81,14 +82,14 @@ fn self_kill_times_follow_the_membership() {
 }
 
 #[test]
-fn answers_to_what_was_never_sent_do_not_count() {
-    let one = membership(1, &[1]);
+fn acks_that_match_no_recent_renewal_do_not_count() {
+    let single = membership(1, &[1]);
     let mut holder = holder(&[1_000]);
-    let good = ack(1, 1_000, &one);
+    let good = ack(1, 1_000, &single);
     for bad in [
-        ack(1, 1_001, &one),
-        ack(1, u64::MAX, &one),
-        ack(2, 1_000, &one),
+        ack(1, 1_001, &single),
+        ack(1, u64::MAX, &single),
+        ack(2, 1_000, &single),
         Ack { node: NodeId(6), ..good.clone() },
         Ack { lease: LeaseId(3), ..good.clone() },
         Ack { lease: LeaseId(1), ..good.clone() },
@@ -96,14 +97,15 @@ fn answers_to_what_was_never_sent_do_not_count() {
     ] {
         assert!(!holder.on_ack(&bad, 1_000), "{bad:?}");
     }
-    assert!(!holder.on_ack(&good, 4_000), "a lease after it was sent");
+    assert!(!holder.on_ack(&good, 4_000), "the renewal is one lease duration old");
     assert_eq!(holder.deadline_ms(Deadline::Tolerant), None);
 }
 
 #[test]
 fn majorities_do_not_mix_memberships() {
-    let (old, change, new) =
-        (membership(1, &[1, 2, 3]), joint(2, &[1, 2, 3], &[3, 4, 5]), membership(3, &[3, 4, 5]));
+    let old = membership(1, &[1, 2, 3]);
+    let change = joint(2, &[1, 2, 3], &[3, 4, 5]);
+    let new = membership(3, &[3, 4, 5]);
     let mut holder = holder(&[1_000, 1_500]);
     holder.on_ack(&ack(1, 1_000, &old), 1_500);
     holder.on_ack(&ack(2, 1_000, &change), 1_500);
@@ -116,7 +118,7 @@ fn majorities_do_not_mix_memberships() {
 }
 
 #[test]
-fn another_membership_of_the_same_name_is_ignored() {
+fn a_different_membership_with_the_same_id_is_ignored() {
     let mut holder = holder(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &membership(1, &[1, 2, 3])), 1_000);
     assert!(!holder.on_ack(&ack(2, 1_000, &membership(1, &[2])), 1_000));
@@ -124,7 +126,7 @@ fn another_membership_of_the_same_name_is_ignored() {
 }
 
 #[test]
-fn a_flood_of_memberships_is_bounded_and_takes_no_deadline() {
+fn old_memberships_are_dropped_without_losing_a_deadline() {
     let mut holder = holder(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000);
     for id in 2..50 {
@@ -137,24 +139,24 @@ fn a_flood_of_memberships_is_bounded_and_takes_no_deadline() {
 }
 
 #[test]
-fn the_next_lease_keeps_reached_deadlines_and_needs_new_answers() {
-    let one = membership(1, &[1]);
+fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
+    let single = membership(1, &[1]);
     let mut holder = holder(&[1_000]);
-    holder.on_ack(&ack(1, 1_000, &one), 1_000);
+    holder.on_ack(&ack(1, 1_000, &single), 1_000);
     let longer = LeaseTimes::new(40_000, 1_000, 200).unwrap();
     holder.succeed(LeaseId(3), longer);
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000), "not 41,000");
-    assert!(!holder.on_ack(&ack(1, 1_000, &one), 1_100), "an answer to the old lease");
+    assert!(!holder.on_ack(&ack(1, 1_000, &single), 1_100), "an answer to the old lease");
     let sent = holder.renewal(1_200);
     assert_eq!((sent.lease, sent.lease_ms), (LeaseId(3), 40_000));
-    assert!(holder.on_ack(&Ack { lease: LeaseId(3), ..ack(1, 1_200, &one) }, 1_300));
+    assert!(holder.on_ack(&Ack { lease: LeaseId(3), ..ack(1, 1_200, &single) }, 1_300));
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(41_200));
     holder.succeed(LeaseId(2), LeaseTimes::DEFAULT);
-    assert_eq!(holder.lease(), LeaseId(3), "late news");
+    assert_eq!(holder.lease(), LeaseId(3), "an older lease is ignored");
 }
 
 #[test]
-fn a_member_promises_only_after_its_wait() {
+fn a_coordinator_promises_only_after_its_wait() {
     let mut grantor = grantor();
     let answered = grantor.on_renewal(&renewal(77), 10_000).unwrap();
     assert_eq!((answered.sent_ms, answered.member), (77, MemberId(1)));
@@ -165,7 +167,7 @@ fn a_member_promises_only_after_its_wait() {
 }
 
 #[test]
-fn a_lease_is_refused_from_the_intent_on() {
+fn renewals_are_refused_before_the_promise_is_durable() {
     let mut grantor = grantor();
     let intent = intent(grantor.ask(NODE, LEASE, 10_000));
     assert_eq!(grantor.on_renewal(&renewal(1), 10_001), Err(Refusal::Promised));
@@ -174,7 +176,7 @@ fn a_lease_is_refused_from_the_intent_on() {
     assert_eq!(promise.lease, LEASE);
     assert_eq!(grantor.ask(NODE, LEASE, 10_003), Judgement::Promised(promise));
     assert_eq!(grantor.on_renewal(&renewal(1), 10_004), Err(Refusal::Promised));
-    assert_eq!(grantor.silent_ms(NODE, 10_005), 1, "refused, but heard");
+    assert_eq!(grantor.silent_ms(NODE, 10_005), 1, "a refused renewal is still a heartbeat");
 }
 
 #[test]
@@ -194,7 +196,7 @@ fn a_committed_lease_lifts_a_promise() {
 }
 
 #[test]
-fn a_restart_keeps_promises_and_waits_for_what_it_forgot() {
+fn a_restart_keeps_promises_and_repeats_the_wait() {
     let mut grantor = grantor();
     let records = [
         PromiseRecord { node: NODE, lease: LEASE },
@@ -218,14 +220,15 @@ fn a_restored_promise_waits_for_its_node_to_be_applied() {
 }
 
 #[test]
-fn nothing_is_answered_or_promised_while_the_membership_changes() {
-    let (old, new) = (membership(1, &[1, 2, 3]), membership(9, &[1, 2]));
+fn nothing_is_acked_or_promised_while_the_membership_changes() {
+    let old = membership(1, &[1, 2, 3]);
+    let new = membership(9, &[1, 2]);
     let mut grantor = grantor();
     grantor.membership_appended(new.id);
     assert_eq!(grantor.on_renewal(&renewal(1), 10_000), Err(Refusal::Unsettled));
     assert!(matches!(grantor.ask(NODE, LEASE, 10_000), Judgement::Heard { .. }));
     grantor.membership_appended(old.id);
-    assert!(grantor.on_renewal(&renewal(1), 10_001).is_ok(), "the entry was cut off");
+    assert!(grantor.on_renewal(&renewal(1), 10_001).is_ok(), "the entry was truncated");
     grantor.membership_appended(new.id);
     grantor.membership_applied(new.clone(), 20_000);
     assert_eq!(grantor.on_renewal(&renewal(1), 10_002).unwrap().membership, new);
@@ -236,22 +239,22 @@ fn nothing_is_answered_or_promised_while_the_membership_changes() {
 }
 
 #[test]
-fn the_wait_follows_the_length_that_the_holder_counts_on() {
+fn the_wait_covers_the_lease_duration_that_the_holder_requested() {
     let longest = LeaseTimes::new(40_000, 1_000, 200).unwrap();
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), longest, 0);
     grantor.lease_applied(NODE, LEASE);
     let long = Renewal { lease_ms: 40_000, ..renewal(1) };
     assert!(grantor.on_renewal(&long, 100_000).is_ok());
     assert!(grantor.on_renewal(&renewal(1), 100_500).is_ok());
-    let still = grantor.ask(NODE, LEASE, 100_000 + longest.promise_wait_ms());
-    assert!(matches!(still, Judgement::Heard { left_ms: 1, .. }), "{still:?}");
-    let endless = Renewal { lease_ms: 40_001, ..renewal(1) };
+    let early = grantor.ask(NODE, LEASE, 100_000 + longest.promise_wait_ms());
+    assert!(matches!(early, Judgement::Heard { left_ms: 1, .. }), "{early:?}");
+    let too_long = Renewal { lease_ms: 40_001, ..renewal(1) };
     let refusal = Refusal::TooLong { longest_ms: 40_000 };
-    assert_eq!(grantor.on_renewal(&endless, 100_000), Err(refusal));
+    assert_eq!(grantor.on_renewal(&too_long, 100_000), Err(refusal));
 }
 
 #[test]
-fn a_new_lease_is_not_promised_away_before_the_node_can_renew_it() {
+fn no_promise_is_made_for_a_new_lease_before_the_node_can_renew_it() {
     let mut grantor = grantor();
     let promise = intent(grantor.ask(NODE, LEASE, WAIT_MS + 1));
     grantor.confirm(promise);
@@ -259,11 +262,14 @@ fn a_new_lease_is_not_promised_away_before_the_node_can_renew_it() {
     grantor.lease_applied(NODE, LeaseId(3));
     let early = grantor.ask(NODE, LeaseId(3), 12_000);
     assert_eq!(early, Judgement::Heard { silent_ms: 3_000, left_ms: 1 });
-    assert!(matches!(grantor.ask(NODE, LeaseId(3), 12_001), Judgement::Persist(_)), "it is silent");
+    assert!(
+        matches!(grantor.ask(NODE, LeaseId(3), 12_001), Judgement::Persist(_)),
+        "the wait is over"
+    );
 }
 
 #[test]
-fn a_node_that_left_is_unknown() {
+fn a_removed_node_is_unknown() {
     let mut grantor = grantor();
     grantor.forget(NODE);
     assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::UnknownNode));
@@ -271,12 +277,12 @@ fn a_node_that_left_is_unknown() {
 
 #[test]
 #[should_panic(expected = "the committed lease of node 5 fell")]
-fn a_committed_lease_never_falls() {
+fn a_committed_lease_never_decreases() {
     grantor().lease_applied(NODE, LeaseId(1));
 }
 
 #[test]
-fn hostile_times_do_not_wrap() {
+fn extreme_times_do_not_overflow() {
     let mut grantor = grantor();
     let far = Renewal { sent_ms: u64::MAX, ..renewal(1) };
     assert!(grantor.on_renewal(&far, u64::MAX).is_ok());
@@ -287,31 +293,31 @@ fn hostile_times_do_not_wrap() {
 }
 
 #[test]
-fn a_member_that_stood_still_does_not_take_it_for_the_silence_of_nodes() {
+fn a_stalled_coordinator_does_not_mistake_its_stall_for_missed_heartbeats() {
     let mut grantor = grantor();
     for now_ms in (0..=10_000).step_by(250) {
         grantor.lives(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
-    // Its process was stopped for a minute, in which nobody read what the node went on to say.
-    let woke_ms = 70_000;
-    grantor.lives(woke_ms);
-    assert_eq!(grantor.silent_ms(NODE, woke_ms), 0);
-    let heard = |judgement| matches!(judgement, Judgement::Heard { .. });
-    assert!(heard(grantor.ask(NODE, LEASE, woke_ms)));
-    for now_ms in (woke_ms..=woke_ms + WAIT_MS).step_by(250) {
+    // The coordinator was stopped for a minute, and read none of the node's renewals.
+    let resumed_ms = 70_000;
+    grantor.lives(resumed_ms);
+    assert_eq!(grantor.silent_ms(NODE, resumed_ms), 0);
+    let is_waiting = |judgement| matches!(judgement, Judgement::Heard { .. });
+    assert!(is_waiting(grantor.ask(NODE, LEASE, resumed_ms)));
+    for now_ms in (resumed_ms..=resumed_ms + WAIT_MS).step_by(250) {
         grantor.lives(now_ms);
-        assert!(heard(grantor.ask(NODE, LEASE, now_ms)), "at {now_ms}");
+        assert!(is_waiting(grantor.ask(NODE, LEASE, now_ms)), "at {now_ms}");
     }
-    // A node that says nothing from then on is silent.
-    let over_ms = woke_ms + WAIT_MS + 1;
-    grantor.lives(over_ms);
-    assert_eq!(grantor.silent_ms(NODE, over_ms), WAIT_MS + 1);
-    let _ = intent(grantor.ask(NODE, LEASE, over_ms));
+    // A node that sends nothing after the stall is unreachable.
+    let wait_end_ms = resumed_ms + WAIT_MS + 1;
+    grantor.lives(wait_end_ms);
+    assert_eq!(grantor.silent_ms(NODE, wait_end_ms), WAIT_MS + 1);
+    let _ = intent(grantor.ask(NODE, LEASE, wait_end_ms));
 }
 
 #[test]
-fn short_pauses_of_a_member_hide_no_silence() {
+fn short_coordinator_pauses_do_not_hide_missed_heartbeats() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
     for now_ms in (0..=WAIT_MS + 1).step_by(grantor::STILL_MS as usize) {
@@ -322,7 +328,7 @@ fn short_pauses_of_a_member_hide_no_silence() {
 }
 
 #[test]
-fn a_member_that_stood_still_waits_for_the_lease_of_each_node() {
+fn after_a_stall_a_coordinator_waits_for_each_nodes_own_lease_duration() {
     let longest = LeaseTimes::new(60_000, 10_000, 200).unwrap();
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), longest, 0);
     grantor.lease_applied(NODE, LEASE);
@@ -330,30 +336,31 @@ fn a_member_that_stood_still_waits_for_the_lease_of_each_node() {
         grantor.lives(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
-    // Of this lease, and not of the longest that any node may have.
-    let woke_ms = 80_000;
-    grantor.lives(woke_ms);
-    let over_ms = woke_ms + longest.promise_wait_of(3_000);
-    let early = grantor.ask(NODE, LEASE, over_ms);
+    // The wait depends on this node's lease, not on the longest allowed one.
+    let resumed_ms = 80_000;
+    grantor.lives(resumed_ms);
+    let wait_end_ms = resumed_ms + longest.promise_wait_of(3_000);
+    let early = grantor.ask(NODE, LEASE, wait_end_ms);
     assert!(matches!(early, Judgement::Heard { left_ms: 1, .. }), "{early:?}");
-    let _ = intent(grantor.ask(NODE, LEASE, over_ms + 1));
+    let _ = intent(grantor.ask(NODE, LEASE, wait_end_ms + 1));
 }
 
 #[test]
-fn a_pause_of_a_member_makes_nobody_heard_who_was_silent() {
+fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
     for now_ms in (0..=2_000).step_by(250) {
         grantor.lives(now_ms);
     }
     assert_eq!(grantor.silent_ms(NODE, 2_000), 2_000);
-    // It was silent before, so it stays that; nothing is promised for it before it had its time.
+    // The node was already unreachable, and stays so. But the promise waits until the node has had
+    // time to renew.
     grantor.lives(9_000);
     assert_eq!(grantor.silent_ms(NODE, 9_000), 9_000);
     assert!(matches!(grantor.ask(NODE, LEASE, 9_000), Judgement::Heard { .. }));
     assert!(grantor.on_renewal(&renewal(9_100), 9_100).is_ok());
     grantor.lives(9_100);
-    // Twice in a row, with no time between in which the node could have been heard.
+    // Two stalls in a row, with no time for a heartbeat in between.
     grantor.lives(20_000);
     grantor.lives(20_100);
     grantor.lives(40_000);

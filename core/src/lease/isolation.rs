@@ -1,5 +1,5 @@
-//! What the isolation of a job comes to in a cluster: its class where it names none, and how long
-//! its ranks outlive the last renewal of a machine that is cut off.
+//! The effective isolation of a job: its default class, and how long its ranks outlive the last
+//! renewal of a partitioned node.
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
 use crate::job::{Isolation, IsolationClass, JobPlan};
@@ -7,12 +7,13 @@ use crate::limits::{FENCE_ALONE_MS, FENCE_MS, TOLERANCE_MS};
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
-/// A fence is so many of the longest lease of any pool at least: arbiters vouch once their own
-/// lease is over, and they are asked more than once before ranks get their stop signal.
+/// The shortest fence time, as a multiple of the longest lease of any pool. Arbiters vouch only
+/// once their own lease has expired, and must be polled more than once before ranks get their stop
+/// signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl Isolation {
-    /// By how much its deadline is later than that of other jobs, under the lease of a pool.
+    /// By how much the job's own lease exceeds the pool's lease, which delays its deadline.
     #[must_use]
     pub fn extra_ms(self, pool_lease_ms: u64) -> u64 {
         self.lease_ms.map_or(0, |lease_ms| lease_ms.saturating_sub(pool_lease_ms))
@@ -20,70 +21,76 @@ impl Isolation {
 }
 
 impl State {
-    /// How long `fenced` ranks of a pool outlive the last renewal; `alone`: with one coordinator.
+    /// How long a pool's `fenced` ranks outlive the last renewal. `alone` says whether the cluster
+    /// has a single coordinator.
     #[must_use]
     pub fn fence_ms(&self, pool: PoolId, alone: bool) -> u64 {
-        self.fence_as_set_ms(pool, alone).max(self.fence_least_ms())
+        self.configured_fence_ms(pool, alone).max(self.fence_ms_min())
     }
 
-    fn fence_as_set_ms(&self, pool: PoolId, alone: bool) -> u64 {
+    fn configured_fence_ms(&self, pool: PoolId, alone: bool) -> u64 {
         self.pools[pool].set.fence_ms.unwrap_or(if alone { FENCE_ALONE_MS } else { FENCE_MS })
     }
 
-    fn fence_least_ms(&self) -> u64 {
+    fn fence_ms_min(&self) -> u64 {
         LEASES_PER_FENCE_MIN * self.pools.iter().map(|(id, _)| self.lease_ms(id)).max().unwrap_or(0)
     }
 
-    /// The class of a job that names none: that of its pool, or that on which all pools of its
-    /// queue agree.
+    /// The class of a job that specifies none: that of its pool, or the one that all pools of its
+    /// queue share. If they differ, it is `Fenced`.
     #[must_use]
     pub fn default_isolation(&self, pool: Option<PoolId>, queue: QueueId) -> IsolationClass {
-        let of = |pool: PoolId| self.pools[pool].set.isolation.unwrap_or(IsolationClass::Fenced);
-        let mut classes = self.pools_for(pool, queue).map(of);
+        let class_of =
+            |pool: PoolId| self.pools[pool].set.isolation.unwrap_or(IsolationClass::Fenced);
+        let mut classes = self.pools_for(pool, queue).map(class_of);
         let first = classes.next().filter(|first| classes.all(|class| class == *first));
         first.unwrap_or(IsolationClass::Fenced)
     }
 
-    /// How long ranks of a job go on at most once their machine is cut off alone, in whichever
-    /// pool it runs.
+    /// The longest time that a job's ranks keep running on a node that is partitioned from all
+    /// others, over all pools that the job may use.
     #[must_use]
     pub fn cut_off_ms(&self, plan: &JobPlan, queue: QueueId) -> u64 {
-        let (alone, least_ms) = (self.membership.is_alone(), self.fence_least_ms());
-        let of = |pool: PoolId| {
+        let alone = self.membership.is_alone();
+        let min_ms = self.fence_ms_min();
+        let survival_ms = |pool: PoolId| {
             let lease_ms = self.lease_ms(pool);
-            let of_class = match plan.isolation.class {
+            let class_ms = match plan.isolation.class {
                 IsolationClass::Strict => lease_ms,
-                IsolationClass::Fenced => self.fence_as_set_ms(pool, alone).max(least_ms),
+                IsolationClass::Fenced => self.configured_fence_ms(pool, alone).max(min_ms),
                 IsolationClass::Tolerant => TOLERANCE_MS,
             };
-            of_class.saturating_add(plan.isolation.extra_ms(lease_ms))
+            class_ms.saturating_add(plan.isolation.extra_ms(lease_ms))
         };
-        self.pools_for(plan.shape.pool, queue).map(of).max().unwrap_or(0)
+        self.pools_for(plan.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
     }
 
-    /// The isolation of each job that holds something on a node.
+    /// The isolation of each job that has an allocation on a node.
     pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = Isolation> {
         let jobs = node.allocations.iter().map(|(id, ())| self.allocations[*id].job);
         jobs.map(|job| self.jobs[job].plan.isolation)
     }
 
-    /// Whether ranks on a node may run on for as long as its arbiters vouch for it.
+    /// Whether a node has ranks that may keep running for as long as its arbiters vouch for it.
     #[must_use]
     pub fn outlives_lease(&self, node: &Node) -> bool {
         self.isolations_on(node).any(|isolation| isolation.class != IsolationClass::Strict)
     }
 
-    /// Whether the eviction limit is for a node: it has work that a healed network would find
-    /// running, and none that follows its lease.
+    /// Whether the eviction limit applies to a node: it has jobs that could outlast a partition,
+    /// and no `strict` job, which is killed when the lease expires.
     #[must_use]
     pub fn is_evicted_slowly(&self, node: &Node) -> bool {
         let is_strict = |isolation: Isolation| isolation.class == IsolationClass::Strict;
         !node.allocations.is_empty() && !self.isolations_on(node).any(is_strict)
     }
 
-    /// How long after the end of its lease a node is waited for, as jobs there have longer ones.
-    /// Counted from the shortest lease, since that of its pool may have been another when they
-    /// started; and so that a fast clock here outlasts a slow one there.
+    /// How long the leader waits after a node's lease has expired, because jobs there have longer
+    /// leases.
+    ///
+    /// The excess is measured against the shortest valid lease, since the pool's lease may have
+    /// been different when they started. It includes slack for a fast clock on the leader and a
+    /// slow one on the node.
     #[must_use]
     pub fn patience_ms(&self, node: &Node) -> u64 {
         let extras = self.isolations_on(node).map(|isolation| isolation.extra_ms(LEASE_MS_MIN));
@@ -94,10 +101,10 @@ impl State {
     /// The pools in which a job may run.
     fn pools_for(&self, pool: Option<PoolId>, queue: QueueId) -> impl Iterator<Item = PoolId> {
         let allowed = self.queues.get(queue).map_or(&[][..], |queue| &queue.set.pools);
-        let is_meant = move |id: &PoolId| match pool {
+        let is_eligible = move |id: &PoolId| match pool {
             Some(pool) => pool == *id,
             None => allowed.is_empty() || allowed.contains(id),
         };
-        self.pools.iter().map(|(id, _)| id).filter(is_meant)
+        self.pools.iter().map(|(id, _)| id).filter(is_eligible)
     }
 }

@@ -1,4 +1,4 @@
-//! Who votes: the members of the coordinator at one point of the replicated log.
+//! The coordinators that vote, at one position of the replicated log.
 
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -6,8 +6,9 @@ use std::fmt;
 use yard_common::id::{LogIndex, MemberId};
 use yard_common::limits::VOTERS_MAX;
 
-/// Names a committed membership: the log position of its entry. Only committed memberships are
-/// named, so a position stands for one membership even if a lost leader wrote another there.
+/// Identifies a committed membership by the log position of its entry. Only committed memberships
+/// have ids, so an id is unambiguous even if a deposed leader wrote another membership at that
+/// position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MembershipId(#[n(0)] pub LogIndex);
@@ -18,11 +19,11 @@ impl fmt::Display for MembershipId {
     }
 }
 
-/// The voters as of one log entry. While the membership changes there are two sets of them, and
-/// whatever needs a majority needs one in each.
+/// The voters as of one log entry. During a membership change (Raft's joint consensus) there are
+/// two sets, or halves, and every majority needs a majority of each.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Membership {
-    /// Which membership this is.
+    /// The id of this membership.
     #[n(0)]
     pub id: MembershipId,
     /// The voters; during a change, the old ones.
@@ -34,7 +35,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A membership outside a change.
+    /// A membership that is not joint.
     #[must_use]
     pub fn of(id: MembershipId, voters: impl IntoIterator<Item = MemberId>) -> Membership {
         Membership { id, voters: voters.into_iter().collect(), joint: None }
@@ -46,28 +47,28 @@ impl Membership {
         self.halves().any(|half| half.contains(&member))
     }
 
-    /// Whether one coordinator is all there is.
+    /// Whether the cluster has a single coordinator.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.halves().all(|half| half.len() <= 1)
     }
 
-    /// Whether the members for which `has` holds are a majority; of both halves in a change.
-    /// No set is a majority of no voters.
+    /// Whether the members for which `has` holds are a majority; during a change, of both halves.
+    /// An empty set of voters has no majority.
     #[must_use]
     pub fn is_majority(&self, has: impl Fn(MemberId) -> bool) -> bool {
         self.halves()
             .all(|half| 2 * half.iter().filter(|&&member| has(member)).count() > half.len())
     }
 
-    /// The latest time that a majority has reached: the majority-th largest of the members' times;
-    /// in a change, the earlier one of the two halves. `None` while no majority has a time.
+    /// The latest time that a majority of the members has reached or passed; during a change, the
+    /// earlier such time of the two halves. `None` while no majority has a time.
     #[must_use]
     pub fn majority_ms(&self, time_ms: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
         let mut reached_ms = u64::MAX;
         for half in self.halves() {
-            // On the stack: every renewal of every node asks. A half beyond the bound is none that
-            // apply let through, and has no majority.
+            // Avoids a heap allocation, since this runs for every renewal of every node. Apply
+            // rejects a half with more than `VOTERS_MAX` voters, so here it has no majority.
             let mut times_ms = [0; VOTERS_MAX];
             let mut len = 0;
             for ms in half.iter().filter_map(|&member| time_ms(member)) {
@@ -103,20 +104,20 @@ mod tests {
         }
     }
 
-    /// The slow obvious version: the latest time whose reachers are a majority.
+    /// The slow, obvious version: the latest time that a majority has reached.
     fn oracle(membership: &Membership, times: &[Option<u64>]) -> Option<u64> {
         let time = |member: MemberId| times.get(member.index()).copied().flatten();
-        let mut all: Vec<u64> = times.iter().flatten().copied().collect();
-        all.sort_unstable();
-        all.into_iter().rev().find(|&ms| {
+        let mut candidates: Vec<u64> = times.iter().flatten().copied().collect();
+        candidates.sort_unstable();
+        candidates.into_iter().rev().find(|&ms| {
             membership.is_majority(|member| time(member).is_some_and(|reached| reached >= ms))
         })
     }
 
     #[test]
-    fn majorities_of_every_small_set_and_time() {
+    fn majority_time_matches_the_oracle_for_all_small_cases() {
         let values = [None, Some(10), Some(20), Some(30)];
-        let shapes: [(&[u64], Option<&[u64]>); 7] = [
+        let voter_sets: [(&[u64], Option<&[u64]>); 7] = [
             (&[], None),
             (&[0], None),
             (&[0, 1], None),
@@ -125,10 +126,11 @@ mod tests {
             (&[0, 1, 2], Some(&[2, 3])),
             (&[0], Some(&[1, 2, 3])),
         ];
-        for (voters, joint) in shapes {
+        for (voters, joint) in voter_sets {
             let membership = membership(voters, joint);
-            for code in 0..256usize {
-                let times: Vec<_> = (0..4).map(|at| values[code >> (2 * at) & 3]).collect();
+            for combination in 0..256usize {
+                let times: Vec<_> =
+                    (0..4).map(|index| values[combination >> (2 * index) & 3]).collect();
                 let fast = membership.majority_ms(|member| times[member.index()]);
                 assert_eq!(fast, oracle(&membership, &times), "{membership:?} {times:?}");
             }
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_no_majority() {
+    fn an_empty_membership_has_no_majority() {
         assert!(!membership(&[], None).is_majority(|_| true));
     }
 }

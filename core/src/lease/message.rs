@@ -1,10 +1,10 @@
-//! Messages between holders, members and the leader about leases.
+//! The messages of the lease protocol, between lease holders, coordinators and the leader.
 
 use super::membership::{Membership, MembershipId};
 use minicbor::{Decode, Encode};
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
-/// A holder asks every member to go on answering for its lease.
+/// A lease holder's request to renew its lease. It is sent to every coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Renewal {
     /// The node.
@@ -13,19 +13,19 @@ pub struct Renewal {
     /// Its lease.
     #[n(1)]
     pub lease: LeaseId,
-    /// When it was sent, by the node's own boot clock. Members only echo it.
+    /// When the renewal was sent, by the node's own boot clock. Coordinators only echo this time.
     #[n(2)]
     pub sent_ms: u64,
-    /// How long the holder will count on an answer. It travels with every renewal so that both
-    /// sides agree on it even while the setting of a pool changes.
+    /// How long the holder will rely on an acknowledgment. Every renewal carries this duration, so
+    /// that both sides agree on it even while a pool's setting changes.
     #[n(3)]
     pub lease_ms: u64,
 }
 
-/// A member's answer: until further notice it has not promised the lease away.
+/// A coordinator's acknowledgment of a renewal: so far, it has made no [`Promise`] for the lease.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Ack {
-    /// Who answers.
+    /// The acknowledging coordinator.
     #[n(0)]
     pub member: MemberId,
     /// The node.
@@ -37,57 +37,57 @@ pub struct Ack {
     /// The time of the renewal, echoed.
     #[n(3)]
     pub sent_ms: u64,
-    /// The membership under which the answer counts, and only under this one.
+    /// The only membership under which the acknowledgment counts.
     #[n(4)]
     pub membership: Membership,
 }
 
-/// Why a member did not answer a renewal. The holder gains nothing from it.
+/// Why a coordinator did not acknowledge a renewal. A refusal extends no deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Refusal {
-    /// The replicated state as this member has applied it has no such node.
+    /// The node is not in the state that this coordinator has applied.
     #[n(0)]
     UnknownNode,
-    /// Another lease of the node is the committed one; the holder asks the leader for it.
+    /// The node's committed lease is a different one. The holder asks the leader for it.
     #[n(1)]
     OtherLease {
-        /// The lease that this member knows as committed.
+        /// The committed lease, as this coordinator has applied it.
         #[n(0)]
         current: LeaseId,
     },
-    /// The lease was promised away. If the leader still hears the node, it lifts the promise
-    /// by committing a new lease.
+    /// The coordinator has promised not to renew the lease. If the node is still reachable, the
+    /// leader lifts the promise by committing a new lease.
     #[n(2)]
     Promised,
-    /// A change of the membership is on its way and not applied yet; try again at once.
+    /// A membership change is in the log but not applied yet. Retry immediately.
     #[n(3)]
     Unsettled,
-    /// The holder wants to count on it for longer than the members are set up to wait.
+    /// The requested duration is longer than the coordinators are configured to wait.
     #[n(4)]
     TooLong {
-        /// The longest lease.
+        /// The longest allowed lease duration.
         #[n(0)]
         longest_ms: u64,
     },
 }
 
-/// What a member writes to disk before it promises: leases of the node up to this one are never
-/// answered again.
+/// The record that a coordinator persists before it sends a [`Promise`]: it never again renews this
+/// lease of the node, or an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PromiseRecord {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// The highest lease that is promised away.
+    /// The highest lease that the promise covers.
     #[n(1)]
     pub lease: LeaseId,
 }
 
-/// A member's promise to the leader, made durable before it was sent. Only
-/// `yard_lease::LeaseGrantor` makes one; the decoding of the wire rebuilds it.
+/// A coordinator's promise to the leader never to renew a lease again. It is durable before it is
+/// sent. Only `yard_lease::LeaseGrantor` creates one, apart from the decoding of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Promise {
-    /// Who promised.
+    /// The coordinator that promised.
     #[n(0)]
     pub member: MemberId,
     /// The node.
@@ -96,19 +96,19 @@ pub struct Promise {
     /// The lease; lower ones are included.
     #[n(2)]
     pub lease: LeaseId,
-    /// The membership that had been in force for the whole wait; the promise counts under this
-    /// one alone.
+    /// The membership that was in force for the whole wait. The promise counts only under this
+    /// membership.
     #[n(3)]
     pub membership: MembershipId,
 }
 
-/// Command: the lease was promised away by a majority, its node is lost.
+/// The command that marks a node `Lost`, after a majority has promised not to renew its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Lost {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// The lease that ended.
+    /// The lease that has expired.
     #[n(1)]
     pub lease: LeaseId,
     /// The membership whose majority promised.
@@ -116,7 +116,8 @@ pub struct Lost {
     pub membership: MembershipId,
 }
 
-/// Command: the node is alive although some members promised its lease away; it gets the next.
+/// The command that gives a live node its next lease, after some coordinators have promised not to
+/// renew the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Lift {
     /// The node.
@@ -128,9 +129,9 @@ pub struct Lift {
 }
 
 impl Lost {
-    /// The lease that the node has after this command, or `None` if the command came too late and
-    /// must change nothing: another lease is current, or another membership was in force where
-    /// the command stands in the log. Called by apply.
+    /// The node's lease after this command. `None` if the command is outdated and must change
+    /// nothing: another lease is current, or another membership is in force at the command's log
+    /// position. Called by apply.
     #[must_use]
     pub fn next_lease(&self, current: LeaseId, in_force: MembershipId) -> Option<LeaseId> {
         (self.lease == current && self.membership == in_force).then(|| next(current))
@@ -151,19 +152,19 @@ fn next(lease: LeaseId) -> LeaseId {
     LeaseId(lease.0.checked_add(1).expect("a node does not live through 2^64 leases"))
 }
 
-/// What a member says about a lease that it was asked about.
+/// A coordinator's answer to the leader's request for a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LeaseVote {
-    /// It is promised away.
+    /// The coordinator has promised not to renew the lease.
     #[n(0)]
     Promised(#[n(0)] Promise),
-    /// It is not: the node was heard.
+    /// The coordinator has not promised, since it may have seen the node too recently.
     #[n(1)]
     Heard {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// How long ago, in milliseconds.
+        /// The time since the node's last heartbeat, in milliseconds.
         #[n(1)]
         silent_ms: u64,
     },
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_late_command_changes_nothing() {
-        let (old, new) = (MembershipId(LogIndex(3)), MembershipId(LogIndex(8)));
+        let old = MembershipId(LogIndex(3));
+        let new = MembershipId(LogIndex(8));
         let lost = Lost { node: NodeId(1), lease: LeaseId(4), membership: old };
         assert_eq!(lost.next_lease(LeaseId(4), old), Some(LeaseId(5)));
         assert_eq!(lost.next_lease(LeaseId(5), old), None);
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_survives_the_disk() {
+    fn a_promise_record_round_trips_through_cbor() {
         let record = PromiseRecord { node: NodeId(9), lease: LeaseId(u64::MAX) };
         let bytes = minicbor::to_vec(record).unwrap();
         assert_eq!(minicbor::decode::<PromiseRecord>(&bytes).unwrap(), record);

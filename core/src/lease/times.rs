@@ -1,40 +1,41 @@
-//! How long a lease lasts, and how long a member waits before it promises it away.
+//! How long a lease lasts, and how long a coordinator waits before it promises not to renew it.
 //!
-//! Invariant of [`LeaseTimes`]: a member whose clock runs fast by [`DRIFT_PPM`] still waits out a
-//! holder whose clock runs slow by as much, and the time that the holder takes to kill:
-//! `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks it in exact integers.
+//! Invariant of [`LeaseTimes`]: even if a coordinator's clock runs fast by [`DRIFT_PPM`] (`e`) and
+//! the holder's runs slow by as much, the coordinator's wait outlasts the lease and the time to
+//! kill the ranks: `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks this in exact
+//! integers.
 
 use super::membership::Membership;
 use crate::limits::{DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS};
 use thiserror::Error;
 
-/// By how much the rate of a machine's boot clock may be off, in parts per million: 0.1 %.
-/// Crystal clocks are off by less than 100; a larger error is a broken machine.
+/// The largest tolerated rate error of a machine's boot clock, in parts per million: 0.1 %. Crystal
+/// clocks drift by less than 100 ppm; a larger error means a broken machine.
 pub const DRIFT_PPM: u64 = 1_000;
 /// Shortest lease in milliseconds: below it a routine pause of a machine loses the lease.
 pub const LEASE_MS_MIN: u64 = 1_000;
 /// Longest lease in milliseconds: covers an announced freeze of a machine.
 pub const LEASE_MS_MAX: u64 = 60_000;
-/// Renewals that must fit into one lease, so that a lost message or two is no loss of the lease.
+/// Fewest renewals per lease duration, so that the lease survives one or two lost messages.
 pub const RENEWALS_PER_LEASE_MIN: u64 = 3;
-/// Renewals of one lease at most; a holder remembers this many sending times.
+/// Most renewals per lease duration. A holder remembers this many send times.
 pub const RENEWALS_PER_LEASE_MAX: u64 = 64;
 
 const MILLION: u64 = 1_000_000;
 
-/// The deadlines that one acknowledged renewal pushes out. Which one ends an attempt depends on
-/// the isolation that its job chose.
+/// The deadlines that an acknowledged renewal extends. A job's isolation class determines which of
+/// them kills its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Deadline {
-    /// The end of the lease itself: nothing of the attempt runs after it.
+    /// The expiry of the lease itself: no process of the attempt runs after it.
     Strict,
-    /// The self-kill of `fenced` jobs: a short outage of the coordinator touches no rank.
+    /// When a node kills its `fenced` ranks. They survive a short coordinator outage.
     Fenced,
-    /// The self-kill of `tolerant` jobs: hours.
+    /// When a node kills its `tolerant` ranks: hours after the last renewal.
     Tolerant,
 }
 
-/// The times of a lease. Every field is in milliseconds; a pool may have its own.
+/// The durations of the lease protocol, in milliseconds. Each pool may have its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
     lease_ms: u64,
@@ -45,7 +46,7 @@ pub struct LeaseTimes {
     tolerant_ms: u64,
 }
 
-/// Why a set of times is refused. Each names the field, the value and the nearest legal one.
+/// Why lease times are invalid. Each message names the field, its value and the valid range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TimesError {
     /// The lease is too short or too long.
@@ -56,16 +57,16 @@ pub enum TimesError {
         /// The refused value.
         lease_ms: u64,
     },
-    /// Renewals come too seldom to survive a lost one, or too often to be remembered.
+    /// Renewals are too rare to tolerate a lost one, or too frequent to be remembered.
     #[error(
         "renew_ms is {renew_ms}; use a value from {min_ms} to {max_ms} milliseconds for this lease"
     )]
     Renew {
         /// The refused value.
         renew_ms: u64,
-        /// The shortest legal period.
+        /// The shortest valid period.
         min_ms: u64,
-        /// The longest legal period.
+        /// The longest valid period.
         max_ms: u64,
     },
     /// The time for a kill is zero, or too long for the clock slack of this lease to cover.
@@ -73,7 +74,7 @@ pub enum TimesError {
     Kill {
         /// The refused value.
         kill_ms: u64,
-        /// The longest legal time.
+        /// The longest valid time.
         max_ms: u64,
     },
     /// The self-kill times are not in order.
@@ -86,7 +87,7 @@ pub enum TimesError {
         field: &'static str,
         /// The refused value.
         value_ms: u64,
-        /// The shortest legal time.
+        /// The shortest valid time.
         min_ms: u64,
     },
 }
@@ -99,7 +100,7 @@ impl LeaseTimes {
         Err(_) => panic!("the default lease times are valid"),
     };
 
-    /// Times with the default self-kill times.
+    /// Validates lease times, and adds the default self-kill times.
     ///
     /// `lease_ms`: how long one renewal lasts. `renew_ms`: the period of renewals. `kill_ms`: how
     /// long after a deadline a kill may take to reach the last process.
@@ -149,24 +150,24 @@ impl LeaseTimes {
             ("fenced_alone_ms", fenced_alone_ms, fenced_ms),
             ("tolerant_ms", tolerant_ms, fenced_ms),
         ];
-        let mut at = 0;
-        while at < ordered.len() {
-            let (field, value_ms, min_ms) = ordered[at];
+        let mut index = 0;
+        while index < ordered.len() {
+            let (field, value_ms, min_ms) = ordered[index];
             if value_ms < min_ms || value_ms > DURATION_MS_MAX {
                 return Err(TimesError::SelfKill { field, value_ms, min_ms });
             }
-            at += 1;
+            index += 1;
         }
         Ok(LeaseTimes { fenced_ms, fenced_alone_ms, tolerant_ms, ..self })
     }
 
-    /// The same lease with the fence that the leader has told, as far as it is legal under it.
+    /// The same lease with the fence times that the leader has sent. Invalid ones are ignored.
     #[must_use]
     pub fn with_fence(self, fence_ms: u64, fence_alone_ms: u64) -> Self {
         self.with_self_kill(fence_ms, fence_alone_ms, self.tolerant_ms).unwrap_or(self)
     }
 
-    /// How long before a self-kill ranks get their stop signal at most.
+    /// The longest grace period between the ranks' stop signal and their self-kill.
     #[must_use]
     pub fn grace_ms(&self) -> u64 {
         (self.fenced_ms / 4).min(FENCE_GRACE_MS_MAX)
@@ -179,7 +180,7 @@ impl LeaseTimes {
         self.fenced_ms.min(FENCE_MS) / 12
     }
 
-    /// How long after a poll that was won this deadline is; none: arbiters do not move it.
+    /// The time from a won poll to this deadline. `None` if polls do not extend the deadline.
     #[must_use]
     pub fn after_poll_ms(&self, deadline: Deadline) -> Option<u64> {
         match deadline {
@@ -189,7 +190,7 @@ impl LeaseTimes {
         }
     }
 
-    /// How long one renewal lasts, counted from its sending.
+    /// How long one renewal lasts, counted from when it was sent.
     #[must_use]
     pub const fn lease_ms(&self) -> u64 {
         self.lease_ms
@@ -201,7 +202,8 @@ impl LeaseTimes {
         self.renew_ms
     }
 
-    /// How long a member must have been silent towards a node of this lease before it promises.
+    /// How long a coordinator waits after its last acknowledgment before it may promise not to
+    /// renew the lease.
     #[must_use]
     pub const fn promise_wait_ms(&self) -> u64 {
         self.promise_wait_of(self.lease_ms)
@@ -215,7 +217,7 @@ impl LeaseTimes {
         lease_ms.saturating_add(slack_ms).saturating_add(self.kill_ms)
     }
 
-    /// How long after the sending of a renewal this deadline is, under this membership.
+    /// The time from sending a renewal to this deadline, under this membership.
     #[must_use]
     pub fn after_ms(&self, deadline: Deadline, membership: &Membership) -> u64 {
         match deadline {
@@ -227,12 +229,12 @@ impl LeaseTimes {
     }
 }
 
-/// What a kill may take after a deadline of maintenance, with room, in milliseconds.
+/// The time allowed for a kill after a maintenance deadline, with a margin, in milliseconds.
 const MAINTENANCE_KILL_MS: u64 = 500;
 
-/// Until when ranks may count on maintenance that was granted for `for_ms`, by the boot clock of
-/// their machine, if it was asked for at `asked_ms`: the members may count faster, and a kill takes
-/// its time.
+/// Until when ranks may rely on maintenance that was requested at `asked_ms` and granted for
+/// `for_ms`, by their node's boot clock. The result leaves a margin, since the coordinators' clocks
+/// may run faster and a kill takes time.
 #[must_use]
 pub fn maintenance_until_ms(asked_ms: u64, for_ms: u64) -> u64 {
     let slack_ms = for_ms.saturating_mul(3 * DRIFT_PPM).div_ceil(MILLION) + MAINTENANCE_KILL_MS;
@@ -252,10 +254,13 @@ mod tests {
     use super::*;
 
     /// Whether the wait of these times outlasts the slowest holder, in exact integers.
-    fn covers(times: &LeaseTimes) -> bool {
-        let (fast, slow) = (u128::from(MILLION + DRIFT_PPM), u128::from(MILLION - DRIFT_PPM));
-        let (wait, lease) = (u128::from(times.promise_wait_ms()), u128::from(times.lease_ms));
-        let (kill, million) = (u128::from(times.kill_ms), u128::from(MILLION));
+    fn outlasts_slowest_holder(times: &LeaseTimes) -> bool {
+        let fast = u128::from(MILLION + DRIFT_PPM);
+        let slow = u128::from(MILLION - DRIFT_PPM);
+        let wait = u128::from(times.promise_wait_ms());
+        let lease = u128::from(times.lease_ms);
+        let kill = u128::from(times.kill_ms);
+        let million = u128::from(MILLION);
         wait * million * slow >= lease * million * fast + kill * fast * slow
     }
 
@@ -267,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_legal_lease_outlasts_the_slowest_holder() {
+    fn the_wait_of_every_valid_lease_outlasts_the_slowest_holder() {
         for lease_ms in LEASE_MS_MIN..=LEASE_MS_MAX {
             let renew_ms = lease_ms / 4;
             let longest = match LeaseTimes::new(lease_ms, renew_ms, u64::MAX) {
@@ -276,7 +281,7 @@ mod tests {
             };
             for kill_ms in [1, longest / 2, longest] {
                 let times = LeaseTimes::new(lease_ms, renew_ms, kill_ms).unwrap();
-                assert!(covers(&times), "{times:?}");
+                assert!(outlasts_slowest_holder(&times), "{times:?}");
             }
         }
     }
@@ -284,13 +289,14 @@ mod tests {
     #[test]
     fn without_its_slack_the_wait_would_be_too_short() {
         let times = LeaseTimes::DEFAULT;
-        let bare = times.promise_wait_ms() - 3 * times.lease_ms() * DRIFT_PPM / MILLION;
-        let (fast, slow) = (MILLION + DRIFT_PPM, MILLION - DRIFT_PPM);
-        assert!(bare * MILLION * slow < 3_000 * MILLION * fast + 200 * fast * slow);
+        let without_slack_ms = times.promise_wait_ms() - 3 * times.lease_ms() * DRIFT_PPM / MILLION;
+        let fast = MILLION + DRIFT_PPM;
+        let slow = MILLION - DRIFT_PPM;
+        assert!(without_slack_ms * MILLION * slow < 3_000 * MILLION * fast + 200 * fast * slow);
     }
 
     #[test]
-    fn illegal_times_name_the_fix() {
+    fn errors_for_invalid_times_name_the_fix() {
         let cases = [
             (LeaseTimes::new(999, 300, 200), "lease_ms is 999; use a value from 1000 to 60000"),
             (LeaseTimes::new(60_001, 300, 200), "lease_ms is 60001"),
@@ -310,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_count_on_less_maintenance_than_was_granted() {
+    fn ranks_rely_on_less_maintenance_time_than_was_granted() {
         assert_eq!(maintenance_until_ms(1_000, 120_000), 1_000 + 120_000 - 360 - 500);
         assert_eq!(maintenance_until_ms(1_000, 0), 1_000);
         assert_eq!(maintenance_until_ms(u64::MAX, 600_000), u64::MAX);

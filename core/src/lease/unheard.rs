@@ -1,37 +1,40 @@
-//! Why work on a node that is not heard has not gone elsewhere yet, for people. It is read from
-//! the state alone, so that every member can tell; the leader decides by what it hears.
+//! Explains to users why the jobs of an unreachable node have not been rescheduled yet.
+//!
+//! The explanation is derived from the state alone, so that every coordinator can give it. The
+//! leader's actual decision depends on heartbeats.
 
 use super::eviction_limit::EvictionLimitRule;
 use crate::state::{Node, State};
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
-/// What is waited for.
+/// The event that the jobs of an unreachable node wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LossWait {
-    /// The end of a lease of this length: that of its pool, or the longest of a job there.
+    /// The expiry of a lease: that of the node's pool, or the longest lease of a job on the node.
     Lease {
-        /// In milliseconds.
+        /// The duration of the lease, in milliseconds.
         lease_ms: u64,
     },
-    /// The end of the time that its agent was granted to be away.
+    /// The end of the maintenance period that was granted to the node's agent.
     Maintenance {
-        /// In the cluster's time.
+        /// The end of the period, in `cluster_ms`.
         until_ms: u64,
     },
-    /// Somebody's word that it is off: with the others that are silent it may be running on.
+    /// Confirmation that the node is powered off. It may still be running jobs, together with the
+    /// other unreachable nodes.
     Confirmation,
-    /// Its turn among many that fell silent together.
+    /// The node's turn under the eviction limit, after many nodes became unreachable together.
     EvictionLimit {
-        /// The time between two.
+        /// The interval between evictions, in milliseconds.
         every_ms: u64,
     },
-    /// Its return: it was given up, except for `tolerant` jobs.
+    /// The node's return. It is marked `Lost`, but its `tolerant` jobs still wait for it.
     Tolerance,
 }
 
 impl State {
-    /// What the work on a node waits for; none: the node is heard.
+    /// The event that a node's jobs wait for. `None` if the node is up, removed or unknown.
     #[must_use]
     pub fn loss_wait(&self, id: NodeId) -> Option<LossWait> {
         let node = self.nodes.get(id)?;
@@ -42,25 +45,27 @@ impl State {
         }
         let now_ms = self.now_ms();
         let is_up = |node: &Node| node.state == NodeState::Up && !node.is_away(now_ms);
-        let is_heard = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
-        let (rule, nodes) = (EvictionLimitRule::default(), self.nodes.len() as u64);
-        let own_ms = self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
+        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
+        let rule = EvictionLimitRule::default();
+        let node_count = self.nodes.len() as u64;
+        let job_lease_ms =
+            self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
         let unexpected = self.unheard().filter(|(_, node)| !self.is_leaving(node));
-        Some(if self.outlives_lease(node) && !self.rolls.outvote(id, is_heard) {
+        Some(if self.outlives_lease(node) && !self.rolls.outvote(id, is_reachable) {
             LossWait::Confirmation
         } else if node.maintenance_until_ms > now_ms {
             LossWait::Maintenance { until_ms: node.maintenance_until_ms }
-        } else if own_ms.is_none()
+        } else if job_lease_ms.is_none()
             && self.is_evicted_slowly(node)
-            && rule.is_many(unexpected.count() as u64, nodes)
+            && rule.is_many(unexpected.count() as u64, node_count)
         {
             LossWait::EvictionLimit { every_ms: rule.every_ms }
         } else {
-            LossWait::Lease { lease_ms: own_ms.unwrap_or(0).max(self.lease_ms(node.pool)) }
+            LossWait::Lease { lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)) }
         })
     }
 
-    /// The nodes that are not heard, given up or not.
+    /// The nodes that are not `Up`, whether or not they are marked `Lost`.
     pub fn unheard(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.state != NodeState::Up)
     }
