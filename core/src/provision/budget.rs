@@ -37,7 +37,7 @@ pub struct BudgetKey {
     /// Whose spending it limits.
     #[n(0)]
     pub scope: BudgetScope,
-    /// When it starts again.
+    /// The period after which the budget resets.
     #[n(1)]
     pub period: BudgetPeriod,
 }
@@ -48,7 +48,7 @@ pub enum BudgetScope {
     /// All machines of a managed pool.
     #[n(0)]
     Pool(#[n(0)] PoolId),
-    /// What a workspace's jobs cause in all managed pools.
+    /// The costs that a workspace's jobs cause in all managed pools.
     #[n(1)]
     Workspace(#[n(0)] WorkspaceId),
 }
@@ -65,7 +65,7 @@ pub enum BudgetPeriod {
     Month,
 }
 
-/// What an operator sets for a budget.
+/// The operator's settings of a budget.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BudgetSettings {
     /// The limit, in millionths of the operator's currency.
@@ -106,7 +106,7 @@ pub enum BudgetLevel {
     /// At least the warning threshold.
     #[n(1)]
     Warning,
-    /// All of it: no VM is ordered, and no job starts on a paid one.
+    /// The whole limit: no VM is ordered, and no job starts on a paid one.
     #[n(2)]
     Exhausted,
 }
@@ -157,7 +157,7 @@ impl BudgetPeriod {
     /// All periods.
     pub const ALL: [BudgetPeriod; 2] = [BudgetPeriod::Day, BudgetPeriod::Month];
 
-    /// The days since 1970 of the period that contains a day.
+    /// The period that contains `day`, as a range of days since 1970.
     #[must_use]
     pub fn days(self, day: u32) -> Range<u32> {
         match self {
@@ -174,7 +174,7 @@ impl BudgetPeriod {
 }
 
 impl BudgetSettings {
-    /// The level at which so much is spent.
+    /// The budget's level after spending `spent_micros`.
     #[must_use]
     pub fn level_at(&self, spent_micros: u64) -> BudgetLevel {
         let threshold = u128::from(self.limit_micros) * u128::from(self.warn_percent);

@@ -16,7 +16,7 @@ pub enum ProvisionCommand {
         /// Unique among users and services.
         #[n(0)]
         name: String,
-        /// What it does.
+        /// The kind of service.
         #[n(1)]
         kind: ServiceKind,
     },
@@ -42,7 +42,7 @@ pub enum ProvisionCommand {
         /// Machines to order now, even without jobs.
         #[n(3)]
         initial: u32,
-        /// Whether what was measured about its shapes is discarded; none: no.
+        /// Whether the measurements of its shapes are discarded; `None` means no.
         #[n(4)]
         remeasure: Option<bool>,
     },
@@ -56,7 +56,7 @@ pub enum ProvisionCommand {
         /// The machine.
         #[n(0)]
         machine: MachineId,
-        /// Why.
+        /// The reason for the command.
         #[n(1)]
         reason: Reason,
         /// What happens to its jobs.
@@ -66,21 +66,21 @@ pub enum ProvisionCommand {
     /// The leader cancels a drain: the machine is needed again, or holds the only copy of data.
     #[n(6)]
     Keep(#[n(0)] MachineId),
-    /// The leader or an operator has a machine deleted. Without `force`, it is rejected unless the
-    /// machine never joined, is lost, or has drained and saved its results.
+    /// The leader or an operator requests the deletion of a machine. Without `force`, the command
+    /// is rejected unless the machine never joined, is lost, or has drained and saved its results.
     #[n(7)]
     Delete {
         /// The machine.
         #[n(0)]
         machine: MachineId,
-        /// Why.
+        /// The reason for the command.
         #[n(1)]
         reason: Reason,
         /// Whether jobs and data on it may be lost.
         #[n(2)]
         force: bool,
     },
-    /// The leader has a machine rebooted.
+    /// The leader requests the reboot of a machine.
     #[n(8)]
     Reboot(#[n(0)] MachineId, #[n(1)] Reason),
     /// A provider service reports on its own machines and shapes. Repeated and outdated
@@ -97,8 +97,9 @@ pub enum ProvisionCommand {
     /// The portal removes the budget alert with this number, with the reason if it was not sent.
     #[n(12)]
     AcknowledgeAlert(#[n(0)] u64, #[n(1)] Option<String>),
-    /// An operator has an unknown VM of a provider service deleted. It is rejected unless the
-    /// service has reported the VM, and the cluster could have generated its name.
+    /// An operator requests the deletion of an unknown VM of a provider service. The command is
+    /// rejected unless the service has reported the VM, and the cluster could have generated its
+    /// name.
     #[n(13)]
     DeleteUnknown(#[n(0)] PrincipalId, #[n(1)] Box<str>),
 }
@@ -125,12 +126,13 @@ pub struct Order {
     /// outdated view, or a repeated one, is rejected.
     #[n(5)]
     pub after: MachineId,
-    /// The workspace whose jobs need them, and that pays for their boot; none: the pool's size.
+    /// The workspace whose jobs need the machines, and that pays for their boot; none: they are
+    /// ordered for the pool's minimum or initial size.
     #[n(6)]
     pub workspace: Option<WorkspaceId>,
 }
 
-/// The values that the leader draws or derives for one machine.
+/// The values that the leader generates for one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NewMachine {
     /// Its name.
@@ -185,7 +187,7 @@ pub enum Observation {
 }
 
 impl Observation {
-    /// The name of the machine that it is about, if it is about one.
+    /// The name of the observed machine, if the observation concerns one.
     #[must_use]
     pub fn machine(&self) -> Option<&str> {
         match self {

@@ -14,19 +14,19 @@ const HOUR_MS: u64 = 3_600_000;
 /// The day of the rows whose dates are not known any more.
 pub const UNDATED: u32 = 0;
 
-/// Measures one machine.
+/// The running total of one machine's time and cost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Meter {
-    /// Up to when its time is in the rows, in `cluster_ms`.
+    /// The time up to which the machine is accounted for in [`Costs`], in `cluster_ms`.
     #[n(0)]
     pub read_ms: u64,
     /// Its time and cost until then.
     #[n(1)]
     pub time: MachineTime,
-    /// What it has done since.
+    /// Its activity since then.
     #[n(2)]
     pub activity: Activity,
-    /// The workspaces that pay for that; empty: only the pool does.
+    /// The workspaces that pay for that activity; empty: only the pool does.
     #[n(3)]
     pub payers: Vec<Payer>,
     /// Whether it has passed its probation, by doing work or by serving the pool's minimum.
@@ -76,7 +76,8 @@ pub struct Payer {
     pub weight: u64,
 }
 
-/// Identifies a row. It has names, so that it outlives its pool and its workspace.
+/// Identifies a row of [`Costs`]. It uses names instead of ids, so that the row outlives its pool
+/// and its workspace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CostKey {
     /// Days since 1970 in UTC, or [`UNDATED`].
@@ -90,7 +91,7 @@ pub struct CostKey {
     pub workspace: Box<str>,
 }
 
-/// One row.
+/// The cost of one workspace in one pool on one day: a row of [`Costs`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cost {
     /// Time and cost.
@@ -101,7 +102,7 @@ pub struct Cost {
     pub outage_ms: u64,
 }
 
-/// All rows.
+/// The cost table, with a row per day, pool and workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Costs {
     #[n(0)]
@@ -114,7 +115,7 @@ impl Meter {
         if self.activity == Activity::Absent {
             return MachineTime::default();
         }
-        // From the total, so that rounding errors do not add up.
+        // The cost is computed from the total time, so that rounding errors do not accumulate.
         let cost_micros = cost_of(price_micros, self.time.total_ms.saturating_add(for_ms));
         let increase = MachineTime {
             total_ms: for_ms,
@@ -195,7 +196,7 @@ impl Costs {
     }
 }
 
-/// The cost of a time at an hourly price, in millionths.
+/// The cost of a duration at an hourly price, in millionths of the operator's currency.
 pub(crate) fn cost_of(price_micros: Option<u64>, for_ms: u64) -> u64 {
     let exact = u128::from(price_micros.unwrap_or(0)) * u128::from(for_ms);
     u64::try_from(exact / u128::from(HOUR_MS)).unwrap_or(u64::MAX)

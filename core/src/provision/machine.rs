@@ -1,4 +1,4 @@
-//! The record of a machine: the intent to have it, and how far it is.
+//! The record of a machine: the intent to create it, and its lifecycle phase.
 
 use super::cost::cost_of;
 use super::{Capacity, ErrorKind, MachineTime, Meter, Offering, ProviderError};
@@ -20,7 +20,7 @@ pub struct Machine {
     /// The service that creates and deletes it.
     #[n(2)]
     pub provider: PrincipalId,
-    /// The machines that it was ordered with.
+    /// The order that it belongs to.
     #[n(3)]
     pub order: OrderId,
     /// The job whose gang needs all machines of the order; none: each is useful alone.
@@ -32,7 +32,7 @@ pub struct Machine {
     /// How it is bought.
     #[n(6)]
     pub capacity: Capacity,
-    /// The price of an hour when it was ordered, in millionths.
+    /// The hourly price when it was ordered, in millionths of the operator's currency.
     #[n(7)]
     pub price_micros: Option<u64>,
     /// The inputs of its create call, fixed so that a repeated call is identical.
@@ -41,7 +41,7 @@ pub struct Machine {
     /// The public part of its join token.
     #[n(9)]
     pub token: TokenId,
-    /// How far it is.
+    /// Its lifecycle phase.
     #[n(10)]
     pub phase: MachinePhase,
     /// When it entered that phase.
@@ -62,10 +62,10 @@ pub struct Machine {
     /// When its node first accepted jobs with its agent connected.
     #[n(16)]
     pub ready_ms: Option<u64>,
-    /// Since when its node has held nothing; none: it is busy, or has not been ready.
+    /// Since when its node has been idle; none: it is busy, or has never been ready.
     #[n(17)]
     pub idle_since_ms: Option<u64>,
-    /// Since when its node has held something.
+    /// Since when its node has been busy.
     #[n(18)]
     pub busy_since_ms: Option<u64>,
     /// The length of its earlier busy periods, in milliseconds.
@@ -102,7 +102,8 @@ pub struct Machine {
     /// Whether it was ordered for `--initial`. If it cannot be created, another one is ordered.
     #[n(29)]
     pub is_initial: bool,
-    /// Tasks that lost this spot machine and used no retry. They are charged if it was no reclaim.
+    /// Tasks that lost this spot machine without using a retry. The retry is charged if the loss
+    /// turns out not to be a reclaim.
     #[n(30)]
     pub excused: Vec<(JobId, TaskRange)>,
     /// Its cost so far, and who pays; none below feature level 18.
@@ -137,7 +138,7 @@ impl Machine {
         self.is_live() && !(self.phase == MachinePhase::Deleting && is_down)
     }
 
-    /// Whether its provider cannot delete it, or has failed to for long. That is an alarm.
+    /// Whether its provider cannot delete it, or has failed to for too long. This raises an alarm.
     #[must_use]
     pub fn is_undeleted(&self, now_ms: u64) -> bool {
         // Missing permissions and wrong settings do not go away by themselves.
@@ -181,7 +182,7 @@ impl Machine {
 #[cbor(transparent)]
 pub struct OrderId(#[n(0)] pub MachineId);
 
-/// The phases of a machine. It passes them in order, and only `Draining` can be undone.
+/// The phases of a machine. They only advance, except that `Draining` can be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MachinePhase {
@@ -313,7 +314,7 @@ pub struct Evacuation {
     /// The [`Machine::drains`] that it answers.
     #[n(0)]
     pub drain: u32,
-    /// The data that could not be copied; none: the machine holds no only copy.
+    /// The data that could not be copied; none: no data exists only on this machine.
     #[n(1)]
     pub unsaved: Option<Unsaved>,
 }

@@ -1,16 +1,16 @@
 //! Managed pools: pools whose machines a provider creates and deletes (docs/adr/0061).
 //!
 //! A **machine** is a VM from the moment it is ordered until it is deleted. It becomes a node when
-//! its agent joins. The state holds the intent, and a provider service makes it true.
+//! its agent joins. The state holds the intent, and a provider service carries it out.
 //!
 //! - `pool`: the settings and status of a managed pool
 //! - `machine`: the record of a machine
-//! - `waste`: what a pool has spent without getting work done, and when it stops
+//! - `waste`: spending that produced no work, and the circuit breaker that limits it
 //! - `cost`, `budget`: what machines cost, and the limits on that
 //! - `service`: services, which run next to the coordinators with their own identities
 //! - `command`: the commands that change these records
 //! - `protocol`: the messages between the leader and a provider service
-//! - `work`: from the state to the work of a provider service
+//! - `work`: derives the work of a provider service from the state
 //! - `name`: the names of machines
 //! - `vm`: what a provider reports about a VM
 //!

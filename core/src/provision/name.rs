@@ -4,7 +4,7 @@ use yard_common::limits::NAME_BYTES_MAX;
 
 /// Crockford's base 32, which has no letters that are mistaken for digits.
 const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
-/// Digits that hold 64 bits.
+/// The number of base-32 digits that hold 64 bits.
 const RANDOM_DIGITS: usize = 13;
 
 /// A name for a new machine of a pool, such as `gpu-3f9k2m0c7tq1x`. It holds all bits of `random`,
@@ -17,7 +17,7 @@ pub fn machine_name(pool: &str, random: u64) -> Box<str> {
         stem.insert_str(0, "vm-");
     }
     stem.truncate(NAME_BYTES_MAX - RANDOM_DIGITS - 1);
-    let digit = |at: usize| char::from(DIGITS[(random >> (5 * at)) as usize % 32]);
+    let digit = |position: usize| char::from(DIGITS[(random >> (5 * position)) as usize % 32]);
     let digits: String = (0..RANDOM_DIGITS).rev().map(digit).collect();
     format!("{}-{digits}", stem.trim_end_matches('-')).into()
 }

@@ -37,7 +37,7 @@ pub struct ManagedPool {
     /// The time and cost of its deleted machines.
     #[n(8)]
     pub past: MachineTime,
-    /// What it has spent without getting work done; none below feature level 18.
+    /// The pool's spending that produced no work; none below feature level 18.
     #[n(9)]
     pub waste: Option<Waste>,
     /// The last machine that was ordered before an operator discarded the measurements.
@@ -62,12 +62,12 @@ impl ManagedPool {
     /// The resources of a shape as the operator, or else the provider, describes them.
     #[must_use]
     pub fn estimate(&self, shape: &str) -> Option<&Resources> {
-        let at = self.shape_position(shape)?;
-        let described = || self.shapes.get(at)?.described.as_ref()?.as_ref().ok();
-        self.settings.shapes[at].resources.as_ref().or_else(described)
+        let position = self.shape_position(shape)?;
+        let described = || self.shapes.get(position)?.described.as_ref()?.as_ref().ok();
+        self.settings.shapes[position].resources.as_ref().or_else(described)
     }
 
-    /// The resources of each shape of which they are known.
+    /// The resources of each shape whose resources are known.
     pub fn known_resources(&self) -> impl Iterator<Item = &Resources> {
         self.settings.shapes.iter().filter_map(|choice| self.resources(&choice.name))
     }
@@ -82,13 +82,15 @@ impl ManagedPool {
     /// The back-off that keeps an offering from being ordered at `now_ms`.
     #[must_use]
     pub fn backoff(&self, offering: &Offering, now_ms: u64) -> Option<&Backoff> {
-        self.backoffs.iter().find(|one| one.offering == *offering && one.until_ms > now_ms)
+        self.backoffs
+            .iter()
+            .find(|backoff| backoff.offering == *offering && backoff.until_ms > now_ms)
     }
 }
 
 impl Provisioning {
     /// Every shape in every zone, in order of preference: all zones of the first shape come first.
-    /// The fallback repeats them.
+    /// If the pool has a fallback capacity, the same sequence follows for that.
     pub fn offerings(&self) -> impl Iterator<Item = Offering> {
         let kinds = std::iter::once(None).chain(self.fallback.map(Some));
         let shapes = kinds.flat_map(|kind| self.shapes.iter().map(move |choice| (choice, kind)));
@@ -103,7 +105,7 @@ impl Provisioning {
     #[must_use]
     pub fn is_priced(&self) -> bool {
         let mut prices =
-            self.shapes.iter().flat_map(|one| [one.price_micros, one.fallback_price_micros]);
+            self.shapes.iter().flat_map(|shape| [shape.price_micros, shape.fallback_price_micros]);
         prices.any(|price| price.is_some_and(|micros| micros > 0))
     }
 
@@ -129,10 +131,10 @@ pub struct Provisioning {
     /// How its machines are bought.
     #[n(3)]
     pub capacity: Capacity,
-    /// Machines that are kept even if they are idle.
+    /// The minimum number of machines, which are kept even if they are idle.
     #[n(4)]
     pub min: u32,
-    /// Most machines. A pool of fixed size has `min == max`.
+    /// The maximum number of machines. A pool of fixed size has `min == max`.
     #[n(5)]
     pub max: u32,
     /// What happens to running jobs while the pool has more than `max` machines.
@@ -184,8 +186,8 @@ pub struct ShapeFacts {
     /// What the latest healthy machine of this shape offered to jobs. It overrides all estimates.
     #[n(1)]
     pub measured: Option<Resources>,
-    /// The machine that was measured, if it had fewer GPUs than expected and no other machine has
-    /// confirmed that, and when the measurement is discarded, in `cluster_ms`.
+    /// Set while a measurement with fewer GPUs than expected is not confirmed by another machine:
+    /// the measured machine, and when the measurement is discarded, in `cluster_ms`.
     #[n(2)]
     pub unconfirmed: Option<(MachineId, u64)>,
     /// Where `measured` comes from; none below feature level 18.
@@ -248,12 +250,13 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// What a node offers to jobs. MIG instances are left out.
+    /// The resources that a node offers to jobs. MIG instances are left out.
     #[must_use]
     pub fn of(facts: &Inventory) -> Resources {
         let gpus = || facts.devices.iter().filter(|device| device.mig.is_none());
-        let capabilities = facts.capabilities.as_ref().map(|all| {
-            all.iter().filter(|one| one.lacks.is_none()).map(|one| one.name.clone()).collect()
+        let capabilities = facts.capabilities.as_ref().map(|capabilities| {
+            let available = capabilities.iter().filter(|capability| capability.lacks.is_none());
+            available.map(|capability| capability.name.clone()).collect()
         });
         Resources {
             amounts: facts.amounts,
@@ -401,7 +404,7 @@ pub struct PoolError {
 /// Time and cost of machines, from creation to deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MachineTime {
-    /// Machine-milliseconds in all.
+    /// The total, in machine-milliseconds.
     #[n(0)]
     pub total_ms: u64,
     /// The part in which they ran jobs.
@@ -413,7 +416,7 @@ pub struct MachineTime {
     /// The part that had no price.
     #[n(3)]
     pub unpriced_ms: u64,
-    /// The cost of the rest, in millionths of the operator's currency.
+    /// The cost of the priced part, in millionths of the operator's currency.
     #[n(4)]
     pub cost_micros: u64,
 }

@@ -27,18 +27,19 @@ pub struct ProviderWork {
     /// Sorted names of recently deleted machines. A VM with such a name is deleted again.
     #[n(2)]
     pub deleted: Vec<Box<str>>,
-    /// Shapes that it has to describe.
+    /// The shapes that the service must describe.
     #[n(3)]
     pub shapes: Vec<Box<str>>,
     /// The unknown machines that the cluster has on record.
     #[n(4)]
     pub unknown: Vec<Box<str>>,
-    /// Those of them that an operator wants deleted.
+    /// The unknown machines that an operator wants deleted.
     #[n(5)]
     pub discarded: Option<Vec<Box<str>>>,
 }
 
-/// Asks which VMs exist. It is a map, so that no [`PoolCheck`] can be mistaken for it.
+/// A request to list the cluster's VMs. It is encoded as a CBOR map, so that no [`PoolCheck`] can
+/// be mistaken for it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct VmQuery {
@@ -47,7 +48,7 @@ pub struct VmQuery {
     pub cluster: ClusterId,
 }
 
-/// Asks whether the VMs of a pool could be created.
+/// A request to check whether the VMs of a pool could be created.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PoolCheck {
     /// The cluster.
@@ -67,7 +68,7 @@ pub struct PoolCheck {
     pub pools: Vec<String>,
 }
 
-/// What the cluster wants of one machine.
+/// The desired state of one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Intent {
     /// The machine's name.
@@ -82,15 +83,15 @@ pub struct Intent {
     /// How it is bought.
     #[n(3)]
     pub capacity: Capacity,
-    /// What is to be done.
+    /// The action that the provider must take.
     #[n(4)]
     pub wanted: Wanted,
 }
 
-/// What is to be done with a machine.
+/// The action that a provider must take for a machine.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Wanted {
-    /// Create it.
+    /// Create the VM.
     #[n(0)]
     Create {
         /// The inputs of its first-boot data.
@@ -100,17 +101,17 @@ pub enum Wanted {
         #[n(1)]
         token: Box<str>,
     },
-    /// Report when it no longer runs.
+    /// Report when the VM no longer runs.
     #[n(1)]
     Watch {
         /// Whether its agent is reachable. Otherwise the VM is polled often.
         #[n(0)]
         reachable: bool,
     },
-    /// Save its boot log and reboot it; the reboot has this number.
+    /// Save the VM's boot log and reboot the VM. The number identifies the reboot.
     #[n(2)]
     Reboot(#[n(0)] u32),
-    /// Delete it.
+    /// Delete the VM.
     #[n(3)]
     Delete {
         /// Whether to save its boot log first.

@@ -17,7 +17,7 @@ pub enum ServiceKind {
 /// A service. Its name and certificates belong to a principal that has no roles.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Service {
-    /// What it does.
+    /// The kind of service.
     #[n(0)]
     pub kind: ServiceKind,
     /// The instance that the leader sends work to; none: no instance is connected.

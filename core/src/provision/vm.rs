@@ -1,4 +1,4 @@
-//! What a provider reports about a VM.
+//! The VM states that a provider reports.
 
 use super::ProviderError;
 
@@ -7,18 +7,18 @@ use super::ProviderError;
 pub enum VmState {
     /// No such VM is known: it is gone, or so new that the provider does not show it yet.
     NotFound,
-    /// It is being created, boots or runs.
+    /// The VM is being created, booting or running.
     Running,
-    /// Its creation failed after the call had succeeded. Parts of it may still exist.
+    /// The VM's creation failed after the call had succeeded. Parts of the VM may still exist.
     Failed(ProviderError),
-    /// It is stopped or deallocated, and may still cost money.
+    /// The VM is stopped or deallocated, and may still cost money.
     Stopped {
         /// Whether the cloud reclaimed it.
         reclaimed: bool,
     },
-    /// It is being deleted, and may still run.
+    /// The VM is being deleted, and may still be running.
     Deleting,
-    /// It is deleted, and the provider still has its record, as EC2 does for about an hour.
+    /// The VM is deleted, but the provider still has its record, as EC2 does for about an hour.
     Terminated {
         /// Whether the cloud reclaimed it.
         reclaimed: bool,

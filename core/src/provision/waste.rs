@@ -1,4 +1,4 @@
-//! What a pool has spent without getting work done, and when it stops (docs/adr/0081).
+//! A pool's spending that produced no work, and the circuit breaker that limits it (docs/adr/0081).
 //!
 //! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
 //! job is bounded. Failed boots, early losses and time without a job each open the pool's circuit
@@ -13,7 +13,8 @@ use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::JobId;
 
-/// The setbacks of a pool since one of its new machines last did work. Times are in `cluster_ms`.
+/// A pool's failures and wasted spending since one of its new machines last did work. Times are in
+/// `cluster_ms`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Waste {
     /// The VMs that were deleted without having done work.
@@ -95,7 +96,7 @@ pub struct GangFailures {
 }
 
 impl Waste {
-    /// Forgets the pool's setbacks. Those of gangs, and the avoided offerings, expire separately.
+    /// Resets the pool's counters. Gang failures and avoided offerings expire separately.
     pub(crate) fn clear(&mut self) {
         *self = Waste {
             avoided: std::mem::take(&mut self.avoided),
@@ -135,14 +136,14 @@ impl ManagedPool {
         self.is_stopped() || now_ms < self.paused_until_ms
     }
 
-    /// Whether the circuit breaker is open or half-open. It is an alarm.
+    /// Whether the circuit breaker is open or half-open. Both raise an alarm.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.failures >= BREAKER_FAILURES
             || self.waste.as_ref().is_some_and(|waste| waste.alarm.is_some())
     }
 
-    /// Whether the pool has setbacks on record that will expire.
+    /// Whether the pool has recorded waste or gang failures that will expire.
     pub(crate) fn has_expiring_waste(&self) -> bool {
         let will_expire = |waste: &Waste| waste.active_ms > 0 && !self.is_stopped();
         self.waste.as_ref().is_some_and(will_expire) || !self.failed_gangs().is_empty()

@@ -1,4 +1,4 @@
-//! From the state to the work of a provider service.
+//! Derives the work of a provider service from the state.
 
 use super::{Intent, Machine, MachinePhase, ProviderWork, Reason, Wanted};
 use crate::state::State;
@@ -13,10 +13,11 @@ pub fn work_for(
     service: PrincipalId,
     token_text: impl Fn(&Machine) -> Box<str>,
 ) -> ProviderWork {
-    let (mut intents, mut deleted) = (Vec::new(), Vec::new());
+    let mut intents = Vec::new();
+    let mut deleted = Vec::new();
     let by_name = state.machine_index.names.iter().filter_map(|(_, id)| state.machines.get(id));
     for machine in by_name.filter(|machine| machine.provider == service) {
-        match wanted(state, machine, &token_text) {
+        match wanted_action(state, machine, &token_text) {
             None => deleted.push(machine.name.clone()),
             Some(wanted) => intents.push(Intent {
                 name: machine.name.clone(),
@@ -45,8 +46,8 @@ pub fn work_for(
     ProviderWork { cluster, intents, deleted, shapes, unknown, discarded }
 }
 
-/// What is to be done with a machine; none: it is deleted.
-fn wanted(
+/// The action that the provider must take for a machine; `None` if the machine is already deleted.
+fn wanted_action(
     state: &State,
     machine: &Machine,
     token_text: impl Fn(&Machine) -> Box<str>,
@@ -57,9 +58,10 @@ fn wanted(
         }
         MachinePhase::Booting | MachinePhase::Joined | MachinePhase::Draining => {
             let is_up = |node| state.nodes[node].state == NodeState::Up;
-            match machine.reboots > machine.reboots_done {
-                true => Wanted::Reboot(machine.reboots),
-                false => Wanted::Watch { reachable: machine.node.is_some_and(is_up) },
+            if machine.reboots > machine.reboots_done {
+                Wanted::Reboot(machine.reboots)
+            } else {
+                Wanted::Watch { reachable: machine.node.is_some_and(is_up) }
             }
         }
         MachinePhase::Deleting => {

@@ -48,7 +48,8 @@ impl Trial {
 }
 
 impl Search {
-    /// Records a report. Returns the trials on which that decides; their status is the decision.
+    /// Records a trial's report. Returns the trials for which the report led to a decision; each
+    /// one's status is that decision.
     pub fn report(
         &mut self,
         objective: &Objective,
@@ -60,19 +61,19 @@ impl Search {
         if mutant!("rung_judged_again") {
             trial.rungs.clear();
         }
-        let new = trial.rungs.len()..report.rungs.len().min(SEARCH_RUNGS_MAX);
-        let is_due = trial.status == TrialStatus::Active && !new.is_empty();
+        let new_rungs = trial.rungs.len()..report.rungs.len().min(SEARCH_RUNGS_MAX);
+        let is_due = trial.status == TrialStatus::Active && !new_rungs.is_empty();
         let Some(halving) = objective.halving.filter(|_| is_due) else { return Vec::new() };
-        trial.rungs.extend(&report.rungs[new.clone()]);
+        trial.rungs.extend(&report.rungs[new_rungs.clone()]);
         // The work up to the highest new rung is already done, so only that one can stop it.
-        trial.passed = new.end as u8 - u8::from(!report.is_finished);
+        trial.passed = new_rungs.end as u8 - u8::from(!report.is_finished);
         if !report.is_finished {
             trial.status = TrialStatus::Paused;
         }
-        let may_wait = halving.pauses && report.rungs[new.end - 1].is_finite();
+        let may_wait = halving.pauses && report.rungs[new_rungs.end - 1].is_finite();
         let mut decided: Vec<_> =
-            new.flat_map(|rung| self.promote(objective, halving, rung)).collect();
-        let loser = self.trials.get_mut(&task).filter(|it| it.status == TrialStatus::Paused);
+            new_rungs.flat_map(|rung| self.promote(objective, halving, rung)).collect();
+        let loser = self.trials.get_mut(&task).filter(|trial| trial.status == TrialStatus::Paused);
         if let Some(loser) = loser.filter(|_| !may_wait) {
             loser.status = TrialStatus::Stopped;
         }
@@ -83,7 +84,9 @@ impl Search {
 
     /// Promotes paused trials to the places of disqualified ones, and returns them.
     pub fn fill_places(&mut self, objective: &Objective) -> Vec<TaskIndex> {
-        let Some(halving) = objective.halving.filter(|it| it.pauses) else { return Vec::new() };
+        let Some(halving) = objective.halving.filter(|halving| halving.pauses) else {
+            return Vec::new();
+        };
         let disqualified = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
         let rungs = disqualified.map(|(_, trial)| trial.rungs.len()).max().unwrap_or(0);
         (0..rungs).flat_map(|rung| self.promote(objective, halving, rung)).collect()
@@ -95,26 +98,31 @@ impl Search {
             let score = *trial.rungs.get(rung)?;
             Some(if trial.is_disqualified() { u64::MAX } else { objective.cost(score) })
         };
-        let mut field: Vec<_> =
-            self.trials.iter().filter_map(|(task, it)| Some((cost(it)?, *task, it))).collect();
-        field.sort_by_key(|(cost, ..)| *cost);
-        let places = (field.len() / halving.factor.max(2) as usize).max(1);
-        let earlier = field
+        let mut ranked: Vec<_> = self
+            .trials
             .iter()
-            .filter(|(.., it)| usize::from(it.passed) > rung && !it.is_disqualified())
+            .filter_map(|(task, trial)| Some((cost(trial)?, *task, trial)))
+            .collect();
+        ranked.sort_by_key(|(cost, ..)| *cost);
+        let places = (ranked.len() / halving.factor.max(2) as usize).max(1);
+        let already_promoted = ranked
+            .iter()
+            .filter(|(.., trial)| usize::from(trial.passed) > rung && !trial.is_disqualified())
             .count();
-        let (cutoff, mut promoted) = (field[places - 1].0, Vec::new());
-        for (cost, task, trial) in field.iter().take_while(|(cost, ..)| *cost <= cutoff) {
+        let cutoff = ranked[places - 1].0;
+        let mut promoted = Vec::new();
+        for (cost, task, trial) in ranked.iter().take_while(|(cost, ..)| *cost <= cutoff) {
             let waits = trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;
-            let is_tied = field.get(places).is_some_and(|(next, ..)| next == cost);
-            let has_place = !is_tied || earlier + promoted.len() < places;
+            let is_tied = ranked.get(places).is_some_and(|(next, ..)| next == cost);
+            let has_place = !is_tied || already_promoted + promoted.len() < places;
             if waits && has_place && trial.rungs[rung].is_finite() {
                 promoted.push(*task);
             }
         }
         for task in &promoted {
             if let Some(trial) = self.trials.get_mut(task) {
-                (trial.status, trial.passed) = (TrialStatus::Active, trial.passed + 1);
+                trial.status = TrialStatus::Active;
+                trial.passed += 1;
             }
         }
         promoted

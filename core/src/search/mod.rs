@@ -29,7 +29,7 @@ pub struct SearchPolicy {
     /// The names of the parameters.
     #[n(0)]
     pub names: Vec<Box<str>>,
-    /// What ranks the trials.
+    /// The metric that ranks the trials, and the early-stopping rule.
     #[n(1)]
     pub objective: Objective,
     /// The limit on GPU time, in the unit of [`GPU_HOUR`].
@@ -38,7 +38,7 @@ pub struct SearchPolicy {
     /// The finished search whose trials it starts with.
     #[n(3)]
     pub extends: Option<JobId>,
-    /// The memory that its trials count for.
+    /// The coordinator memory that its trials are charged for, in bytes.
     #[n(4)]
     pub bytes: u64,
 }
@@ -61,7 +61,7 @@ pub struct Search {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Abort {
-    /// It has used its GPU-hours.
+    /// The search has used up its GPU-hours.
     #[n(0)]
     Budget,
     /// Several trials completed, and none has reported the metric.
@@ -99,13 +99,13 @@ pub struct Trial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum TrialStatus {
-    /// It runs, or waits for resources.
+    /// The trial is running, or waiting for resources.
     #[n(0)]
     Active,
-    /// It waits for a promotion.
+    /// The trial is waiting for a promotion.
     #[n(1)]
     Paused,
-    /// It lost at a rung.
+    /// The trial was not promoted at a rung, and was stopped early.
     #[n(2)]
     Stopped,
     /// Its program succeeded.
@@ -132,14 +132,15 @@ pub struct Draw {
 
 impl From<&search::Search> for SearchPolicy {
     fn from(spec: &search::Search) -> SearchPolicy {
-        let halving = spec.early_stop.as_ref().map(|it| Halving {
-            min_steps: it.min_steps.get(),
-            factor: it.factor.get(),
-            pauses: it.pause,
+        let halving = spec.early_stop.as_ref().map(|early_stop| Halving {
+            min_steps: early_stop.min_steps.get(),
+            factor: early_stop.factor.get(),
+            pauses: early_stop.pause,
         });
-        let (metric, maximizes) = (spec.metric.as_str().into(), spec.goal == Goal::Max);
+        let metric = spec.metric.as_str().into();
+        let maximizes = spec.goal == Goal::Max;
         SearchPolicy {
-            names: spec.params.iter().map(|it| it.name.as_str().into()).collect(),
+            names: spec.params.iter().map(|param| param.name.as_str().into()).collect(),
             objective: Objective { metric, maximizes, halving },
             gpu_time_max: spec.max_gpu_hours.map(|hours| (hours.get() * GPU_HOUR as f64) as u64),
             extends: spec.extends,
@@ -149,23 +150,26 @@ impl From<&search::Search> for SearchPolicy {
 }
 
 impl Trial {
-    /// One that has not run.
+    /// A trial that has not run yet.
     #[must_use]
     pub fn new(job: JobId, values: Vec<Box<str>>) -> Trial {
-        let (status, rungs) = (TrialStatus::Active, Vec::new());
+        let status = TrialStatus::Active;
+        let rungs = Vec::new();
         Trial { job, values, status, rungs, passed: 0, last: None, lacks_checkpoint: false }
     }
 
     /// Whether it has completed with a finite value.
     #[must_use]
     pub fn has_result(&self) -> bool {
-        self.status == TrialStatus::Completed && self.last.is_some_and(|it| it.score.is_finite())
+        self.status == TrialStatus::Completed
+            && self.last.is_some_and(|last| last.score.is_finite())
     }
 
-    /// Sorts the best trial first: those with a result, then those that got furthest.
-    fn standing(&self, objective: &Objective) -> impl Ord + use<> {
+    /// A key that sorts the best trial first: those with a result, then those that reached the most
+    /// rungs.
+    fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
         let last =
-            self.last.filter(|it| it.score.is_finite() && self.status != TrialStatus::Failed);
+            self.last.filter(|last| last.score.is_finite() && self.status != TrialStatus::Failed);
         let reached = if self.has_result() { usize::MAX } else { self.rungs.len() };
         Reverse(last.map(|last| (reached, Reverse(objective.cost(last.score)))))
     }
@@ -175,9 +179,9 @@ impl Search {
     /// All trials, best first. Of equal ones, the earlier comes first.
     #[must_use]
     pub fn ranking(&self, objective: &Objective) -> Vec<(TaskIndex, &Trial)> {
-        let mut all: Vec<_> = self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
-        all.sort_by_key(|(_, trial)| trial.standing(objective));
-        all
+        let mut ranked: Vec<_> = self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
+        ranked.sort_by_key(|(_, trial)| trial.sort_key(objective));
+        ranked
     }
 
     /// The number of trials with a status.
@@ -204,13 +208,14 @@ impl Job {
     #[must_use]
     pub fn best_trial(&self) -> Option<(TaskIndex, &Trial)> {
         let (policy, search) = self.as_search()?;
-        search.ranking(&policy.objective).into_iter().next().filter(|(_, it)| it.has_result())
+        search.ranking(&policy.objective).into_iter().next().filter(|(_, trial)| trial.has_result())
     }
 
     /// Whether a task waits for its parameters, or for a promotion.
     #[must_use]
     pub fn awaits_search(&self, task: TaskIndex) -> bool {
-        self.search.is_some() && self.trial(task).is_none_or(|it| it.status == TrialStatus::Paused)
+        self.search.is_some()
+            && self.trial(task).is_none_or(|trial| trial.status == TrialStatus::Paused)
     }
 
     /// The trials that need parameters now. They are sampled as late as possible, so that the
@@ -233,23 +238,30 @@ impl State {
     /// The GPU time of a search, including that of its running attempts.
     #[must_use]
     pub fn gpu_time(&self, job: &Job, now_ms: u64) -> u64 {
-        let held =
-            job.tasks.iter().filter_map(|(_, it)| self.allocations.get(it.phase.allocation()?));
-        let running = held
-            .map(|it| it.holding().gpu_parts.saturating_mul(now_ms.saturating_sub(it.granted_ms)));
-        running.fold(job.search.as_ref().map_or(0, |it| it.gpu_time), u64::saturating_add)
+        let held = job
+            .tasks
+            .iter()
+            .filter_map(|(_, status)| self.allocations.get(status.phase.allocation()?));
+        let running = held.map(|allocation| {
+            allocation
+                .holding()
+                .gpu_parts
+                .saturating_mul(now_ms.saturating_sub(allocation.granted_ms))
+        });
+        running.fold(job.search.as_ref().map_or(0, |search| search.gpu_time), u64::saturating_add)
     }
 
     /// Why a search must cancel its unfinished trials now.
     #[must_use]
     pub fn abort_due(&self, job: &Job, now_ms: u64) -> Option<Abort> {
-        let is_open = job.tasks.counts().ended() < job.tasks.range().len;
-        let (policy, search) = job.as_search().filter(|(_, it)| is_open && it.abort.is_none())?;
+        let is_unfinished = job.tasks.counts().ended() < job.tasks.range().len;
+        let (policy, search) =
+            job.as_search().filter(|(_, search)| is_unfinished && search.abort.is_none())?;
         if policy.gpu_time_max.is_some_and(|max| self.gpu_time(job, now_ms) >= max) {
             return Some(Abort::Budget);
         }
-        let is_futile = search.trials.iter().all(|(_, trial)| trial.last.is_none())
+        let lacks_metric = search.trials.iter().all(|(_, trial)| trial.last.is_none())
             && search.count(TrialStatus::Completed) >= SEARCH_UNREPORTED_MAX;
-        is_futile.then_some(Abort::NoMetric)
+        lacks_metric.then_some(Abort::NoMetric)
     }
 }

@@ -3,7 +3,7 @@
 use super::Halving;
 use minicbor::{Decode, Encode};
 
-/// What ranks the trials of a search.
+/// The metric that ranks the trials of a search, and the early-stopping rule.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Objective {
     /// The name of the metric.
@@ -12,7 +12,7 @@ pub struct Objective {
     /// Whether higher values are better.
     #[n(1)]
     pub maximizes: bool,
-    /// None: every trial runs to its end.
+    /// The early-stopping rule; none: every trial runs to completion.
     #[n(2)]
     pub halving: Option<Halving>,
 }
@@ -48,7 +48,7 @@ pub struct TrialReport {
 }
 
 impl Score {
-    /// The score of a value. Both zeros have the same.
+    /// The score of a value. Positive and negative zero have the same score.
     #[must_use]
     pub fn new(value: f64) -> Score {
         Score((value + 0.0).to_bits())
@@ -81,13 +81,14 @@ impl Objective {
 }
 
 impl TrialReport {
-    /// Adds a value. Returns whether the cluster needs it now: it is the first, or reaches a rung.
+    /// Records a value. Returns whether the cluster needs the report now, because the value is the
+    /// first or reaches a rung.
     pub fn observe(&mut self, objective: &Objective, value: Observation) -> bool {
         let reached = objective.halving.map_or(0, |halving| halving.rungs_at(value.step));
-        let is_rung = reached > self.rungs.len();
-        if is_rung {
+        let is_new_rung = reached > self.rungs.len();
+        if is_new_rung {
             self.rungs.resize(reached, value.score);
         }
-        self.last.replace(value).is_none() || is_rung
+        self.last.replace(value).is_none() || is_new_rung
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of successive halving and of the ranking of trials.
+
 use super::TrialStatus::{Active, Completed, Failed, Paused, Stopped};
 use super::*;
 use proptest::prelude::*;
@@ -20,32 +22,41 @@ fn report(objective: &Objective, step: u64, value: f64) -> TrialReport {
     report
 }
 
-/// The documented rule, by counting. A trial is its losses, its status and its promotions.
-fn oracle(trials: &mut [(Vec<f64>, TrialStatus, usize)], at: usize, loss: f64, halving: Halving) {
-    let rung = trials[at].0.len();
-    trials[at].0.push(if loss.is_finite() { loss } else { f64::INFINITY });
-    trials[at].1 = Paused;
+/// The documented rule, implemented by counting. Each trial is a tuple of its losses, its status
+/// and its number of promotions. The trial at index `reporter` reports `loss`.
+fn oracle(
+    trials: &mut [(Vec<f64>, TrialStatus, usize)],
+    reporter: usize,
+    loss: f64,
+    halving: Halving,
+) {
+    let rung = trials[reporter].0.len();
+    trials[reporter].0.push(if loss.is_finite() { loss } else { f64::INFINITY });
+    trials[reporter].1 = Paused;
     let diverged = |losses: &[f64]| losses.contains(&f64::INFINITY);
-    let at_rung =
-        |all: &[f64]| all.get(rung).map(|it| if diverged(all) { f64::INFINITY } else { *it });
-    let losses: Vec<f64> = trials.iter().filter_map(|it| at_rung(&it.0)).collect();
+    let at_rung = |history: &[f64]| {
+        history.get(rung).map(|value| if diverged(history) { f64::INFINITY } else { *value })
+    };
+    let losses: Vec<f64> = trials.iter().filter_map(|trial| at_rung(&trial.0)).collect();
     let places = 1.max(losses.len() / halving.factor as usize);
     for takes_ties in [false, true] {
         for task in 0..trials.len() {
             let (own, Paused, passed) = &trials[task] else { continue };
-            let Some(own) = own.get(rung).filter(|it| it.is_finite() && *passed == rung) else {
+            let Some(own) = own.get(rung).filter(|value| value.is_finite() && *passed == rung)
+            else {
                 continue;
             };
-            let better = losses.iter().filter(|it| *it < own).count();
-            let equal = losses.iter().filter(|it| *it == own).count();
-            let promoted = trials.iter().filter(|it| it.2 > rung && !diverged(&it.0)).count();
+            let better = losses.iter().filter(|other| *other < own).count();
+            let equal = losses.iter().filter(|other| *other == own).count();
+            let promoted =
+                trials.iter().filter(|trial| trial.2 > rung && !diverged(&trial.0)).count();
             if better + equal <= places || takes_ties && better < places && promoted < places {
                 (trials[task].1, trials[task].2) = (Active, rung + 1);
             }
         }
     }
-    if trials[at].1 == Paused && !(halving.pauses && loss.is_finite()) {
-        trials[at].1 = Stopped;
+    if trials[reporter].1 == Paused && !(halving.pauses && loss.is_finite()) {
+        trials[reporter].1 = Stopped;
     }
 }
 
@@ -59,7 +70,8 @@ proptest! {
             1 => prop::sample::select(&[f64::NAN, f64::INFINITY, f64::NEG_INFINITY][..]),
         ]), 0..150),
     ) {
-        let (objective, mut search) = (objective(factor, pauses, maximizes), search(24));
+        let objective = objective(factor, pauses, maximizes);
+        let mut search = search(24);
         let mut expected = vec![(Vec::new(), Active, 0); 24];
         for (task, value) in reports {
             let (_, status, passed) = expected[task as usize];
@@ -79,25 +91,28 @@ proptest! {
 
 #[test]
 fn a_flat_metric_promotes_the_usual_share() {
-    let (objective, mut search) = (objective(3, false, false), search(30));
+    let objective = objective(3, false, false);
+    let mut search = search(30);
     (0..30).for_each(|task| _ = search.report(&objective, task, &report(&objective, 1, 0.1)));
     assert_eq!(search.count(Active), 10);
 }
 
 #[test]
 fn only_the_highest_rung_of_an_unfinished_trial_decides() {
-    let (objective, mut search) = (objective(3, false, false), search(3));
+    let objective = objective(3, false, false);
+    let mut search = search(3);
     search.report(&objective, 0, &report(&objective, 1, 0.1));
     search.report(&objective, 1, &report(&objective, 500, 0.2));
     search.report(&objective, 2, &TrialReport { is_finished: true, ..report(&objective, 9, 0.3) });
-    assert_eq!(search.trials.iter().map(|(_, it)| it.passed).collect::<Vec<_>>(), [1, 6, 3]);
+    assert_eq!(search.trials.iter().map(|(_, trial)| trial.passed).collect::<Vec<_>>(), [1, 6, 3]);
     assert_eq!(search.count(Active), 3);
 }
 
 #[test]
 fn results_rank_before_stopped_trials_and_those_before_failures() {
-    let (objective, mut search) = (objective(3, false, false), search(7));
-    let all = [
+    let objective = objective(3, false, false);
+    let mut search = search(7);
+    let outcomes = [
         (Failed, 9, 0.0),
         (Completed, 9, f64::NAN),
         (Stopped, 1, 0.1),
@@ -105,7 +120,7 @@ fn results_rank_before_stopped_trials_and_those_before_failures() {
         (Completed, 9, 0.9),
         (Completed, 3, 0.8),
     ];
-    for (task, (status, step, value)) in (0..).zip(all) {
+    for (task, (status, step, value)) in (0..).zip(outcomes) {
         search.report(&objective, task, &report(&objective, step, value));
         search.trials.get_mut(&task).unwrap().status = status;
     }

@@ -12,13 +12,13 @@ pub const GPU_COST: u64 = 80_000;
 const AVERAGE_BITS: u32 = 26;
 /// Fractional bits of a decay factor.
 const FACTOR_BITS: u32 = 60;
-/// The natural logarithm of 2, with that many.
+/// The natural logarithm of 2, with `FACTOR_BITS` fractional bits.
 const LN_2: u128 = 799_144_290_325_165_979;
 
 /// A workspace, or one user in it.
 pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 
-/// What resources count for in fair share.
+/// The fair-share cost of a set of resources.
 #[must_use]
 pub fn cost(holding: &Holding) -> u64 {
     let gpus = holding.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
@@ -48,10 +48,12 @@ impl Account {
         self.advanced(now_ms, half_life_ms).average >> AVERAGE_BITS
     }
 
+    /// The account with its moving average updated to `now_ms`.
     pub(crate) fn advanced(&self, now_ms: u64, half_life_ms: u64) -> Account {
-        let kept = decay(now_ms.saturating_sub(self.updated_ms), half_life_ms);
+        let decay_factor = decay(now_ms.saturating_sub(self.updated_ms), half_life_ms);
         let target = u128::from(self.running.saturating_mul(1 << AVERAGE_BITS));
-        let sum = u128::from(self.average) * kept + target * ((1 << FACTOR_BITS) - kept);
+        let sum =
+            u128::from(self.average) * decay_factor + target * ((1 << FACTOR_BITS) - decay_factor);
         let average = ((sum + (1 << (FACTOR_BITS - 1))) >> FACTOR_BITS) as u64;
         Account { average, updated_ms: now_ms, ..*self }
     }
@@ -82,9 +84,10 @@ impl Entitlement {
     /// CPU guarantee for all others.
     #[must_use]
     pub fn covers(&self, total: &Holding, uses_gpus: bool) -> bool {
-        match uses_gpus && self.gpu_parts > 0 {
-            true => total.gpu_parts <= self.gpu_parts,
-            false => self.cpu_milli > 0 && total.amounts.cpu_milli <= self.cpu_milli,
+        if uses_gpus && self.gpu_parts > 0 {
+            total.gpu_parts <= self.gpu_parts
+        } else {
+            self.cpu_milli > 0 && total.amounts.cpu_milli <= self.cpu_milli
         }
     }
 }
@@ -121,7 +124,9 @@ impl Sharing {
 /// 2 to the power of `-elapsed_ms / half_life_ms`, by the Taylor series of the exponential.
 fn decay(elapsed_ms: u64, half_life_ms: u64) -> u128 {
     let exponent = LN_2 * u128::from(elapsed_ms % half_life_ms) / u128::from(half_life_ms);
-    let (mut sum, mut term, mut nth) = (0, 1u128 << FACTOR_BITS, 0);
+    let mut sum = 0;
+    let mut term = 1u128 << FACTOR_BITS;
+    let mut nth = 0;
     while term > 0 {
         sum = if nth % 2 == 0 { sum + term } else { sum - term };
         nth += 1;

@@ -1,4 +1,4 @@
-//! The records of a shared cluster (docs/adr/0079).
+//! The state of the scheduling policies by which workspaces share a cluster (docs/adr/0079).
 //!
 //! - `policy`: a queue's scheduling settings
 //! - `fair_share`: decayed usage, weights and guaranteed quotas

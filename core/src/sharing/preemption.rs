@@ -32,12 +32,12 @@ pub struct Eviction {
     /// The task.
     #[n(0)]
     pub task: TaskIndex,
-    /// What it was stopped for.
+    /// The job or reservation that the attempt was stopped for.
     #[n(1)]
     pub by: Evictor,
 }
 
-/// What an attempt was stopped for.
+/// The job or reservation that an attempt was stopped for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Evictor {
     /// Another job.
@@ -62,10 +62,11 @@ pub struct Standing {
 }
 
 impl Job {
-    /// Its standing in preemption.
+    /// The job's properties that preemption rules depend on.
     #[must_use]
     pub fn standing(&self) -> Standing {
-        let (priority, uses_gpus) = (self.plan.priority, self.plan.shape.uses_gpus());
+        let priority = self.plan.priority;
+        let uses_gpus = self.plan.shape.uses_gpus();
         Standing { queue: self.queue, workspace: self.workspace, priority, uses_gpus }
     }
 }
@@ -77,7 +78,7 @@ impl Allocation {
         self.limit_from_ms.unwrap_or(self.granted_ms)
     }
 
-    /// The time from which a stop would lose its work, in `cluster_ms`.
+    /// Since when its work is unsaved, and would be lost by a stop, in `cluster_ms`.
     #[must_use]
     pub fn unsaved_since_ms(&self) -> u64 {
         self.checkpoint_ms.unwrap_or(self.started_ms())
@@ -98,12 +99,13 @@ impl State {
         let job = &self.jobs[allocation.job];
         let min_run_ms = self.queues[job.queue].set.policy().min_run_ms;
         let min_run_ms = if mutant!("min_run_ignored") { 0 } else { min_run_ms };
-        let is_exposed = allocation.cause.is_none() && self.is_preemptible(job);
-        is_exposed.then(|| allocation.started_ms().saturating_add(min_run_ms))
+        let is_candidate = allocation.cause.is_none() && self.is_preemptible(job);
+        is_candidate.then(|| allocation.started_ms().saturating_add(min_run_ms))
     }
 
-    /// Whether a job may take the resources of a preemptible one. `is_guaranteed`: whether it fits
-    /// its workspace's guarantee. `victims_total`: what the other's workspace is running.
+    /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` says
+    /// whether `job` fits its workspace's guarantee. `victims_total` is the total that the victim's
+    /// workspace is running.
     #[must_use]
     pub fn may_preempt(
         &self,
@@ -112,15 +114,16 @@ impl State {
         victim: Standing,
         victims_total: &Holding,
     ) -> bool {
-        let rank = |job: Standing| (self.queues[job.queue].set.priority, job.priority);
-        let outranks = rank(job) > rank(victim) || mutant!("preempts_any_priority");
+        let precedence = |job: Standing| (self.queues[job.queue].set.priority, job.priority);
+        let outranks = precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
         let entitlement = self.sharing.entitlement(victim.workspace);
         let is_borrowed =
             !entitlement.covers(victims_total, victim.uses_gpus) || mutant!("guarantee_preempted");
         self.queues[job.queue].set.policy().preempts
-            && match job.workspace == victim.workspace {
-                true => outranks,
-                false => is_borrowed && (outranks || is_guaranteed),
+            && if job.workspace == victim.workspace {
+                outranks
+            } else {
+                is_borrowed && (outranks || is_guaranteed)
             }
     }
 }

@@ -35,7 +35,7 @@ pub struct NewReservation {
 /// A reservation that has not expired.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Reservation {
-    /// What was requested, with the actual start.
+    /// The request, with the actual start time.
     #[n(0)]
     pub request: NewReservation,
     /// Its period.
@@ -67,7 +67,8 @@ impl Window {
         self.from_ms < until_ms && from_ms < self.until_ms
     }
 
-    /// Whether it keeps out an attempt that would start now; see [`State::clearance_ms`].
+    /// Whether the window excludes an attempt of `workspace` that would start now; see
+    /// [`State::clearance_ms`].
     #[must_use]
     pub fn excludes(&self, workspace: WorkspaceId, now_ms: u64, clearance_ms: u64) -> bool {
         self.workspace != workspace
@@ -77,26 +78,29 @@ impl Window {
 }
 
 impl State {
-    /// How long before another workspace's reservation a job may still start on its nodes.
+    /// The time that must remain until another workspace's reservation for a job to start on the
+    /// reserved nodes.
     #[must_use]
     pub fn clearance_ms(&self, job: &Job) -> u64 {
         let span_ms = job.plan.span_ms().unwrap_or(UNLIMITED_JOB_MS);
-        match self.is_preemptible(job) {
-            true => span_ms.min(self.queues[job.queue].set.policy().min_run_ms),
-            false => span_ms,
+        if self.is_preemptible(job) {
+            span_ms.min(self.queues[job.queue].set.policy().min_run_ms)
+        } else {
+            span_ms
         }
     }
 
     /// The reservations that include a node.
     pub fn reservations_of(&self, node: NodeId) -> impl Iterator<Item = &Reservation> {
-        let all = self.sharing.reservations.iter().map(|(_, reservation)| reservation);
-        all.filter(move |reservation| reservation.nodes.binary_search(&node).is_ok())
+        let reservations = self.sharing.reservations.iter().map(|(_, reservation)| reservation);
+        reservations.filter(move |reservation| reservation.nodes.binary_search(&node).is_ok())
     }
 
     /// The reservation that keeps a job from starting on a node now.
     #[must_use]
     pub fn reserved_against(&self, job: &Job, node: NodeId, now_ms: u64) -> Option<&Reservation> {
-        self.reservations_of(node)
-            .find(|one| one.window.excludes(job.workspace, now_ms, self.clearance_ms(job)))
+        self.reservations_of(node).find(|reservation| {
+            reservation.window.excludes(job.workspace, now_ms, self.clearance_ms(job))
+        })
     }
 }
