@@ -1,8 +1,8 @@
-//! Containers of the state: cloned in constant time, changed by copying only what is shared.
+//! The copy-on-write containers of the state. Cloning them takes constant time.
 //!
-//! The leader plans over a clone and a snapshot is built from one, while apply goes on. A clone
-//! shares every page with its original; the first change of a page after a clone copies that
-//! page alone. Two versions are compared by the pages that they still share.
+//! The scheduler and snapshots read clones of the state while apply continues. A clone shares every
+//! page with its original; the first change to a shared page copies only that page. Comparing two
+//! versions skips the pages that they still share.
 
 #![forbid(unsafe_code)]
 

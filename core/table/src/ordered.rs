@@ -54,8 +54,8 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         Some(&entries[search(entries, key).ok()?].1)
     }
 
-    /// The value of the key for which the order is `Equal`; the order must agree with that of
-    /// the keys.
+    /// The value of the key for which `order` returns `Equal`. `order` must be consistent with the
+    /// order of the keys.
     #[must_use]
     pub fn get_by(&self, order: impl Fn(&K) -> Ordering) -> Option<&V> {
         let (entries, _) = self.leaf(&|first| order(first).is_le());
@@ -68,7 +68,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         self.get(key).is_some()
     }
 
-    /// The value of a key, to change it.
+    /// The value of a key, mutably. Copies the nodes on its path that a clone shares.
     #[must_use]
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         // A miss must copy nothing.
@@ -76,7 +76,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         Arc::make_mut(self.root.as_mut()?).get_mut(key)
     }
 
-    /// Puts a value; returns the one that it replaces.
+    /// Inserts a value, and returns the one that it replaces.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::with_capacity(1))));
         let root = Arc::make_mut(root);
@@ -92,7 +92,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         None
     }
 
-    /// Takes an entry out.
+    /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         self.get(key)?;
         let value = Arc::make_mut(self.root.as_mut()?).remove(key);
@@ -111,16 +111,17 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
-        self.leaf(&|_| false).0.first().map(split)
+        self.leaf(&|_| false).0.first().map(entry_refs)
     }
 
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
-        self.leaf(&|_| true).0.last().map(split)
+        self.leaf(&|_| true).0.last().map(entry_refs)
     }
 
-    /// The first entry that is not before what is looked for, as the order of the keys has it.
+    /// The first entry whose key does not satisfy `is_before`. The keys that satisfy it must sort
+    /// before all others.
     #[must_use]
     pub fn first_from(&self, is_before: impl Fn(&K) -> bool) -> Option<(&K, &V)> {
         let (entries, next) = self.leaf(&is_before);
@@ -132,11 +133,11 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     #[must_use]
     pub fn floor(&self, key: &K) -> Option<(&K, &V)> {
         let (entries, _) = self.leaf(&|first| first <= key);
-        let at = match search(entries, key) {
-            Ok(at) => at,
-            Err(at) => at.checked_sub(1)?,
+        let index = match search(entries, key) {
+            Ok(index) => index,
+            Err(index) => index.checked_sub(1)?,
         };
-        Some(split(&entries[at]))
+        Some(entry_refs(&entries[index]))
     }
 
     /// All entries in order.
@@ -162,7 +163,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     }
 }
 
-fn split<K, V>((key, value): &(K, V)) -> (&K, &V) {
+fn entry_refs<K, V>((key, value): &(K, V)) -> (&K, &V) {
     (key, value)
 }
 
@@ -275,9 +276,9 @@ mod tests {
         match node {
             Node::Leaf(entries) => (1, entries[0].0),
             Node::Branch(children) => {
-                let below: Vec<_> = children.iter().map(|(_, child)| check(child)).collect();
-                let (height, first) = below[0];
-                assert!(children.iter().map(|(key, _)| (height, *key)).eq(below));
+                let subtrees: Vec<_> = children.iter().map(|(_, child)| check(child)).collect();
+                let (height, first) = subtrees[0];
+                assert!(children.iter().map(|(key, _)| (height, *key)).eq(subtrees));
                 (height + 1, first)
             }
         }
@@ -285,8 +286,11 @@ mod tests {
 
     #[test]
     fn a_deep_tree_equals_a_btreemap_while_it_grows_and_shrinks() {
-        let (mut map, mut oracle, mut random) = (Ordered::default(), BTreeMap::new(), 1u64);
-        let (mut clones, mut heights) = (Vec::new(), Vec::new());
+        let mut map = Ordered::default();
+        let mut oracle = BTreeMap::new();
+        let mut random = 1u64;
+        let mut clones = Vec::new();
+        let mut heights = Vec::new();
         for step in 0..8_000 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let key = (random >> 33) % 300;
@@ -312,12 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn a_change_under_a_clone_copies_few_keys() {
-        let (mut map, copies) = (Ordered::default(), Rc::new(()));
+    fn a_change_to_a_shared_map_copies_few_keys() {
+        let mut map = Ordered::default();
+        let copies = Rc::new(());
         for key in 0..20_000 {
             map.insert((key, Rc::clone(&copies)), ());
         }
-        let (_clone, before) = (map.clone(), Rc::strong_count(&copies));
+        let _clone = map.clone();
+        let before = Rc::strong_count(&copies);
         map.insert((20_000, Rc::clone(&copies)), ());
         assert!(Rc::strong_count(&copies) - before <= 10 * FANOUT);
     }

@@ -1,10 +1,10 @@
-//! Records by dense id, in pages behind reference counts.
+//! Records indexed by dense id, in reference-counted pages.
 //!
 //! Three levels: a root of branches, branches of leaves, leaves of records. A change copies at
 //! most one leaf, one branch and the root's list of branches, and only what a clone shares.
 //!
-//! A restore from a backup skips ids by the million. Such a hole is a pair of numbers in front of
-//! the root, and costs nothing else.
+//! A restore from a backup skips millions of ids. Such a gap is stored as a *hole*: a range of
+//! branch numbers that takes no space in the root.
 
 use super::Ordered;
 use minicbor::decode::{Decoder, Error as DecodeError};
@@ -14,45 +14,46 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use yard_common::id::Dense;
 
-/// Records of a leaf. Small, since a change under a held clone copies a whole leaf.
-const LEAF: usize = 16;
-/// Leaves of a branch.
-const BRANCH: usize = 64;
+/// Records per leaf. Small, since a change to a shared leaf copies all of it.
+const LEAF_LEN: usize = 16;
+/// Leaves per branch.
+const BRANCH_LEN: usize = 64;
 
-/// From how many missing branches on a gap is a hole.
-const HOLE_LEAST: usize = 64;
+/// A gap of at least this many branches is stored as a hole.
+const HOLE_BRANCHES_MIN: usize = 64;
 
-/// Branches that the root leaves out.
+/// A range of branch numbers that the root omits.
 #[derive(Clone, Copy, Debug)]
 struct Hole {
     first: usize,
     len: usize,
 }
 
-type Leaf<T> = [Option<T>; LEAF];
-type Branch<T> = [Option<Arc<Leaf<T>>>; BRANCH];
+type Leaf<T> = [Option<T>; LEAF_LEN];
+type Branch<T> = [Option<Arc<Leaf<T>>>; BRANCH_LEN];
 
-/// Records by dense id. The table mints the ids: in rising order, never one twice.
+/// Records indexed by dense id. The table assigns ids in ascending order, and never reuses one.
 #[derive(Clone, Debug)]
 pub struct Table<K, T> {
     root: Arc<Vec<Option<Arc<Branch<T>>>>>,
-    /// Ascending.
+    /// Sorted by their first branch.
     holes: Arc<[Hole]>,
     /// Index of the next record.
     next: usize,
-    /// Records that are present.
+    /// The number of records that are present.
     len: usize,
     key: PhantomData<K>,
 }
 
-/// Where a record lives: branch, leaf, slot.
-fn place(index: usize) -> (usize, usize, usize) {
-    (index / (LEAF * BRANCH), index / LEAF % BRANCH, index % LEAF)
+/// The position of a record: its branch number, leaf and slot.
+fn locate(index: usize) -> (usize, usize, usize) {
+    (index / (LEAF_LEN * BRANCH_LEN), index / LEAF_LEN % BRANCH_LEN, index % LEAF_LEN)
 }
 
 impl<K, T> Default for Table<K, T> {
     fn default() -> Self {
-        let (root, holes) = (Arc::default(), Arc::from([]));
+        let root = Arc::default();
+        let holes = Arc::from([]);
         Table { root, holes, next: 0, len: 0, key: PhantomData }
     }
 }
@@ -76,50 +77,49 @@ impl<K: Dense, T: Clone> Table<K, T> {
         K::from_index(self.next)
     }
 
-    /// The record.
+    /// The record with this id.
     #[must_use]
     pub fn get(&self, id: K) -> Option<&T> {
-        let (branch, leaf, slot) = place(id.index());
+        let (branch, leaf, slot) = locate(id.index());
         self.branch(branch)?[leaf].as_ref()?[slot].as_ref()
     }
 
-    /// Where the root has a branch.
-    fn spot(&self, branch: usize) -> Option<usize> {
-        let mut spot = branch;
+    /// The position of a branch in the root; `None` if the branch is in a hole.
+    fn root_position(&self, branch: usize) -> Option<usize> {
+        let mut position = branch;
         for hole in self.holes.iter().take_while(|hole| hole.first <= branch) {
             if branch - hole.first < hole.len {
                 return None;
             }
-            spot -= hole.len;
+            position -= hole.len;
         }
-        Some(spot)
+        Some(position)
     }
 
-    /// Which branch the root has at a spot.
-    fn number(&self, spot: usize) -> usize {
-        let passed = |branch: usize, hole: &Hole| match branch >= hole.first {
-            true => branch + hole.len,
-            false => branch,
+    /// The number of the branch at a position in the root.
+    fn branch_at(&self, position: usize) -> usize {
+        let skip_hole = |branch: usize, hole: &Hole| {
+            if branch >= hole.first { branch + hole.len } else { branch }
         };
-        self.holes.iter().fold(spot, passed)
+        self.holes.iter().fold(position, skip_hole)
     }
 
     fn branch(&self, branch: usize) -> Option<&Arc<Branch<T>>> {
-        self.root.get(self.spot(branch)?)?.as_ref()
+        self.root.get(self.root_position(branch)?)?.as_ref()
     }
 
-    /// Mints no id below this one any more.
+    /// Ensures that no id below this one is assigned from now on.
     pub fn skip_to(&mut self, id: K) {
         self.next = self.next.max(id.index());
     }
 
-    /// The record, to change it. Copies what a clone shares.
+    /// The record with this id, mutably. Copies the pages that a clone shares.
     #[must_use]
     pub fn get_mut(&mut self, id: K) -> Option<&mut T> {
-        let (branch, leaf, slot) = place(id.index());
+        let (branch, leaf, slot) = locate(id.index());
         self.get(id)?;
-        let spot = self.spot(branch)?;
-        let branch = Arc::make_mut(&mut self.root).get_mut(spot)?.as_mut()?;
+        let position = self.root_position(branch)?;
+        let branch = Arc::make_mut(&mut self.root).get_mut(position)?.as_mut()?;
         Arc::make_mut(Arc::make_mut(branch)[leaf].as_mut()?)[slot].as_mut()
     }
 
@@ -139,40 +139,40 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// Places a record at or after the next index; used by `push` and by decoding.
     fn put(&mut self, index: usize, record: T) {
         assert!(index >= self.next, "record {index} placed before the next, {}", self.next);
-        let (branch, leaf, slot) = place(index);
-        let first = self.number(self.root.len());
-        // However many there are: a gap in the root itself could take all memory.
-        if branch >= first + HOLE_LEAST {
+        let (branch, leaf, slot) = locate(index);
+        let first = self.branch_at(self.root.len());
+        // A large gap must become a hole, since empty entries in the root could exhaust memory.
+        if branch >= first + HOLE_BRANCHES_MIN {
             let hole = Hole { first, len: branch - first };
             self.holes = self.holes.iter().copied().chain([hole]).collect();
         }
-        let spot = self.spot(branch).expect("holes end before what is placed");
+        let position = self.root_position(branch).expect("holes end before what is placed");
         let root = Arc::make_mut(&mut self.root);
-        if root.len() <= spot {
-            root.resize(spot + 1, None);
+        if root.len() <= position {
+            root.resize(position + 1, None);
         }
-        let branch = root[spot].get_or_insert_with(|| Arc::new([const { None }; BRANCH]));
+        let branch = root[position].get_or_insert_with(|| Arc::new([const { None }; BRANCH_LEN]));
         let leaf =
-            Arc::make_mut(branch)[leaf].get_or_insert_with(|| Arc::new([const { None }; LEAF]));
+            Arc::make_mut(branch)[leaf].get_or_insert_with(|| Arc::new([const { None }; LEAF_LEN]));
         Arc::make_mut(leaf)[slot] = Some(record);
         self.next = index + 1;
         self.len += 1;
     }
 
-    /// Takes a record out; its id is not used again. Empty pages are given back.
+    /// Removes a record. Its id is not reused. Empty pages are freed.
     pub fn remove(&mut self, id: K) -> Option<T> {
         self.get(id)?;
-        let (b, l, slot) = place(id.index());
-        let b = self.spot(b)?;
+        let (branch_number, leaf_index, slot) = locate(id.index());
+        let position = self.root_position(branch_number)?;
         let root = Arc::make_mut(&mut self.root);
-        let branch = Arc::make_mut(root[b].as_mut()?);
-        let leaf = Arc::make_mut(branch[l].as_mut()?);
+        let branch = Arc::make_mut(root[position].as_mut()?);
+        let leaf = Arc::make_mut(branch[leaf_index].as_mut()?);
         let record = leaf[slot].take();
         self.len -= 1;
         if leaf.iter().all(Option::is_none) {
-            branch[l] = None;
+            branch[leaf_index] = None;
             if branch.iter().all(Option::is_none) {
-                root[b] = None;
+                root[position] = None;
             }
         }
         record
@@ -185,7 +185,8 @@ impl<K: Dense, T: Clone> Table<K, T> {
 
     /// The records from an id on, in order.
     pub fn iter_from(&self, from: K) -> impl Iterator<Item = (K, &T)> {
-        let (mut index, mut slots) = (from.index(), <&[Option<T>]>::default());
+        let mut index = from.index();
+        let mut slots = <&[Option<T>]>::default();
         std::iter::from_fn(move || {
             loop {
                 while let [slot, rest @ ..] = slots {
@@ -199,20 +200,21 @@ impl<K: Dense, T: Clone> Table<K, T> {
         })
     }
 
-    /// The first slot from an index on that is in a leaf: its index, and the rest of the leaf.
+    /// The first slot at or after `index` whose leaf exists: its index, and the leaf's slots from
+    /// there.
     #[inline(never)]
     fn slots_from(&self, mut index: usize) -> Option<(usize, &[Option<T>])> {
         while index < self.next {
-            let (branch, leaf, slot) = place(index);
-            let Some(spot) = self.spot(branch) else {
+            let (branch, leaf, slot) = locate(index);
+            let Some(position) = self.root_position(branch) else {
                 let hole = self.holes.iter().rfind(|hole| hole.first <= branch)?;
-                index = (hole.first + hole.len) * BRANCH * LEAF;
+                index = (hole.first + hole.len) * BRANCH_LEN * LEAF_LEN;
                 continue;
             };
-            index = match self.root.get(spot)?.as_ref().map(|leaves| &leaves[leaf]) {
+            index = match self.root.get(position)?.as_ref().map(|leaves| &leaves[leaf]) {
                 Some(Some(slots)) => return Some((index, &slots[slot..])),
-                Some(None) => index - slot + LEAF,
-                None => (branch + 1) * BRANCH * LEAF,
+                Some(None) => index - slot + LEAF_LEN,
+                None => (branch + 1) * BRANCH_LEN * LEAF_LEN,
             };
         }
         None
@@ -223,45 +225,57 @@ impl<K: Dense, T: Clone> Table<K, T> {
         let end = end.index();
         let branches = self.root.iter().enumerate().rev();
         branches
-            .filter_map(|(spot, branch)| Some((self.number(spot), branch.as_ref()?)))
-            .skip_while(move |(b, _)| b * BRANCH * LEAF >= end)
-            .flat_map(|(b, branch)| {
+            .filter_map(|(position, branch)| Some((self.branch_at(position), branch.as_ref()?)))
+            .skip_while(move |(branch_number, _)| branch_number * BRANCH_LEN * LEAF_LEN >= end)
+            .flat_map(|(branch_number, branch)| {
                 let leaves = branch.iter().enumerate().rev();
-                leaves.filter_map(move |(l, leaf)| Some(((b * BRANCH + l) * LEAF, leaf.as_ref()?)))
+                leaves.filter_map(move |(leaf_index, leaf)| {
+                    Some(((branch_number * BRANCH_LEN + leaf_index) * LEAF_LEN, leaf.as_ref()?))
+                })
             })
             .flat_map(|(base, leaf)| {
                 let records = leaf.iter().enumerate().rev();
-                records.filter_map(move |(s, r)| Some((base + s, r.as_ref()?)))
+                records.filter_map(move |(slot_index, record)| {
+                    Some((base + slot_index, record.as_ref()?))
+                })
             })
             .skip_while(move |(index, _)| *index >= end)
             .map(|(index, record)| (K::from_index(index), record))
     }
 
-    /// The ids whose record may differ from an older version of this table: those on pages that
-    /// the two do not share. Costs a comparison of pointers per page.
-    pub fn changed_since(&self, older: &Table<K, T>, mut each: impl FnMut(K)) {
-        let (mut ours, mut theirs) = (0, 0);
+    /// Calls `visit` with each id whose record may differ from an older version of this table:
+    /// those on pages that the two do not share. Costs one pointer comparison per page.
+    pub fn changed_since(&self, older: &Table<K, T>, mut visit: impl FnMut(K)) {
+        let mut new_position = 0;
+        let mut old_position = 0;
         loop {
-            let left = (ours < self.root.len()).then(|| self.number(ours));
-            let right = (theirs < older.root.len()).then(|| older.number(theirs));
-            let Some(b) = left.into_iter().chain(right).min() else { return };
-            ours += usize::from(left == Some(b));
-            theirs += usize::from(right == Some(b));
-            let (new, old) = (self.branch(b), older.branch(b));
-            if same(new, old) {
+            let new_number = (new_position < self.root.len()).then(|| self.branch_at(new_position));
+            let old_number =
+                (old_position < older.root.len()).then(|| older.branch_at(old_position));
+            let Some(branch_number) = new_number.into_iter().chain(old_number).min() else {
+                return;
+            };
+            new_position += usize::from(new_number == Some(branch_number));
+            old_position += usize::from(old_number == Some(branch_number));
+            let new = self.branch(branch_number);
+            let old = older.branch(branch_number);
+            if is_same_page(new, old) {
                 continue;
             }
-            for l in 0..BRANCH {
-                let new = new.and_then(|branch| branch[l].as_ref());
-                let old = old.and_then(|branch| branch[l].as_ref());
-                if same(new, old) {
+            for leaf_index in 0..BRANCH_LEN {
+                let new = new.and_then(|branch| branch[leaf_index].as_ref());
+                let old = old.and_then(|branch| branch[leaf_index].as_ref());
+                if is_same_page(new, old) {
                     continue;
                 }
-                for s in 0..LEAF {
-                    let present =
-                        |leaf: Option<&Arc<Leaf<T>>>| leaf.is_some_and(|l| l[s].is_some());
+                for slot_index in 0..LEAF_LEN {
+                    let present = |leaf: Option<&Arc<Leaf<T>>>| {
+                        leaf.is_some_and(|slots| slots[slot_index].is_some())
+                    };
                     if present(new) || present(old) {
-                        each(K::from_index((b * BRANCH + l) * LEAF + s));
+                        visit(K::from_index(
+                            (branch_number * BRANCH_LEN + leaf_index) * LEAF_LEN + slot_index,
+                        ));
                     }
                 }
             }
@@ -270,9 +284,9 @@ impl<K: Dense, T: Clone> Table<K, T> {
 }
 
 /// Whether both are the same page, or both absent.
-fn same<T>(a: Option<&Arc<T>>, b: Option<&Arc<T>>) -> bool {
-    match (a, b) {
-        (Some(a), Some(b)) => Arc::ptr_eq(a, b),
+fn is_same_page<T>(left: Option<&Arc<T>>, right: Option<&Arc<T>>) -> bool {
+    match (left, right) {
+        (Some(left), Some(right)) => Arc::ptr_eq(left, right),
         (None, None) => true,
         (Some(_), None) | (None, Some(_)) => false,
     }
@@ -281,7 +295,7 @@ fn same<T>(a: Option<&Arc<T>>, b: Option<&Arc<T>>) -> bool {
 impl<K: Dense, T: Clone> std::ops::Index<K> for Table<K, T> {
     type Output = T;
 
-    /// The record.
+    /// The record with this id.
     ///
     /// # Panics
     /// If there is none: the caller took the id from another table that must agree with this one.
@@ -314,17 +328,17 @@ impl<C, K: Dense, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
 
 impl<'b, C, K: Dense, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        let bad = DecodeError::message;
+        let invalid = DecodeError::message;
         let mut table = Table::default();
         if d.array()? != Some(2) {
-            return Err(bad("a table is an array of two"));
+            return Err(invalid("a table is an array of two"));
         }
         let next = d.u64()? as usize;
-        let items = d.array()?.ok_or_else(|| bad("a table has a length"))?;
+        let items = d.array()?.ok_or_else(|| invalid("a table has a length"))?;
         for _ in 0..items / 2 {
             let index = d.u64()? as usize;
             if index < table.next || index >= next {
-                return Err(bad("record ids of a table must rise and stay below the next"));
+                return Err(invalid("record ids of a table must rise and stay below the next"));
             }
             table.put(index, T::decode(d, ctx)?);
         }
@@ -371,13 +385,13 @@ impl<K: Dense, T: Clone> Named<K, T> {
         self.names.get_by(|key| (**key).cmp(name)).copied()
     }
 
-    /// The record.
+    /// The record with this id.
     #[must_use]
     pub fn get(&self, id: K) -> Option<&T> {
         self.records.get(id)
     }
 
-    /// The record, to change it.
+    /// The record with this id, mutably.
     #[must_use]
     pub fn get_mut(&mut self, id: K) -> Option<&mut T> {
         self.records.get_mut(id)
@@ -386,7 +400,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// Adds a record under a new id.
     ///
     /// # Panics
-    /// If the name is taken: the caller has asked with [`Named::find`].
+    /// If the name is taken. The caller must check that with [`Named::find`].
     pub fn push(&mut self, name: &str, record: T) -> K {
         let id = self.records.push(record);
         let taken = self.names.insert(name.into(), id);
@@ -394,7 +408,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
         id
     }
 
-    /// Mints no id below this one any more.
+    /// Ensures that no id below this one is assigned from now on.
     pub fn skip_to(&mut self, id: K) {
         self.records.skip_to(id);
     }
@@ -405,7 +419,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
         self.records.next_id()
     }
 
-    /// Takes a record out and frees its name.
+    /// Removes a record and frees its name.
     pub fn remove(&mut self, id: K, name: &str) -> Option<T> {
         let record = self.records.remove(id)?;
         let freed = self.names.remove(&Box::from(name));

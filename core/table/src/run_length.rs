@@ -19,10 +19,10 @@ pub struct Runs<S: Clone> {
 
 #[derive(Clone, Debug, Encode, Decode)]
 enum Content<S: Clone> {
-    /// One run: needs no memory of its own.
+    /// A single run, which needs no heap allocation.
     #[n(0)]
     Uniform(#[n(0)] S),
-    /// By first index of the run; a run ends where the next begins.
+    /// The status of each run, by its first index. A run ends where the next begins.
     #[n(1)]
     Split(#[n(0)] Ordered<TaskIndex, S>),
 }
@@ -61,7 +61,7 @@ impl<S: Clone + Eq> Runs<S> {
         }
     }
 
-    /// The runs that overlap a range, cut to it, in order.
+    /// The runs that overlap a range, clipped to it, in order.
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &S)> {
         let start = range.first.max(self.range.first);
         let end = range.end().min(self.range.end());
@@ -89,10 +89,10 @@ impl<S: Clone + Eq> Runs<S> {
         self.within(self.range)
     }
 
-    /// Gives a range of indices one status.
+    /// Sets the status of a range of indices.
     ///
     /// # Panics
-    /// If the range is not inside this one's.
+    /// If `range` is not inside [`Runs::range`].
     pub fn set(&mut self, range: TaskRange, status: S) {
         assert!(
             self.range.first <= range.first && range.end() <= self.range.end(),
@@ -143,7 +143,7 @@ fn first_between<S: Clone>(
     map.range(from..end).next().map(|(first, _)| *first)
 }
 
-/// Makes a run start at an index.
+/// Splits the run that contains `index`, so that a run starts there.
 fn split_at<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
     if let Some((first, status)) = map.floor(&index)
         && *first != index

@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub struct Shared<T>(Arc<T>);
 
 impl<T: Clone> Shared<T> {
-    /// The value, to change it. Copies it if it is shared.
+    /// The value, mutably. Copies it first if it is shared.
     #[must_use]
     pub fn make_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
