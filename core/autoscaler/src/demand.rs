@@ -1,7 +1,7 @@
 //! Demand: the machines that waiting jobs need (docs/adr/0063).
 //!
-//! The scheduler computes it, so that demand and placement cannot disagree. That is also where
-//! `yard why` learns what each job waits for.
+//! The scheduler computes the demand, so that demand and placement cannot disagree. `yard why` uses
+//! the same forecast to explain what each job waits for.
 
 use crate::Request;
 use std::collections::BTreeSet;
@@ -10,13 +10,13 @@ use yard_common::limits::RETRY_CLAIM_MS;
 use yard_core::state::{State, Timer};
 use yard_scheduler::{NewMachines, forecast};
 
-/// What the waiting jobs need of the managed pools.
+/// The machines that the waiting jobs need from the managed pools.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     /// Machines to order, most urgent first. Together they stay within each pool's maximum.
     pub requests: Vec<Request>,
-    /// Machines that waiting jobs count on, including those of `keep`. None may be removed as idle.
+    /// Machines that waiting jobs rely on, including those in `keep`. None may be removed as idle.
     pub needed: BTreeSet<MachineId>,
     /// Machines that drain because they were idle, and that waiting jobs can use.
     pub keep: Vec<MachineId>,
@@ -26,7 +26,7 @@ pub struct Demand {
 
 /// Computes the demand of the waiting jobs.
 pub fn demand(state: &State, now_ms: u64) -> Demand {
-    let found = forecast(state, now_ms);
+    let forecast = forecast(state, now_ms);
     let request = |NewMachines { pool, offering, count, gang, workspace }| Request {
         pool,
         offering,
@@ -39,18 +39,18 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
         let gangs = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
         backoffs.chain(gangs).chain([pool.paused_until_ms])
     });
-    // Until then, the forecast counts on a rebooted machine.
+    // The forecast relies on a rebooted machine until its boot timeout.
     let reboots = state.managed_pools.iter().flat_map(|(id, pool)| {
         let rebooted = state.machines_of(*id).filter_map(|(_, machine)| machine.rebooted_ms);
         rebooted.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // From then on, it includes a gang that is in back-off.
+    // The forecast includes a gang in back-off from `RETRY_CLAIM_MS` before its retry.
     let retries = state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
     let retries = retries.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
     Demand {
-        requests: found.orders.into_iter().map(request).collect(),
-        needed: found.needed,
-        keep: found.keep,
+        requests: forecast.orders.into_iter().map(request).collect(),
+        needed: forecast.needed,
+        keep: forecast.keep,
         next_ms: pauses.chain(reboots).chain(retries).filter(|at_ms| *at_ms > now_ms).min(),
     }
 }

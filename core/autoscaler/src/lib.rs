@@ -26,7 +26,7 @@ pub struct Request {
     pub pool: PoolId,
     /// Their shape and zone.
     pub offering: Offering,
-    /// How many.
+    /// The number of machines.
     pub count: u32,
     /// The job whose gang needs all of them; none: each is useful alone.
     pub gang: Option<JobId>,
@@ -34,7 +34,7 @@ pub struct Request {
     pub workspace: Option<WorkspaceId>,
 }
 
-/// What the leader has to propose.
+/// The commands and orders that the leader must propose.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decisions {

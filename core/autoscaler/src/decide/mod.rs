@@ -43,7 +43,8 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     let mut decisions = Decisions { next_ms, ..Decisions::default() };
     let mut requests = demand.requests.clone();
     for (&id, pool) in state.managed_pools.iter() {
-        let machines: Vec<_> = state.machines_of(id).map(|it| Member::new(state, it)).collect();
+        let machines: Vec<_> =
+            state.machines_of(id).map(|record| PoolMachine::new(state, record)).collect();
         let service = state.services.get(&pool.settings.provider);
         let is_over_budget = state.exhausted_budget(id, None).is_some();
         let mut round = Round {
@@ -57,8 +58,9 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
-            connected_ms: service.and_then(|it| it.active.as_ref().map(|_| it.changed_ms)),
-            size: machines.iter().filter(|it| it.machine.counts_toward_min()).count() as u32,
+            connected_ms: service
+                .and_then(|service| service.active.as_ref().map(|_| service.changed_ms)),
+            size: machines.iter().filter(|entry| entry.machine.counts_toward_min()).count() as u32,
             has_failures: false,
             decided: BTreeSet::new(),
             decisions: &mut decisions,
@@ -70,8 +72,8 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         round.repair();
         round.drain_idle();
         if has_released || round.has_failures {
-            // The demand counted on these machines, and their failures may open the circuit
-            // breaker. Applying the commands causes the next round, which orders.
+            // The demand relied on these machines, and their failures may open the circuit breaker.
+            // Applying the commands triggers the next round, which places the orders.
             requests.retain(|request| request.pool != id);
         } else {
             round.order(&mut requests);
@@ -82,15 +84,15 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
 
 /// A machine that is not deleted, with its node.
 #[derive(Clone, Copy)]
-struct Member<'a> {
+struct PoolMachine<'a> {
     id: MachineId,
     machine: &'a Machine,
     node: Option<&'a Node>,
 }
 
-impl<'a> Member<'a> {
-    fn new(state: &'a State, (id, machine): (MachineId, &'a Machine)) -> Member<'a> {
-        Member { id, machine, node: machine.node.and_then(|node| state.nodes.get(node)) }
+impl<'a> PoolMachine<'a> {
+    fn new(state: &'a State, (id, machine): (MachineId, &'a Machine)) -> PoolMachine<'a> {
+        PoolMachine { id, machine, node: machine.node.and_then(|node| state.nodes.get(node)) }
     }
 
     /// Whether it is expected to become ready for the first time.
@@ -115,7 +117,7 @@ struct Round<'a> {
     now_ms: u64,
     id: PoolId,
     pool: &'a ManagedPool,
-    machines: &'a [Member<'a>],
+    machines: &'a [PoolMachine<'a>],
     /// The pool's minimum, or 0 while its budget is exhausted.
     min: u32,
     /// Whether the pool's own budget is exhausted.
@@ -136,7 +138,7 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Has the leader decide again at a time, unless that has passed.
+    /// Schedules another round at `at_ms`, unless that time has passed.
     fn wake_at(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
             let next_ms = self.decisions.next_ms.get_or_insert(at_ms);
@@ -144,7 +146,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether a time has come. If not, the leader is woken then.
+    /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
     fn is_due(&mut self, at_ms: u64) -> bool {
         self.wake_at(at_ms);
         at_ms <= self.now_ms
@@ -157,40 +159,40 @@ impl<'a> Round<'a> {
         self.is_due(since_ms.max(connected_ms).saturating_add(for_ms))
     }
 
-    /// The machines that have no command yet, oldest first.
-    fn undecided(&self, keep: impl Fn(Member<'a>) -> bool) -> Vec<Member<'a>> {
-        let all = self.machines.iter().copied();
-        all.filter(|member| !self.decided.contains(&member.id) && keep(*member)).collect()
+    /// The machines that match `predicate` and have no command yet, oldest first.
+    fn undecided(&self, predicate: impl Fn(PoolMachine<'a>) -> bool) -> Vec<PoolMachine<'a>> {
+        let entries = self.machines.iter().copied();
+        entries.filter(|entry| !self.decided.contains(&entry.id) && predicate(*entry)).collect()
     }
 
     /// Whether a machine serves a directory, which would be lost with it.
-    fn is_file_server(&self, member: Member<'_>) -> bool {
-        member.machine.node.is_some_and(|node| self.file_servers.contains(&node))
+    fn is_file_server(&self, entry: PoolMachine<'_>) -> bool {
+        entry.machine.node.is_some_and(|node| self.file_servers.contains(&node))
     }
 
-    fn propose(&mut self, member: Member<'_>, command: ProvisionCommand) {
-        self.decided.insert(member.id);
+    fn propose(&mut self, entry: PoolMachine<'_>, command: ProvisionCommand) {
+        self.decided.insert(entry.id);
         self.decisions.commands.push(command);
     }
 
-    fn keep(&mut self, member: Member<'_>) {
+    fn keep(&mut self, entry: PoolMachine<'_>) {
         self.size += 1;
-        self.propose(member, ProvisionCommand::Keep(member.id));
+        self.propose(entry, ProvisionCommand::Keep(entry.id));
     }
 
-    fn delete(&mut self, member: Member<'_>, reason: Reason, force: bool) {
+    fn delete(&mut self, entry: PoolMachine<'_>, reason: Reason, force: bool) {
         self.has_failures |= reason.is_failure();
-        self.size -= u32::from(member.machine.counts_toward_min());
-        self.propose(member, ProvisionCommand::Delete { machine: member.id, reason, force });
+        self.size -= u32::from(entry.machine.counts_toward_min());
+        self.propose(entry, ProvisionCommand::Delete { machine: entry.id, reason, force });
     }
 
     /// Deletes a machine that has not joined, and drains any other.
-    fn remove(&mut self, member: Member<'_>, reason: Reason, running: RunningJobs) {
-        if member.node.is_none() {
-            return self.delete(member, reason, false);
+    fn remove(&mut self, entry: PoolMachine<'_>, reason: Reason, running: RunningJobs) {
+        if entry.node.is_none() {
+            return self.delete(entry, reason, false);
         }
         self.has_failures |= reason.is_failure();
-        self.size -= u32::from(member.machine.counts_toward_min());
-        self.propose(member, ProvisionCommand::Drain { machine: member.id, reason, running });
+        self.size -= u32::from(entry.machine.counts_toward_min());
+        self.propose(entry, ProvisionCommand::Drain { machine: entry.id, reason, running });
     }
 }

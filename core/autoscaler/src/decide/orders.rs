@@ -6,14 +6,17 @@ use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::Offering;
 
 impl Round<'_> {
-    /// Completes and limits this pool's part of `requests`.
+    /// Adjusts this pool's entries in `requests`: adds machines for its minimum and initial size,
+    /// and applies its budget and circuit breaker.
     pub(super) fn order(&mut self, requests: &mut Vec<Request>) {
-        let (id, pool) = (self.id, self.pool);
+        let id = self.id;
+        let pool = self.pool;
         let is_stopped = self.connected_ms.is_none() || pool.is_stopped() || self.is_over_budget;
         if is_stopped || !self.is_due(pool.paused_until_ms) {
             return requests.retain(|request| request.pool != id);
         }
-        let requested: u32 = requests.iter().filter(|it| it.pool == id).map(|it| it.count).sum();
+        let pool_requests = requests.iter().filter(|request| request.pool == id);
+        let requested: u32 = pool_requests.map(|request| request.count).sum();
         let wanted = self.min.saturating_sub(self.size).max(pool.initial);
         let count = wanted.min(self.state.order_room(id)).saturating_sub(requested);
         if count > 0
@@ -24,7 +27,7 @@ impl Round<'_> {
         }
         if pool.is_failing() {
             // The circuit breaker is half-open: one machine, or one gang, tests the pool.
-            let mut may_probe = !self.machines.iter().any(|member| member.is_starting());
+            let mut may_probe = !self.machines.iter().any(|entry| entry.is_starting());
             requests.retain_mut(|request| {
                 if request.pool == id && request.gang.is_none() {
                     request.count = 1;
@@ -42,6 +45,7 @@ impl Round<'_> {
         offerings.sort_by_key(|offering| pool.avoided(self.now_ms).contains(offering));
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
+                // Returns `None` while the provider's description is pending.
                 pool.shapes.get(pool.shape_position(&offering.shape)?)?.described.as_ref()?;
                 continue;
             }

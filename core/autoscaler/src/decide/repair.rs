@@ -4,7 +4,7 @@
 //! breaker limit its repair. For the others, a common cause such as a network partition must not
 //! destroy the pool, so their repairs are also limited in rate.
 
-use super::{Member, Round};
+use super::{PoolMachine, Round};
 use crate::limits::{REPAIR_WINDOW_MS, REPAIRS_PERCENT_MAX, REPAIRS_SMALL_POOL_MAX};
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
@@ -25,82 +25,94 @@ const PARTITION_MS: u64 = 3_600_000;
 /// A node that is unhealthy again so soon after a reboot is replaced.
 const RELAPSE_MS: u64 = 3_600_000;
 
-/// What the limits leave of a round's repairs.
-struct Budget {
+/// The repairs that the limits still allow in this round.
+struct RepairBudget {
+    /// Reboots and replacements that the rate limit allows.
     repairs: usize,
-    /// When `repairs` rises.
+    /// When the rate limit next allows another repair.
     refill_ms: u64,
     /// Replacements until the circuit breaker opens.
     replacements: u32,
 }
 
 impl Round<'_> {
-    /// Reboots or replaces the machines whose time is up.
+    /// Reboots or replaces the broken machines whose timeout has expired.
     pub(super) fn repair(&mut self) {
-        let mut broken = self.undecided(|member| match member.machine.phase {
+        let mut broken = self.undecided(|entry| match entry.machine.phase {
             MachinePhase::Requested | MachinePhase::Booting => true,
             MachinePhase::Joined => {
-                // An operator's own drain is no fault.
-                (member.is_starting() || member.machine.unhealthy_since_ms.is_some())
-                    && member.node.is_some_and(|node| node.drain.is_none())
+                // A node that an operator drained is not broken.
+                (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
+                    && entry.node.is_some_and(|node| node.drain.is_none())
             }
-            MachinePhase::Draining => member.is_unreachable(),
+            MachinePhase::Draining => entry.is_unreachable(),
             MachinePhase::Deleting | MachinePhase::Deleted => false,
         });
-        broken.sort_by_key(|member| member.machine.unhealthy_since_ms);
-        let is_partition = broken.iter().any(|it| it.is_unreachable()) && self.is_partition();
+        broken.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
+        let is_partition = broken.iter().any(|entry| entry.is_unreachable()) && self.is_partition();
         let mut budget = self.budget();
-        for member in broken {
+        for entry in broken {
             // Running jobs are not interrupted, not even on an unreachable node. A node with a bad
             // GPU still accepts jobs, and would never be empty without a drain.
-            let is_occupied = member.node.is_some_and(|node| {
+            let is_occupied = entry.node.is_some_and(|node| {
                 !node.allocations.is_empty() && !node.takes_work(self.now_ms)
                     || node.is_away(self.now_ms) && !self.is_due(node.maintenance_until_ms)
             });
             if is_occupied {
                 continue;
             }
-            match member.machine.ready_ms {
-                None => self.repair_start(member),
-                Some(_) => self.repair_node(member, is_partition, &mut budget),
+            match entry.machine.ready_ms {
+                None => self.repair_unready(entry),
+                Some(_) => self.repair_node(entry, is_partition, &mut budget),
             }
         }
     }
 
     /// Repairs a machine that has never been ready.
-    fn repair_start(&mut self, member: Member<'_>) {
-        let (machine, timeout_ms) = (member.machine, self.pool.settings.boot_timeout_ms);
-        let reason = fault_of(member);
+    fn repair_unready(&mut self, entry: PoolMachine<'_>) {
+        let machine = entry.machine;
+        let timeout_ms = self.pool.settings.boot_timeout_ms;
+        let reason = fault_of(entry);
         // The other machines of a gang's order are paid for while they wait.
-        let is_awaited = self.state.waiting_gang(machine).is_some();
-        let since_ms = machine.rebooted_ms.filter(|_| !is_awaited).unwrap_or(machine.ordered_ms);
+        let is_gang_waiting = self.state.waiting_gang(machine).is_some();
+        let since_ms =
+            machine.rebooted_ms.filter(|_| !is_gang_waiting).unwrap_or(machine.ordered_ms);
         let is_late = self.has_timed_out(since_ms, timeout_ms) && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots == 0 && machine.phase != MachinePhase::Requested;
-        if is_late && (is_awaited || !may_reboot) {
+        if is_late && (is_gang_waiting || !may_reboot) {
             // Without `force`, apply would refuse a node that is still marked as reachable.
-            return self.delete(member, reason, member.node.is_some() && member.is_unused());
+            return self.delete(entry, reason, entry.node.is_some() && entry.is_unused());
         }
-        let has_failed = member.node.is_some_and(has_failed_setup)
+        let has_failed = entry.node.is_some_and(has_failed_setup)
             && self.has_timed_out(machine.phase_ms, SETUP_RETRY_MS.min(timeout_ms));
         if may_reboot && (is_late || has_failed) {
-            self.propose(member, ProvisionCommand::Reboot(member.id, reason));
+            self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
         }
     }
 
     /// Repairs a machine that has been ready, and may hold results.
-    fn repair_node(&mut self, member: Member<'_>, is_partition: bool, budget: &mut Budget) {
-        let (machine, timeout_ms) = (member.machine, self.pool.settings.boot_timeout_ms);
+    fn repair_node(
+        &mut self,
+        entry: PoolMachine<'_>,
+        is_partition: bool,
+        budget: &mut RepairBudget,
+    ) {
+        let machine = entry.machine;
+        let timeout_ms = self.pool.settings.boot_timeout_ms;
         let Some(since_ms) = machine.unhealthy_since_ms else { return };
-        let reason = fault_of(member);
-        let is_unreachable = member.is_unreachable();
-        let (wait_ms, reboot_ms) = match () {
-            () if is_unreachable && is_partition => (PARTITION_MS, PARTITION_MS.max(timeout_ms)),
+        let reason = fault_of(entry);
+        let is_unreachable = entry.is_unreachable();
+        let (wait_ms, reboot_ms) = if is_unreachable && is_partition {
+            (PARTITION_MS, PARTITION_MS.max(timeout_ms))
+        } else if entry.node.is_some_and(|node| node.setup_due) {
             // The pool's setup runs again, and may reboot the node.
-            () if member.node.is_some_and(|node| node.setup_due) => (timeout_ms, timeout_ms),
-            () if is_unreachable => (UNREACHABLE_MS.min(timeout_ms), timeout_ms),
-            () => (UNHEALTHY_MS.min(timeout_ms), timeout_ms),
+            (timeout_ms, timeout_ms)
+        } else if is_unreachable {
+            (UNREACHABLE_MS.min(timeout_ms), timeout_ms)
+        } else {
+            (UNHEALTHY_MS.min(timeout_ms), timeout_ms)
         };
-        // The results on an unreachable node are given up only if a reboot did not bring it back.
+        // The results on an unreachable node are abandoned only if a reboot did not bring it back.
         let relapse_ms = if is_unreachable { 0 } else { RELAPSE_MS };
         let rebooted_ms = machine.rebooted_ms.filter(|at_ms| at_ms + relapse_ms >= since_ms);
         let is_due = self.has_timed_out(since_ms, wait_ms)
@@ -112,17 +124,17 @@ impl Round<'_> {
         if budget.repairs == 0 {
             return self.wake_at(budget.refill_ms);
         }
-        let is_empty = member.node.is_none_or(|node| node.allocations.is_empty());
+        let is_empty = entry.node.is_none_or(|node| node.allocations.is_empty());
         if is_empty && rebooted_ms.is_none() && machine.reboots == machine.reboots_done {
-            self.propose(member, ProvisionCommand::Reboot(member.id, reason));
-        } else if budget.replacements == 0 || self.is_file_server(member) {
+            self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
+        } else if budget.replacements == 0 || self.is_file_server(entry) {
             return;
         } else if is_unreachable {
             // A node stays `Suspect` if too few of its arbiters are left to declare it lost.
-            self.delete(member, reason, !self.state.may_delete(machine));
+            self.delete(entry, reason, !self.state.may_delete(machine));
             budget.replacements -= 1;
-        } else if !self.waits_to_save(member) {
-            self.remove(member, reason, RunningJobs::Wait);
+        } else if !self.waits_to_save(entry) {
+            self.remove(entry, reason, RunningJobs::Wait);
             budget.replacements -= 1;
         } else {
             return;
@@ -130,11 +142,11 @@ impl Round<'_> {
         budget.repairs -= 1;
     }
 
-    fn budget(&self) -> Budget {
+    fn budget(&self) -> RepairBudget {
         let ends_ms = self.pool.repairs_ms.iter().map(|at_ms| at_ms + REPAIR_WINDOW_MS);
         let recent = ends_ms.filter(|end_ms| *end_ms > self.now_ms);
         let allowed = self.machines.len() * REPAIRS_PERCENT_MAX / 100;
-        Budget {
+        RepairBudget {
             repairs: allowed.max(REPAIRS_SMALL_POOL_MAX).saturating_sub(recent.clone().count()),
             refill_ms: recent.min().unwrap_or(0),
             replacements: BREAKER_FAILURES.saturating_sub(self.pool.failures).max(1),
@@ -144,13 +156,14 @@ impl Round<'_> {
     /// Whether so many nodes of the pool, or of the cluster, are unreachable that the network or
     /// the coordinators are the likelier cause: at least two, and more than a third.
     fn is_partition(&self) -> bool {
-        let is_many = |(down, all): (usize, usize)| down >= 2 && 3 * down > all;
-        let count =
-            |(down, all), node: &Node| (down + usize::from(node.state != NodeState::Up), all + 1);
-        let is_staying = |node: &&Node| {
-            self.state.machine_of(node).is_none_or(|it| it.phase < MachinePhase::Deleting)
+        let is_many = |(down, total): (usize, usize)| down >= 2 && 3 * down > total;
+        let count = |(down, total), node: &Node| {
+            (down + usize::from(node.state != NodeState::Up), total + 1)
         };
-        let pool = self.machines.iter().filter_map(|member| member.node);
+        let is_staying = |node: &&Node| {
+            self.state.machine_of(node).is_none_or(|machine| machine.phase < MachinePhase::Deleting)
+        };
+        let pool = self.machines.iter().filter_map(|entry| entry.node);
         let cluster = self.state.nodes.iter().map(|(_, node)| node);
         !mutant!("partition_ignored")
             && (is_many(pool.filter(is_staying).fold((0, 0), count))
@@ -158,11 +171,11 @@ impl Round<'_> {
     }
 }
 
-/// What is wrong with a machine that accepts no jobs.
-fn fault_of(member: Member<'_>) -> Reason {
-    match member.node.filter(|node| node.has_connected()) {
+/// The fault of a machine that accepts no jobs.
+fn fault_of(entry: PoolMachine<'_>) -> Reason {
+    match entry.node.filter(|node| node.has_connected()) {
         None => Reason::NotJoined,
-        Some(_) if member.is_unreachable() => Reason::Unreachable,
+        Some(_) if entry.is_unreachable() => Reason::Unreachable,
         Some(node) if node.setup_due => Reason::SetupFailed,
         Some(_) => Reason::Unhealthy,
     }

@@ -1,6 +1,6 @@
 //! Resizing: which machines leave a pool that has more than its maximum.
 
-use super::{Member, Round};
+use super::{PoolMachine, Round};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AllocationId;
@@ -8,7 +8,8 @@ use yard_core::mutant;
 use yard_core::provision::{MachinePhase, Reason};
 use yard_core::state::{Allocation, State};
 
-/// Losses are computed again after each sixteenth of the excess, or after each machine.
+/// Busy machines are chosen in batches of a sixteenth of the remaining excess, but at least one.
+/// The losses are recomputed after each batch.
 const BATCH_DIVISOR: usize = 16;
 
 impl<'a> Round<'a> {
@@ -20,56 +21,62 @@ impl<'a> Round<'a> {
         if excess == 0 || mutant!("resize_ignored") {
             return;
         }
-        let all = self.undecided(|it| it.machine.counts_toward_min() && !self.is_file_server(it));
-        // A machine that cannot save its results yet keeps its turn, even if it runs jobs again.
-        // Otherwise one machine after another would be stopped in its place.
-        let (mut first, busy): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| {
-            it.machine.unsaved.is_some() || it.node.is_none_or(|node| node.allocations.is_empty())
+        let candidates = self
+            .undecided(|entry| entry.machine.counts_toward_min() && !self.is_file_server(entry));
+        // A machine that cannot save its results yet stays first in line, even if it runs jobs
+        // again. Otherwise one machine after another would be stopped in its place.
+        let (mut preferred, busy): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|entry| {
+            entry.machine.unsaved.is_some()
+                || entry.node.is_none_or(|node| node.allocations.is_empty())
         });
-        first.sort_by_key(|it| {
-            let machine = it.machine;
+        preferred.sort_by_key(|entry| {
+            let machine = entry.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
             let progress = (machine.phase, machine.ready_ms.is_some(), is_healthy);
-            (machine.unsaved.is_some(), progress, Reverse(it.id))
+            (machine.unsaved.is_some(), progress, Reverse(entry.id))
         });
-        first.truncate(excess);
-        excess -= first.len();
-        for member in first.into_iter().chain(self.cheapest(busy, excess)) {
-            if !self.waits_to_save(member) {
-                self.remove(member, Reason::Resized, settings.running);
+        preferred.truncate(excess);
+        excess -= preferred.len();
+        for entry in preferred.into_iter().chain(self.cheapest(busy, excess)) {
+            if !self.waits_to_save(entry) {
+                self.remove(entry, Reason::Resized, settings.running);
             }
         }
     }
 
-    /// Chooses `count` busy machines greedily. Stopping one machine of a gang loses the work of
-    /// all, so that loss is divided among the machines that it frees, which are then free to take.
-    fn cheapest(&self, mut busy: Vec<Member<'a>>, count: usize) -> Vec<Member<'a>> {
-        let leaving = self.machines.iter().filter(|it| it.machine.phase > MachinePhase::Joined);
-        let mut stopped: BTreeSet<AllocationId> = leaving.flat_map(|it| allocations(*it)).collect();
+    /// Greedily chooses the `count` busy machines whose jobs lose the least work. Stopping one
+    /// machine of a gang loses the work of all, so that loss is divided among the machines that it
+    /// frees. Those can then be removed at no further cost.
+    fn cheapest(&self, mut busy: Vec<PoolMachine<'a>>, count: usize) -> Vec<PoolMachine<'a>> {
+        let leaving =
+            self.machines.iter().filter(|entry| entry.machine.phase > MachinePhase::Joined);
+        let mut stopped: BTreeSet<AllocationId> =
+            leaving.flat_map(|entry| allocations(*entry)).collect();
+        // For each allocation: the work that a stop loses, and the number of its busy machines.
         let mut losses: BTreeMap<AllocationId, (u128, usize)> = BTreeMap::new();
-        for id in busy.iter().flat_map(|member| allocations(*member)) {
+        for id in busy.iter().flat_map(|entry| allocations(*entry)) {
             let loss = || (lost_work(self.state, &self.state.allocations[id], self.now_ms), 0);
             losses.entry(id).or_insert_with(loss).1 += 1;
         }
         let mut chosen = Vec::new();
         while chosen.len() < count && !busy.is_empty() {
-            let left = count - chosen.len();
-            busy.sort_by_cached_key(|member| {
-                let running = allocations(*member).filter(|id| !stopped.contains(id));
-                let shares = running.map(|id| losses[&id].0 / losses[&id].1.min(left) as u128);
-                (shares.sum::<u128>(), allocations(*member).next(), Reverse(member.id))
+            let remaining = count - chosen.len();
+            busy.sort_by_cached_key(|entry| {
+                let running = allocations(*entry).filter(|id| !stopped.contains(id));
+                let shares = running.map(|id| losses[&id].0 / losses[&id].1.min(remaining) as u128);
+                (shares.sum::<u128>(), allocations(*entry).next(), Reverse(entry.id))
             });
-            for member in busy.drain(..(left / BATCH_DIVISOR).clamp(1, busy.len())) {
-                stopped.extend(allocations(member));
-                chosen.push(member);
+            for entry in busy.drain(..(remaining / BATCH_DIVISOR).clamp(1, busy.len())) {
+                stopped.extend(allocations(entry));
+                chosen.push(entry);
             }
         }
         chosen
     }
 }
 
-fn allocations(member: Member<'_>) -> impl Iterator<Item = AllocationId> {
-    member.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
+fn allocations(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
+    entry.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
 }
 
 /// The work since an attempt's start or last checkpoint, in thousandths of a machine-millisecond.

@@ -41,7 +41,7 @@ impl Rig {
         self.lab.ok(self.lab.user(), configure("gpu", false, settings, 0));
     }
 
-    fn ready(&mut self, count: u64) -> Vec<(MachineId, NodeId)> {
+    fn add_ready_machines(&mut self, count: u64) -> Vec<(MachineId, NodeId)> {
         let ids = self.lab.order_machines(self.pool, count);
         ids.into_iter().map(|id| (id, self.lab.boot_machine(id, 2))).collect()
     }
@@ -65,7 +65,7 @@ impl Rig {
 
     /// Sleeps as the leader does until there are commands, and applies them. Returns the minutes
     /// that have passed and the commands, as `10: Drain 1 Idle`, or `never`.
-    fn next(&mut self) -> String {
+    fn next_commands(&mut self) -> String {
         let began_ms = self.lab.now_ms;
         let commands = loop {
             let Decisions { commands, next_ms, .. } = self.decide();
@@ -93,7 +93,9 @@ impl Rig {
     }
 
     fn requests(&self) -> Vec<(String, u32)> {
-        let show = |it: crate::Request| (it.offering.zone.unwrap_or_default().into(), it.count);
+        let show = |request: crate::Request| {
+            (request.offering.zone.unwrap_or_default().into(), request.count)
+        };
         self.decide().requests.into_iter().map(show).collect()
     }
 }
@@ -114,15 +116,15 @@ fn the_minimum_is_ordered_in_the_first_zone_that_works_and_only_with_a_provider(
 #[test]
 fn a_machine_is_kept_until_its_results_are_saved() {
     let mut rig = Rig::new(1, 8);
-    let (id, _) = rig.ready(2)[0];
-    assert_eq!(rig.next(), "10: Drain 1 Idle");
+    let (id, _) = rig.add_ready_machines(2)[0];
+    assert_eq!(rig.next_commands(), "10: Drain 1 Idle");
     let unsaved = Unsaved { bytes: 1, jobs: Vec::new(), why: "no space".into() };
     rig.lab.evacuate(id, Some(unsaved));
-    assert_eq!(rig.next(), "0: Keep 1, Drain 2 Idle");
+    assert_eq!(rig.next_commands(), "0: Keep 1, Drain 2 Idle");
     rig.scale(0);
-    assert_eq!(rig.next(), "10: Drain 1 Resized");
+    assert_eq!(rig.next_commands(), "10: Drain 1 Resized");
     rig.lab.evacuate(id, None);
-    assert_eq!(rig.next(), "0: Delete 1 Resized");
+    assert_eq!(rig.next_commands(), "0: Delete 1 Resized");
 }
 
 #[test]
@@ -130,12 +132,12 @@ fn a_kept_machine_gets_one_more_try_at_its_limit_and_is_then_deleted() {
     let mut rig = Rig::new(0, 8);
     let settings = Provisioning { keep_ms_max: Some(15 * MINUTE), ..rig.settings.clone() };
     rig.lab.ok(rig.lab.user(), configure("gpu", false, settings, 0));
-    let (id, _) = rig.ready(1)[0];
+    let (id, _) = rig.add_ready_machines(1)[0];
     let unsaved = Unsaved { bytes: 1, jobs: Vec::new(), why: "no space".into() };
     for (drain, outcome) in [(10, "Keep 1"), (10, "Keep 1"), (5, "Delete 1 KeptTooLong")] {
-        assert_eq!(rig.next(), format!("{drain}: Drain 1 Idle"));
+        assert_eq!(rig.next_commands(), format!("{drain}: Drain 1 Idle"));
         rig.lab.evacuate(id, Some(unsaved.clone()));
-        assert_eq!(rig.next(), format!("0: {outcome}"));
+        assert_eq!(rig.next_commands(), format!("0: {outcome}"));
     }
     assert_eq!(rig.lab.state.managed_pools[rig.pool].errors[0].reason, Reason::KeptTooLong);
 }
@@ -143,7 +145,7 @@ fn a_kept_machine_gets_one_more_try_at_its_limit_and_is_then_deleted() {
 #[test]
 fn a_file_server_and_a_node_that_an_operator_drained_stay() {
     let mut rig = Rig::new(0, 8);
-    let machines = rig.ready(3);
+    let machines = rig.add_ready_machines(3);
     let name = &rig.lab.state.nodes[machines[0].1].name;
     let definition = format!(r#"{{"kind":"node","source":"{name}:/data"}}"#);
     let mount = Holder::AddMount { workspace: rig.lab.workspace, name: "data".into(), definition };
@@ -151,22 +153,22 @@ fn a_file_server_and_a_node_that_an_operator_drained_stay() {
     let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: "debugging".into() };
     rig.lab.ok(rig.lab.user(), Command::Node(NodeCommand::Drain { node: machines[1].1, plan }));
     rig.lab.lose(machines[1].1);
-    assert_eq!(rig.next(), "10: Drain 3 Idle");
-    assert_eq!(rig.next(), "never");
+    assert_eq!(rig.next_commands(), "10: Drain 3 Idle");
+    assert_eq!(rig.next_commands(), "never");
 }
 
 #[test]
-fn a_resize_takes_the_machines_that_lose_least_and_counts_whole_gangs() {
+fn a_resize_removes_the_machines_that_lose_the_least_work_and_counts_whole_gangs() {
     let rig = || {
         let mut rig = Rig::new(0, 8);
-        let nodes: Vec<_> = rig.ready(6).into_iter().map(|(_, node)| node).collect();
-        let saves = rig.run_job(&nodes[..1]);
-        rig.lab.start(nodes[0], saves, 1);
+        let nodes: Vec<_> = rig.add_ready_machines(6).into_iter().map(|(_, node)| node).collect();
+        let checkpointed = rig.run_job(&nodes[..1]);
+        rig.lab.start(nodes[0], checkpointed, 1);
         rig.run_job(&nodes[1..2]);
         rig.lab.wait(4 * MINUTE);
         rig.run_job(&nodes[2..5]);
         rig.lab.wait(5 * MINUTE);
-        rig.lab.report(nodes[0], saves, checkpoint(1, false));
+        rig.lab.report(nodes[0], checkpointed, checkpoint(1, false));
         rig.lab.wait(MINUTE);
         rig.lab.order_machines(rig.pool, 1);
         rig
@@ -175,9 +177,10 @@ fn a_resize_takes_the_machines_that_lose_least_and_counts_whole_gangs() {
     for (size, staying) in [(6, "123456"), (5, "12345"), (4, "2345"), (3, "345"), (1, "2")] {
         let mut rig = rig();
         rig.scale(size);
-        rig.next();
-        let left = rig.lab.state.machines_of(rig.pool).filter(|(_, it)| it.counts_toward_min());
-        assert_eq!(left.map(|(id, _)| id.to_string()).collect::<String>(), staying);
+        rig.next_commands();
+        let remaining =
+            rig.lab.state.machines_of(rig.pool).filter(|(_, machine)| machine.counts_toward_min());
+        assert_eq!(remaining.map(|(id, _)| id.to_string()).collect::<String>(), staying);
     }
 }
 
@@ -189,9 +192,9 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     rig.lab.boot_machine(ids[0], 2);
     rig.lab.boot_machine(ids[1], 2);
     rig.lab.observe(ids[2], Observation::Created);
-    assert_eq!(rig.next(), "15: Delete 3 NotJoined");
+    assert_eq!(rig.next_commands(), "15: Delete 3 NotJoined");
     assert_eq!(rig.requests(), [("a".into(), 1)]);
-    assert_eq!(rig.next(), "45: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
+    assert_eq!(rig.next_commands(), "45: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
 }
 
 #[test]
@@ -204,8 +207,14 @@ fn the_boot_timeout_runs_only_with_a_provider_and_the_breaker_lets_one_machine_t
     rig.lab.wait(60 * MINUTE);
     assert_eq!(rig.decide().commands, []);
     rig.connect(true);
-    assert_eq!(rig.next(), "15: Reboot 1 NotJoined, Reboot 2 NotJoined, Reboot 3 NotJoined");
-    assert_eq!(rig.next(), "15: Delete 1 NotJoined, Delete 2 NotJoined, Delete 3 NotJoined");
+    assert_eq!(
+        rig.next_commands(),
+        "15: Reboot 1 NotJoined, Reboot 2 NotJoined, Reboot 3 NotJoined"
+    );
+    assert_eq!(
+        rig.next_commands(),
+        "15: Delete 1 NotJoined, Delete 2 NotJoined, Delete 3 NotJoined"
+    );
     assert_eq!((rig.requests(), rig.decide().next_ms), (vec![], Some(rig.lab.now_ms + 5 * MINUTE)));
     rig.lab.wait(5 * MINUTE);
     assert_eq!(rig.requests(), [("a".into(), 1)]);
@@ -221,29 +230,32 @@ fn one_unreachable_node_is_repaired_soon_and_many_slowly() {
     // With a shorter idle time, the hours without a job would open the circuit breaker too.
     rig.settings.idle_ms = 600 * MINUTE;
     rig.scale(8);
-    let machines = rig.ready(8);
+    let machines = rig.add_ready_machines(8);
     rig.lab.lose(machines[0].1);
-    assert_eq!(rig.next(), "5: Reboot 1 Unreachable");
-    assert_eq!(rig.next(), "15: Delete 1 Unreachable");
+    assert_eq!(rig.next_commands(), "5: Reboot 1 Unreachable");
+    assert_eq!(rig.next_commands(), "15: Delete 1 Unreachable");
     machines[1..].iter().for_each(|(_, node)| rig.lab.lose(*node));
-    assert!(rig.next().starts_with("60: Reboot 2 Unreachable, Reboot 3"));
-    assert_eq!(rig.next(), "10: Reboot 6 Unreachable, Reboot 7 Unreachable, Reboot 8 Unreachable");
-    assert_eq!(rig.next(), "50: Delete 2 Unreachable, Delete 3 Unreachable");
-    assert_eq!(rig.next(), "5: Delete 4 Unreachable");
-    assert_eq!(rig.next(), "10: Delete 5 Unreachable");
+    assert!(rig.next_commands().starts_with("60: Reboot 2 Unreachable, Reboot 3"));
+    assert_eq!(
+        rig.next_commands(),
+        "10: Reboot 6 Unreachable, Reboot 7 Unreachable, Reboot 8 Unreachable"
+    );
+    assert_eq!(rig.next_commands(), "50: Delete 2 Unreachable, Delete 3 Unreachable");
+    assert_eq!(rig.next_commands(), "5: Delete 4 Unreachable");
+    assert_eq!(rig.next_commands(), "10: Delete 5 Unreachable");
 }
 
 #[test]
 fn a_machine_with_a_bad_gpu_is_rebooted_if_it_is_empty_and_drained_otherwise() {
     let mut rig = Rig::new(2, 2);
-    let machines = rig.ready(2);
+    let machines = rig.add_ready_machines(2);
     let allocation = rig.run_job(&[machines[1].1]);
     rig.lab.start(machines[1].1, allocation, 1);
     for (_, node) in &machines {
         rig.lab.update_facts(*node, |facts| facts.devices[1].healthy = false);
     }
-    assert_eq!(rig.next(), "15: Reboot 1 Unhealthy, Drain 2 Unhealthy");
-    assert_eq!(rig.next(), "15: Drain 1 Unhealthy");
+    assert_eq!(rig.next_commands(), "15: Reboot 1 Unhealthy, Drain 2 Unhealthy");
+    assert_eq!(rig.next_commands(), "15: Drain 1 Unhealthy");
     let busy = &rig.lab.state.machines[machines[1].0];
     assert_eq!((busy.phase, busy.running), (MachinePhase::Draining, Some(RunningJobs::Wait)));
 }

@@ -1,4 +1,5 @@
-//! Clouds that would make a pool spend without end. Each test plays the leader and the cloud.
+//! Cloud failures that could make a pool spend without limit. Each test simulates the leader and
+//! the cloud.
 
 use crate::support::machines::{configure, provisioning};
 use crate::support::{Lab, gang};
@@ -20,13 +21,13 @@ const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
 const DAY: u64 = 24 * 60 * MINUTE;
 
-/// What the cloud does with a new VM.
+/// The simulated behavior of a new VM.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum VmBehavior {
     Works,
     NeverJoins,
     AtRisk,
-    /// It joins, and is switched off three seconds later.
+    /// The VM joins, and is powered off three seconds later.
     Lost {
         reclaimed: bool,
     },
@@ -36,8 +37,8 @@ enum Fate {
 struct World {
     lab: Lab,
     pool: PoolId,
-    /// The machines to switch off, with the time.
-    doomed: Vec<(u64, MachineId, bool)>,
+    /// The machines to power off: when, which, and whether the cloud reports a reclaim.
+    shutdowns: Vec<(u64, MachineId, bool)>,
 }
 
 impl World {
@@ -51,7 +52,7 @@ impl World {
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = Instance { host, version, driver, account };
         lab.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
-        World { lab, pool, doomed: Vec::new() }
+        World { lab, pool, shutdowns: Vec::new() }
     }
 
     /// Spot machines of two shapes in two zones, with a fallback.
@@ -83,24 +84,26 @@ impl World {
     }
 
     /// Runs the scheduler, the autoscaler and the cloud for a time.
-    fn run(&mut self, for_ms: u64, fate: impl Fn(&World, MachineId, &Machine) -> Fate) {
+    fn run(&mut self, for_ms: u64, behavior: impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
         let end_ms = self.lab.now_ms + for_ms;
         while self.lab.now_ms < end_ms {
             let applied = self.lab.state.applied;
             let decisions = decide(&self.lab.state, self.lab.now_ms);
             decisions.commands.into_iter().for_each(|command| _ = self.lab.provision(command));
             decisions.requests.into_iter().for_each(|request| self.order(request));
-            self.serve(&fate);
-            let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
+            self.simulate_cloud(&behavior);
+            let state = &self.lab.state;
+            let now_ms = self.lab.now_ms;
             let planned =
                 plan(&mut Cache::default(), state, now_ms, &Policy::default(), Budget::UNLIMITED);
             if !planned.plan.is_empty() {
                 self.lab.ok(Actor::Leader, Command::Plan(planned.plan));
             }
             if self.lab.state.applied == applied {
-                let doomed = self.doomed.iter().map(|(at_ms, ..)| *at_ms);
+                let shutdowns = self.shutdowns.iter().map(|(at_ms, ..)| *at_ms);
                 let timers = self.lab.state.timers.next_ms();
-                let next_ms = doomed.chain(decisions.next_ms).chain(timers).fold(end_ms, u64::min);
+                let next_ms =
+                    shutdowns.chain(decisions.next_ms).chain(timers).fold(end_ms, u64::min);
                 self.lab.now_ms = next_ms.max(self.lab.now_ms + 1);
                 self.lab.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
             }
@@ -113,21 +116,22 @@ impl World {
         self.lab.provision(ProvisionCommand::Order(Box::new(order)));
     }
 
-    /// Plays the provider and the agents.
-    fn serve(&mut self, fate: &impl Fn(&World, MachineId, &Machine) -> Fate) {
+    /// Simulates the provider and the agents.
+    fn simulate_cloud(&mut self, behavior: &impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
         let now_ms = self.lab.now_ms;
         for (_, id, reclaimed) in
-            self.doomed.extract_if(.., |one| one.0 <= now_ms).collect::<Vec<_>>()
+            self.shutdowns.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms).collect::<Vec<_>>()
         {
             self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed });
         }
-        let machines = self.lab.state.machines_of(self.pool).map(|(id, one)| (id, one.clone()));
+        let machines =
+            self.lab.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
         for (id, machine) in machines.collect::<Vec<_>>() {
             let node = machine.node.map(|node| &self.lab.state.nodes[node]);
-            let has_answered = node.and_then(|node| node.facts.evacuation.as_ref());
+            let evacuation = node.and_then(|node| node.facts.evacuation.as_ref());
             match machine.phase {
-                MachinePhase::Requested => self.create(id, fate(self, id, &machine)),
-                MachinePhase::Draining if has_answered.is_none() => self.lab.evacuate(id, None),
+                MachinePhase::Requested => self.create(id, behavior(self, id, &machine)),
+                MachinePhase::Draining if evacuation.is_none() => self.lab.evacuate(id, None),
                 MachinePhase::Deleting => self.lab.observe(id, Observation::Deleted),
                 MachinePhase::Booting
                 | MachinePhase::Joined
@@ -137,22 +141,22 @@ impl World {
         }
     }
 
-    fn create(&mut self, id: MachineId, fate: Fate) {
-        match fate {
-            Fate::Works => _ = self.lab.boot_machine(id, 2),
-            Fate::NeverJoins => self.lab.observe(id, Observation::Created),
-            Fate::AtRisk => {
+    fn create(&mut self, id: MachineId, behavior: VmBehavior) {
+        match behavior {
+            VmBehavior::Works => _ = self.lab.boot_machine(id, 2),
+            VmBehavior::NeverJoins => self.lab.observe(id, Observation::Created),
+            VmBehavior::AtRisk => {
                 let node = self.lab.boot_machine(id, 2);
                 let name = "rebalance recommendation".into();
                 let plan =
                     Some(NoticePlan { kind: NoticeKind::AtRisk, name, in_ms: 0, lead_ms: 0 });
                 self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
             }
-            Fate::Lost { reclaimed } => {
+            VmBehavior::Lost { reclaimed } => {
                 self.lab.boot_machine(id, 2);
-                self.doomed.push((self.lab.now_ms + 3 * SECOND, id, reclaimed));
+                self.shutdowns.push((self.lab.now_ms + 3 * SECOND, id, reclaimed));
             }
-            Fate::OverQuota => {
+            VmBehavior::OverQuota => {
                 let error = ProviderError { kind: ErrorKind::Quota, message: "3 at most".into() };
                 self.lab.observe(id, |name| Observation::CreateFailed(name, error));
             }
@@ -162,14 +166,15 @@ impl World {
     /// Lets each job that has a node run and succeed.
     fn finish_jobs(&mut self) {
         let allocations = self.lab.state.allocations.iter();
-        let placed: Vec<_> = allocations.map(|(id, found)| (id, found.shares[0].node)).collect();
+        let placed: Vec<_> =
+            allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect();
         for (allocation, node) in placed {
             self.lab.run_to_end(node, allocation, ExitCause::Exited(0));
         }
     }
 
     /// The VMs that have joined and are not leaving.
-    fn working(&self) -> usize {
+    fn joined_count(&self) -> usize {
         let machines = self.lab.state.machines_of(self.pool);
         machines.filter(|(_, machine)| machine.phase == MachinePhase::Joined).count()
     }
@@ -187,7 +192,10 @@ impl World {
 fn only_the_bad_vm_of_a_gang_is_replaced() {
     let mut world = World::new(|settings| (settings.max, settings.idle_ms) = (4, 0));
     let job = world.submit(4);
-    world.run(2 * MINUTE, |_, id, _| if id.0 % 4 == 0 { Fate::NeverJoins } else { Fate::Works });
+    world.run(
+        2 * MINUTE,
+        |_, id, _| if id.0 % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Works },
+    );
     assert!(world.is_placed(job));
     assert_eq!(world.ordered(), 5);
 }
@@ -196,19 +204,19 @@ fn only_the_bad_vm_of_a_gang_is_replaced() {
 fn a_gang_that_is_never_complete_is_paused_then_stopped_and_other_jobs_still_run() {
     let mut world = World::new(|_| ());
     let job = world.submit(4);
-    let fate = |world: &World, _, _: &Machine| {
-        if world.working() < 3 { Fate::Works } else { Fate::NeverJoins }
+    let behavior = |world: &World, _, _: &Machine| {
+        if world.joined_count() < 3 { VmBehavior::Works } else { VmBehavior::NeverJoins }
     };
-    world.run(2 * MINUTE, fate);
+    world.run(2 * MINUTE, behavior);
     let gang = &world.managed().failed_gangs()[0];
     assert_eq!((gang.job, gang.releases, gang.pauses), (job, 1, 1));
     assert!(gang.cost_micros > 0 && world.ordered() <= 10, "{gang:?}");
-    world.run(DAY / 2, fate);
+    world.run(DAY / 2, behavior);
     let ordered = world.ordered();
     assert!(world.managed().failed_gangs()[0].is_stopped());
     assert!(ordered <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered}");
     let small = world.submit(1);
-    world.run(DAY / 2, fate);
+    world.run(DAY / 2, behavior);
     assert!(world.is_placed(small));
     assert_eq!(world.ordered(), ordered + 1);
 }
@@ -217,22 +225,22 @@ fn a_gang_that_is_never_complete_is_paused_then_stopped_and_other_jobs_still_run
 fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
     let mut world = World::new(|_| ());
     world.submit(4);
-    let fate = |world: &World, _, _: &Machine| {
-        if world.working() < 3 { Fate::Works } else { Fate::OverQuota }
+    let behavior = |world: &World, _, _: &Machine| {
+        if world.joined_count() < 3 { VmBehavior::Works } else { VmBehavior::OverQuota }
     };
-    world.run(4 * MINUTE, fate);
+    world.run(4 * MINUTE, behavior);
     assert_eq!(world.ordered(), 4);
-    world.run(DAY / 2, fate);
+    world.run(DAY / 2, behavior);
     assert!(world.managed().failed_gangs()[0].is_stopped());
 }
 
 #[test]
-fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_doom_the_next() {
+fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_fail_the_next_order() {
     let mut world = World::new(|settings| settings.min = 2);
     let job = world.submit(4);
-    world.run(MINUTE, |_, id, _| if id.0 == 4 { Fate::OverQuota } else { Fate::Works });
-    assert_eq!(world.working(), 2);
-    world.run(DAY / 24, |_, _, _| Fate::Works);
+    world.run(MINUTE, |_, id, _| if id.0 == 4 { VmBehavior::OverQuota } else { VmBehavior::Works });
+    assert_eq!(world.joined_count(), 2);
+    world.run(DAY / 24, |_, _, _| VmBehavior::Works);
     assert!(world.is_placed(job));
     assert_eq!(world.ordered(), 6);
 }
@@ -242,12 +250,12 @@ fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_clear_the_failure(
     let mut world =
         World::new(|settings| (settings.min, settings.boot_timeout_ms) = (2, 10 * MINUTE));
     world.submit(4);
-    let fate = |world: &World, _, _: &Machine| {
-        if world.working() < 2 { Fate::Works } else { Fate::NeverJoins }
+    let behavior = |world: &World, _, _: &Machine| {
+        if world.joined_count() < 2 { VmBehavior::Works } else { VmBehavior::NeverJoins }
     };
-    world.run(DAY, fate);
+    world.run(DAY, behavior);
     let ordered = world.ordered();
-    world.run(DAY / 4, fate);
+    world.run(DAY / 4, behavior);
     assert_eq!(world.ordered(), ordered);
 }
 
@@ -256,8 +264,8 @@ fn early_reclaims_lead_through_all_choices_to_the_fallback() {
     let mut world = World::with_choices();
     let job = world.submit(1);
     world.run(2 * MINUTE, |_, _, machine| match machine.capacity {
-        Capacity::Spot => Fate::Lost { reclaimed: true },
-        Capacity::Dedicated | Capacity::Reserved => Fate::Works,
+        Capacity::Spot => VmBehavior::Lost { reclaimed: true },
+        Capacity::Dedicated | Capacity::Reserved => VmBehavior::Works,
     });
     let spot = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
     assert_eq!(world.offerings(), [&spot[..], &["small a Dedicated"]].concat());
@@ -267,24 +275,24 @@ fn early_reclaims_lead_through_all_choices_to_the_fallback() {
 #[test]
 fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
     for (mut world, reclaimed) in
-        [(World::with_choices(), true), (World::new(|one| one.min = 1), false)]
+        [(World::with_choices(), true), (World::new(|settings| settings.min = 1), false)]
     {
         if reclaimed {
             world.submit(1);
         }
-        world.run(2 * MINUTE, |_, _, _| Fate::Lost { reclaimed });
+        world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed });
         let reason = if reclaimed { Reason::Reclaimed } else { Reason::Stopped };
         let alarm = world.managed().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
         let ordered = world.ordered();
         assert!(ordered <= 10, "{ordered}");
-        world.run(DAY / 2, |_, _, _| Fate::Lost { reclaimed });
+        world.run(DAY / 2, |_, _, _| VmBehavior::Lost { reclaimed });
         assert!(world.managed().is_stopped());
         assert_eq!(world.ordered(), ordered + u64::from(BREAKER_PAUSES_MAX) - 1);
         let settings = world.managed().settings.clone();
         world.lab.ok(world.lab.user(), configure("gpu", false, settings, 0));
-        world.run(MINUTE, |_, _, _| Fate::Works);
-        assert_eq!((world.working(), world.managed().is_failing()), (1, false));
+        world.run(MINUTE, |_, _, _| VmBehavior::Works);
+        assert_eq!((world.joined_count(), world.managed().is_failing()), (1, false));
     }
 }
 
@@ -292,10 +300,10 @@ fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
 fn a_machine_that_does_work_closes_the_circuit_breaker() {
     let mut world = World::new(|_| ());
     world.submit(1);
-    world.run(2 * MINUTE, |_, _, _| Fate::Lost { reclaimed: true });
-    world.run(10 * MINUTE, |_, _, _| Fate::Works);
-    assert!(world.working() == 1 && world.managed().is_failing(), "it is still on probation");
-    world.run(10 * MINUTE, |_, _, _| Fate::Works);
+    world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed: true });
+    world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
+    assert!(world.joined_count() == 1 && world.managed().is_failing(), "it is still on probation");
+    world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
     assert!(!world.managed().is_failing());
 }
 
@@ -305,9 +313,9 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
     for _ in 0..3 {
         assert!(!world.managed().is_failing());
         world.submit(1);
-        world.run(SECOND, |_, _, _| Fate::Lost { reclaimed: false });
+        world.run(SECOND, |_, _, _| VmBehavior::Lost { reclaimed: false });
         world.finish_jobs();
-        world.run(10 * SECOND, |_, _, _| Fate::Works);
+        world.run(10 * SECOND, |_, _, _| VmBehavior::Works);
     }
     let alarm = world.managed().waste.as_ref().unwrap().alarm.clone();
     assert_eq!(alarm, Some(WasteCause::EarlyLosses(Reason::Stopped)));
@@ -317,32 +325,32 @@ fn short_tasks_that_finish_do_not_hide_early_losses() {
 fn an_idle_vm_is_not_kept_at_the_cost_of_a_workspace_without_budget() {
     let mut world = World::new(|settings| settings.idle_ms = DAY);
     let job = world.submit(1);
-    world.run(MINUTE, |_, _, _| Fate::Works);
+    world.run(MINUTE, |_, _, _| VmBehavior::Works);
     world.finish_jobs();
-    world.run(MINUTE, |_, _, _| Fate::Works);
-    assert_eq!(world.working(), 1);
+    world.run(MINUTE, |_, _, _| VmBehavior::Works);
+    assert_eq!(world.joined_count(), 1);
     let scope = BudgetScope::Workspace(world.lab.state.jobs[job].workspace);
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings =
         BudgetSettings { limit_micros: 0, warn_percent: 80, stops_jobs: false, webhook: None };
     let set_budget = ProvisionCommand::SetBudget(key, Some(settings));
     world.lab.ok(world.lab.user(), Command::Provision(set_budget));
-    world.run(SECOND, |_, _, _| Fate::Works);
-    assert_eq!(world.working(), 0);
+    world.run(SECOND, |_, _, _| VmBehavior::Works);
+    assert_eq!(world.joined_count(), 0);
 }
 
 #[test]
-fn a_node_at_risk_runs_jobs_but_only_if_no_other_has_room() {
+fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
     let mut world = World::with_choices();
     let first = world.submit(1);
-    world.run(2 * MINUTE, |_, _, _| Fate::AtRisk);
+    world.run(2 * MINUTE, |_, _, _| VmBehavior::AtRisk);
     assert!(world.is_placed(first));
     assert_eq!(world.ordered(), 1);
 
     let mut world = World::new(|settings| settings.min = 2);
-    world.run(MINUTE, |_, id, _| if id.0 == 1 { Fate::AtRisk } else { Fate::Works });
+    world.run(MINUTE, |_, id, _| if id.0 == 1 { VmBehavior::AtRisk } else { VmBehavior::Works });
     world.submit(1);
-    world.run(MINUTE, |_, _, _| Fate::Works);
+    world.run(MINUTE, |_, _, _| VmBehavior::Works);
     let is_busy = |id| world.lab.state.machines[MachineId(id)].busy_since_ms.is_some();
     assert_eq!([is_busy(1), is_busy(2)], [false, true]);
 }
@@ -353,9 +361,9 @@ fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
     for _ in 0..3 {
         assert!(!world.managed().is_failing());
         world.lab.order_machines(world.pool, 1);
-        world.run(10 * MINUTE, |_, _, _| Fate::Works);
+        world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
     }
     assert_eq!(world.managed().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
-    world.run(DAY / 4, |_, _, _| Fate::Works);
-    assert!(!world.managed().is_failing(), "an unused pool forgets its setbacks");
+    world.run(DAY / 4, |_, _, _| VmBehavior::Works);
+    assert!(!world.managed().is_failing(), "the waste of an unused pool expires");
 }

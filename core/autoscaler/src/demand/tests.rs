@@ -1,4 +1,4 @@
-//! Demand against the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
+//! Tests of the demand with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
 
 use super::*;
 use crate::support::machines::{configure, provisioning};
@@ -56,7 +56,7 @@ impl Rig {
         self.demand().requests.into_iter().map(text).collect()
     }
 
-    fn ordered(&self) -> u32 {
+    fn requested_count(&self) -> u32 {
         self.demand().requests.iter().map(|request| request.count).sum()
     }
 
@@ -76,7 +76,7 @@ impl Rig {
         machines.iter().map(|machine| self.lab.boot_machine(*machine, 2)).collect()
     }
 
-    /// Adds idle machines of the pool's offering at a position.
+    /// Adds idle machines of the offering with this index in the pool's order of preference.
     fn add_idle(&mut self, offering: usize, count: u64) -> Vec<MachineId> {
         let order = self.lab.order_of(self.pool, offering, count);
         let machines: Vec<_> = (1..=count).map(|nth| MachineId(order.after.0 + nth)).collect();
@@ -88,7 +88,8 @@ impl Rig {
     /// Runs the scheduler, and lints its plan.
     #[track_caller]
     fn schedule(&mut self) {
-        let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
+        let state = &self.lab.state;
+        let now_ms = self.lab.now_ms;
         let policy = Policy { chain_max: 1, ..Policy::default() };
         let planned = plan(&mut Cache::default(), state, now_ms, &policy, Budget::UNLIMITED);
         assert_eq!(lint(state, now_ms, &policy, &planned), []);
@@ -101,12 +102,13 @@ impl Rig {
 
     /// The pending reason of a job, and what `yard why` says about managed pools.
     fn why(&self, job: JobId) -> (Option<PendingReason>, Vec<WaitCause>) {
-        let found = explain(&self.lab.state, self.lab.now_ms, &Policy::default(), job, 0).unwrap();
-        let waits = found.constraints.iter().flat_map(|one| match one {
+        let explanation =
+            explain(&self.lab.state, self.lab.now_ms, &Policy::default(), job, 0).unwrap();
+        let waits = explanation.constraints.iter().flat_map(|constraint| match constraint {
             Constraint::Machines(waits) => waits.clone(),
             _ => Vec::new(),
         });
-        (found.reason(), waits.map(|wait| wait.cause).collect())
+        (explanation.reason(), waits.map(|wait| wait.cause).collect())
     }
 
     fn fail(&mut self, machines: &[MachineId], kind: ErrorKind) {
@@ -160,18 +162,18 @@ fn jobs_that_could_not_start_anyway_get_no_machine() {
     let mut dependent = single();
     dependent.after.ok.push(held);
     rig.lab.submit(dependent);
-    assert_eq!(rig.ordered(), 0);
+    assert_eq!(rig.requested_count(), 0);
     let mut throttled = array(100);
     throttled.array.as_mut().unwrap().running_max = Some(4);
     rig.lab.submit(throttled);
-    assert_eq!(rig.ordered(), 1);
+    assert_eq!(rig.requested_count(), 1);
     // The array and the first gang will use the quota that the second gang needs.
     rig.limit_cpus(16);
     rig.lab.submit(gang(2, 4));
     rig.lab.submit(gang(2, 4));
-    assert_eq!(rig.ordered(), 3);
+    assert_eq!(rig.requested_count(), 3);
     rig.set_queue(|queue| queue.starts = false);
-    assert_eq!(rig.ordered(), 0);
+    assert_eq!(rig.requested_count(), 0);
 }
 
 #[test]
@@ -196,13 +198,17 @@ fn a_gang_keeps_its_free_nodes_while_the_rest_boots() {
 
 #[test]
 fn a_gang_spans_zones_only_if_no_zone_can_hold_it() {
-    for (max, ordered) in [(8, 1), (4, 0)] {
+    for (max, expected) in [(8, 1), (4, 0)] {
         let mut rig = Rig::in_zones(max);
         rig.add_idle(0, 2);
         rig.add_idle(1, 2);
         let job = rig.lab.submit(gang(3, 4));
         rig.schedule();
-        assert_eq!((rig.is_placed(job), rig.ordered()), (ordered == 0, ordered), "max {max}");
+        assert_eq!(
+            (rig.is_placed(job), rig.requested_count()),
+            (expected == 0, expected),
+            "max {max}"
+        );
     }
 }
 
@@ -216,7 +222,7 @@ fn a_gang_at_the_maximum_orders_nothing_and_is_not_overtaken() {
     let small = rig.lab.submit(single());
     rig.schedule();
     assert!(!rig.is_placed(small));
-    assert_eq!((rig.ordered(), rig.why(job).1), (0, vec![WaitCause::AtMax]));
+    assert_eq!((rig.requested_count(), rig.why(job).1), (0, vec![WaitCause::AtMax]));
     let too_large = rig.lab.submit(gang(4, 4));
     let expected = (Some(PendingReason::Unsatisfiable), vec![WaitCause::TooLarge(4)]);
     assert_eq!(rig.why(too_large), expected);
@@ -251,11 +257,11 @@ fn errors_move_on_to_the_next_zone_shape_and_pool() {
         rig.fail(&machines, kind);
     }
     assert!(matches!(rig.why(job).1[0], WaitCause::Backoff(_)));
-    assert_eq!(rig.ordered(), 0);
+    assert_eq!(rig.requested_count(), 0);
     rig.lab.wait(rig.demand().next_ms.unwrap() - rig.lab.now_ms);
     assert_eq!(rig.requests(), ["1 gpu/small/a"]);
     rig.lab.provision(ProvisionCommand::SetInstance(rig.settings.provider, None));
-    assert_eq!((rig.ordered(), &rig.why(job).1[0]), (0, &WaitCause::NoProvider));
+    assert_eq!((rig.requested_count(), &rig.why(job).1[0]), (0, &WaitCause::NoProvider));
 }
 
 #[test]
@@ -299,7 +305,7 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
     assert_eq!(reason, Some(PendingReason::Unsatisfiable));
     let [WaitCause::Unfit(misfit)] = &waits[..] else { panic!("{waits:?}") };
     assert_eq!((misfit.why, misfit.offers.memory_bytes), (Unfit::MemoryEver, 16 * GIB));
-    // One that fits the measurement gets its whole gang.
+    // A job that fits the measured resources gets its whole gang.
     let fits = rig.lab.submit(with_memory(gang(4, 1), 16));
     assert_eq!(rig.requests(), [format!("3 gpu/small for {}", fits.0)]);
 }
@@ -307,12 +313,13 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
 #[test]
 fn labels_and_capabilities_are_tried_on_one_machine() {
     let mut rig = Rig::new(8);
-    let (mut labelled, mut capable) = (array(100), array(100));
+    let mut labelled = array(100);
+    let mut capable = array(100);
     labelled.shape.place.labels = vec![("rack".into(), "r2".into())];
     capable.shape.place.needs = Some(vec!["mount.nfs".into()]);
     rig.lab.submit(labelled);
     rig.lab.submit(capable);
-    assert_eq!(rig.ordered(), 1);
+    assert_eq!(rig.requested_count(), 1);
     let first = rig.order();
     rig.boot(&first);
     assert_eq!(rig.demand(), Demand::default());
@@ -323,11 +330,12 @@ fn a_draining_machine_is_kept_instead_of_ordering_one() {
     let mut rig = Rig::new(8);
     let machines = rig.add_idle(0, 2);
     for machine in machines.iter().copied() {
-        let (reason, running) = (Reason::Idle, RunningJobs::Wait);
+        let reason = Reason::Idle;
+        let running = RunningJobs::Wait;
         rig.lab.provision(ProvisionCommand::Drain { machine, reason, running });
     }
     rig.lab.submit(single());
-    assert_eq!((rig.ordered(), rig.demand().keep), (0, vec![machines[0]]));
+    assert_eq!((rig.requested_count(), rig.demand().keep), (0, vec![machines[0]]));
 }
 
 #[test]
@@ -351,8 +359,10 @@ fn spot_settings_and_the_capacity_order_choose_the_pool() {
     rig.add_idle(0, 1);
     rig.schedule();
     let state = &rig.lab.state;
-    let placed =
-        state.allocations.iter().map(|(_, it)| (it.job, state.nodes[it.shares[0].node].pool));
+    let placed = state
+        .allocations
+        .iter()
+        .map(|(_, allocation)| (allocation.job, state.nodes[allocation.shares[0].node].pool));
     let expected = [(only_spot, cheap), (never_spot, rig.pool), (either, cheap)];
     assert_eq!(placed.collect::<Vec<_>>(), expected);
 }
@@ -377,10 +387,10 @@ fn an_undescribed_shape_is_awaited() {
     rig.lab.ok(rig.lab.user(), configure("gpu", false, settings, 0));
     let job = rig.lab.submit(with_gpus(1));
     let waits = vec![WaitCause::Undescribed("small".into(), None)];
-    assert_eq!((rig.ordered(), rig.why(job)), (0, (Some(PendingReason::Resources), waits)));
+    assert_eq!((rig.requested_count(), rig.why(job)), (0, (Some(PendingReason::Resources), waits)));
     let shape = ProvisionCommand::Observe(vec![Observation::Shape("small".into(), Ok(resources))]);
     rig.lab.ok(Actor::User(rig.settings.provider), Command::Provision(shape));
-    assert_eq!(rig.ordered(), 1);
+    assert_eq!(rig.requested_count(), 1);
 }
 
 #[test]
@@ -416,7 +426,7 @@ fn an_elastic_gang_gets_its_minimum_and_its_spares() {
     assert_eq!(machines.len(), 3);
     rig.boot(&machines);
     rig.schedule();
-    assert_eq!(rig.ordered(), 0);
+    assert_eq!(rig.requested_count(), 0);
     let (_, allocation) = rig.lab.state.allocations.iter().next().unwrap();
     let spare = rig.lab.state.nodes[allocation.spares()[0].node].machine.unwrap();
     rig.lab.observe(spare, |machine| Observation::Stopped { machine, reclaimed: true });
@@ -432,10 +442,10 @@ fn a_node_that_is_about_to_be_free_is_not_replaced() {
     let allocation = rig.lab.place(first, TaskRange::one(0), &[node]);
     rig.lab.start(node, allocation, 1);
     rig.lab.submit(gang(1, 4));
-    assert_eq!(rig.ordered(), 1);
+    assert_eq!(rig.requested_count(), 1);
     rig.lab.exit(node, allocation, ExitCause::Exited(0));
     assert!(!rig.lab.state.nodes[node].leftovers.is_empty());
-    assert_eq!(rig.ordered(), 0);
+    assert_eq!(rig.requested_count(), 0);
 }
 
 fn any_job() -> impl Strategy<Value = JobPlan> {
@@ -488,7 +498,7 @@ proptest! {
 }
 
 #[test]
-fn jobs_preempt_only_if_the_machines_to_come_have_no_room_for_them() {
+fn jobs_preempt_only_if_future_machines_have_no_capacity_for_them() {
     let mut rig = Rig::new(3);
     let policy = QueuePolicy { preempts: true, min_run_ms: 0, ..QueuePolicy::DEFAULT };
     rig.set_queue(|queue| queue.policy = Some(policy));

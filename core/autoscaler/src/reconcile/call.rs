@@ -15,7 +15,7 @@ pub struct Call {
     pub id: CallId,
     /// The cluster, whose id is the tag of its VMs.
     pub cluster: ClusterId,
-    /// What to call.
+    /// The call and its arguments.
     pub action: Action,
 }
 

@@ -7,7 +7,7 @@
 //! **Invariants.**
 //! - Nothing here has to survive a crash: the work alone says what is left to do.
 //! - Only a VM that the work names is deleted, and no call starts without current work.
-//! - A list only triggers `get` calls.
+//! - The result of a `list` is never trusted: it only triggers `get` calls.
 //! - At most one call runs for each VM.
 
 mod call;
@@ -29,7 +29,8 @@ use yard_core::provision::{
     ErrorKind, ListedVm, Observation, ProviderError, ProviderWork, VmState, Wanted,
 };
 
-/// Lists that must lack a recorded unknown VM before it is checked without knowing its zone.
+/// The number of successful `list` calls after which a recorded unknown VM that none of them showed
+/// is checked with a `get`, although its zone is unknown.
 const LISTS_WITHOUT_ZONE: u32 = 3;
 
 /// The properties of a driver.
@@ -43,7 +44,7 @@ pub struct Settings {
     pub list_interval_ms: u64,
 }
 
-/// What the service has to do now.
+/// The actions that the service must take now.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
@@ -73,15 +74,15 @@ pub struct Reconciler {
     shapes: BTreeMap<Box<str>, Query>,
     list: Query,
     /// Successful lists since the service connected.
-    lists: u32,
-    running: BTreeMap<CallId, Running>,
+    successful_lists: u32,
+    running: BTreeMap<CallId, RunningCall>,
     lanes: BTreeMap<Kind, Lane>,
     /// Observations that are sent only once.
     outbox: Vec<Observation>,
     last_call: u64,
 }
 
-/// A recurring call that is about no single VM.
+/// A recurring `list` or `describe` call, which concerns no single VM.
 #[derive(Clone, Copy, Debug, Default)]
 struct Query {
     due_ms: u64,
@@ -91,7 +92,7 @@ struct Query {
 }
 
 #[derive(Clone, Debug)]
-struct Running {
+struct RunningCall {
     kind: Kind,
     /// The name of the VM or shape.
     subject: Box<str>,
@@ -112,7 +113,7 @@ impl Reconciler {
             unknown_reported: Default::default(),
             shapes: BTreeMap::new(),
             list: Query::default(),
-            lists: 0,
+            successful_lists: 0,
             running: BTreeMap::new(),
             lanes: BTreeMap::new(),
             outbox: Vec::new(),
@@ -140,7 +141,9 @@ impl Reconciler {
             };
             self.vms.insert(name, vm);
         }
-        (self.cluster, self.deleted, self.unknown_on_record) = (Some(cluster), deleted, unknown);
+        self.cluster = Some(cluster);
+        self.deleted = deleted;
+        self.unknown_on_record = unknown;
         for (name, vm) in old {
             if vm.goal == self.goal_without_intent(&name) {
                 self.vms.insert(name, vm);
@@ -155,13 +158,14 @@ impl Reconciler {
     /// The connection to the leader is lost, or this instance is no longer the active one. Running
     /// calls must still be finished.
     ///
-    /// Conclusions are discarded, since the next work may come from a restored cluster.
+    /// Pending observations are discarded, since the next work may come from a restored cluster.
     pub fn disconnect(&mut self) {
         self.cluster = None;
         self.vms.retain(|_, vm| vm.is_rebooting());
         self.shapes.clear();
         self.outbox.clear();
-        (self.list, self.lists) = (Query::default(), 0);
+        self.list = Query::default();
+        self.successful_lists = 0;
         self.unknown_reported = Default::default();
     }
 
@@ -172,9 +176,11 @@ impl Reconciler {
         }
     }
 
-    /// Takes the result of a call.
+    /// Handles the result of a call.
     pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
-        let Some(Running { kind, subject, started_ms }) = self.running.remove(&id) else { return };
+        let Some(RunningCall { kind, subject, started_ms }) = self.running.remove(&id) else {
+            return;
+        };
         let is_throttled = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Throttled);
         self.lanes.entry(kind).or_default().finish(is_throttled, now_ms);
         match kind {
@@ -209,7 +215,7 @@ impl Reconciler {
             vm.report(now_ms, &mut step.observations);
         }
         let unknown_ms = self.report_unknown(now_ms, &mut step.observations);
-        for (_, kind, subject) in self.planned_calls(now_ms) {
+        for (_, kind, subject) in self.due_calls(now_ms) {
             let lane = self.lanes.entry(kind).or_default();
             if lane.start_ms(now_ms) == Some(now_ms) {
                 let call = self.start(kind, subject, now_ms);
@@ -232,7 +238,7 @@ impl Reconciler {
 
     /// The kind, due time and subject of each call that waits for no other call to its subject.
     fn next_calls(&self) -> impl Iterator<Item = (Kind, u64, &str)> {
-        let is_about_vm = |call: &&Running| !matches!(call.kind, Kind::List | Kind::Describe);
+        let is_about_vm = |call: &&RunningCall| !matches!(call.kind, Kind::List | Kind::Describe);
         let busy: BTreeSet<&str> =
             self.running.values().filter(is_about_vm).map(|call| &*call.subject).collect();
         let vms = self.vms.iter().filter_map(move |(name, vm)| {
@@ -246,7 +252,7 @@ impl Reconciler {
     }
 
     /// The calls that are due, the longest waiting first.
-    fn planned_calls(&self, now_ms: u64) -> Vec<(u64, Kind, Box<str>)> {
+    fn due_calls(&self, now_ms: u64) -> Vec<(u64, Kind, Box<str>)> {
         let due = self.next_calls().filter(|(_, due_ms, _)| *due_ms <= now_ms);
         let mut due: Vec<_> = due.map(|(kind, at_ms, name)| (at_ms, kind, name.into())).collect();
         due.sort_unstable();
@@ -270,7 +276,7 @@ impl Reconciler {
             }
         };
         self.lanes.entry(kind).or_default().start();
-        self.running.insert(id, Running { kind, subject, started_ms: now_ms });
+        self.running.insert(id, RunningCall { kind, subject, started_ms: now_ms });
         Some((id, action))
     }
 
@@ -313,7 +319,7 @@ impl Reconciler {
             return;
         };
         self.list = Query { due_ms: now_ms + self.settings.list_interval_ms, ..Query::default() };
-        self.lists = self.lists.saturating_add(1);
+        self.successful_lists = self.successful_lists.saturating_add(1);
         let names: BTreeSet<&str> = listed.iter().map(|vm| &*vm.name).collect();
         for (name, vm) in self.vms.iter_mut().filter(|(name, _)| !names.contains(&***name)) {
             match vm.wanted() {
@@ -327,7 +333,7 @@ impl Reconciler {
         for entry in &listed {
             self.check_listed(entry, now_ms);
         }
-        if self.lists >= LISTS_WITHOUT_ZONE {
+        if self.successful_lists >= LISTS_WITHOUT_ZONE {
             for name in self.unknown_on_record.clone() {
                 self.track(VmRef { name, zone: None }, now_ms);
             }
@@ -355,14 +361,14 @@ impl Reconciler {
     /// Starts to track a VM that has no intent.
     fn track(&mut self, key: VmRef, now_ms: u64) {
         let goal = self.goal_without_intent(&key.name);
-        let is_wanted = match goal {
+        let should_track = match goal {
             Goal::Unknown => {
                 let unknown = self.vms.values().filter(|vm| vm.goal == Goal::Unknown);
                 self.unknown_on_record.contains(&key.name) || unknown.count() < UNKNOWN_VMS_MAX
             }
             Goal::Intent(_) | Goal::Purge => !mutant!("late_create_ignored"),
         };
-        if is_wanted && !self.vms.contains_key(&key.name) {
+        if should_track && !self.vms.contains_key(&key.name) {
             self.vms.insert(key.name.clone(), Vm::new(key, goal, now_ms, 0));
         }
     }
@@ -373,9 +379,10 @@ impl Reconciler {
             Some(vm) => vm.goal == Goal::Unknown && vm.exists != Some(false),
             None => self.goal_without_intent(name) == Goal::Unknown,
         };
-        let found = self.vms.iter().filter(|(_, vm)| vm.exists == Some(true)).map(|(name, _)| name);
+        let existing =
+            self.vms.iter().filter(|(_, vm)| vm.exists == Some(true)).map(|(name, _)| name);
         let names: BTreeSet<_> =
-            self.unknown_on_record.iter().filter(|name| may_exist(name)).chain(found).collect();
+            self.unknown_on_record.iter().filter(|name| may_exist(name)).chain(existing).collect();
         let names: Vec<Box<str>> = names.into_iter().take(UNKNOWN_VMS_MAX).cloned().collect();
         if names == self.unknown_on_record {
             self.unknown_reported = Default::default();

@@ -14,13 +14,13 @@ fn doubled_ms(first_ms: u64, times: u32, max_ms: u64) -> u64 {
     (first_ms << times.min(16)).min(max_ms)
 }
 
-/// The delay before a call is retried that has failed `failures` times in a row.
+/// The delay before retrying a call that has failed `failures` times in a row.
 pub(super) fn retry_ms(failures: u32) -> u64 {
     doubled_ms(RETRY_FIRST_MS, failures.saturating_sub(1), RETRY_MS_MAX)
 }
 
-/// The calls of one kind. Throttling pauses them all. They resume one at a time, and each success
-/// allows one more concurrent call, as in TCP's slow start.
+/// The concurrency limit for the calls of one kind. Throttling pauses them all. They resume one at
+/// a time, and each success allows one more concurrent call, as in TCP's slow start.
 #[derive(Clone, Debug)]
 pub(super) struct Lane {
     running: u32,
@@ -54,9 +54,11 @@ impl Lane {
         if is_throttled {
             let pause_ms = doubled_ms(THROTTLE_FIRST_MS, self.pauses, RETRY_MS_MAX);
             self.paused_until_ms = now_ms + pause_ms;
-            (self.window, self.pauses) = (1, self.pauses.saturating_add(1));
+            self.window = 1;
+            self.pauses = self.pauses.saturating_add(1);
         } else {
-            (self.window, self.pauses) = ((self.window + 1).min(CALLS_MAX), 0);
+            self.window = (self.window + 1).min(CALLS_MAX);
+            self.pauses = 0;
         }
     }
 }
@@ -78,7 +80,7 @@ impl PollBudget {
     }
 }
 
-/// When an observation is sent: immediately, and then at growing intervals.
+/// The send schedule of an observation: immediately, and then at growing intervals.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Repeat {
     due_ms: u64,

@@ -23,11 +23,13 @@ impl Rig {
         self.reconciler.set_work(work, self.now_ms);
     }
 
-    /// Steps only when the reconciler asks for it.
+    /// Runs until `until_ms`, and steps the reconciler only at the times that it requests.
     fn run(&mut self, until_ms: u64, cloud: impl Fn(&Action) -> Result<Reply, ProviderError>) {
         loop {
             let step = self.reconciler.step(self.now_ms);
-            self.observations.extend(step.observations.into_iter().map(|one| (self.now_ms, one)));
+            self.observations.extend(
+                step.observations.into_iter().map(|observation| (self.now_ms, observation)),
+            );
             for call in &step.calls {
                 self.calls.push((self.now_ms, call.action.to_string()));
                 self.reconciler.finish(call.id, cloud(&call.action), self.now_ms);
@@ -42,11 +44,11 @@ impl Rig {
     }
 
     fn times_of(&self, call: &str) -> Vec<u64> {
-        self.calls.iter().filter(|(_, one)| one == call).map(|(at_ms, _)| *at_ms).collect()
+        self.calls.iter().filter(|(_, made)| made == call).map(|(at_ms, _)| *at_ms).collect()
     }
 
     fn sent_ms(&self, observation: &Observation) -> Vec<u64> {
-        let sent = self.observations.iter().filter(|(_, one)| one == observation);
+        let sent = self.observations.iter().filter(|(_, other)| other == observation);
         sent.map(|(at_ms, _)| *at_ms).collect()
     }
 }
@@ -80,7 +82,7 @@ fn error(kind: ErrorKind) -> ProviderError {
     ProviderError { kind, message: "failed".into() }
 }
 
-/// A cloud that shows every VM in one state, and lists some as running.
+/// A fake cloud whose `get` always returns `state`, and whose `list` shows `listed` as running.
 fn cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Reply, ProviderError> {
     let entry =
         |name: &&str| ListedVm { name: (*name).into(), zone: None, state: VmState::Running };
@@ -147,7 +149,7 @@ fn throttling_pauses_all_creates_and_is_reported() {
 fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     let mut rig = Rig::new(0, work(Wanted::Watch { reachable: true }));
     rig.run(100_000, cloud(VmState::Running, &[]));
-    assert_eq!(rig.times_of("get a"), [], "an empty list is no reason");
+    assert_eq!(rig.times_of("get a"), [], "an empty list triggers no poll");
     for second in 101..=700 {
         rig.set_work(work(Wanted::Watch { reachable: second % 2 == 0 }));
         rig.run(second * 1_000, cloud(VmState::Running, &[]));

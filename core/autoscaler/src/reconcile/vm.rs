@@ -1,7 +1,7 @@
 //! The automaton of one VM: its next call, and what each result means.
 //!
-//! **Invariant:** `Deleted` and `Stopped` follow only from a `get`, and from `NotFound` only if
-//! that call started when the VM was too old to be still invisible.
+//! **Invariant:** `Deleted` and `Stopped` are reported only after a `get`. A `NotFound` counts only
+//! if the call started after the provider's visibility delay for a new VM had passed.
 
 use super::call::{Action, CallId, CreateVm, Kind, Reply, VmRef};
 use super::pacing::{PollBudget, Repeat, retry_ms};
@@ -15,11 +15,11 @@ use yard_core::provision::{
 const POLL_FIRST_MS: u64 = 25;
 /// The first interval for a VM that was just created, and is expected to boot for a while.
 const POLL_BOOTING_MS: u64 = 1_000;
-/// When a delete call that had no visible effect is repeated. Azure allows four a minute.
+/// The delay before repeating a delete call that had no visible effect. Azure allows four a minute.
 const DELETE_AGAIN_MS: u64 = 15_000;
-/// When it is repeated although the VM is being deleted.
+/// The delay before repeating a delete call while the VM is in the state `Deleting`.
 const DELETE_STUCK_MS: u64 = 300_000;
-/// How long the work has to name a listed VM before the VM counts as unknown.
+/// How long to wait for the work to include a listed VM, before the VM counts as unknown.
 const UNKNOWN_AFTER_MS: u64 = 5_000;
 /// Failures in a row after which an error is reported, or a boot log is skipped.
 pub(super) const FAILURES_REPORTED: u32 = 3;
@@ -27,11 +27,12 @@ pub(super) const FAILURES_REPORTED: u32 = 3;
 /// Why a VM is tracked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// The work has this intent for it.
+    /// The work has this intent for the VM.
     Intent(Intent),
-    /// It is listed although its machine was deleted: a create call took effect late.
+    /// The VM is listed although its machine was deleted: a create call took effect late.
     Purge,
-    /// It has no intent. It is checked for existence, and deleted only if an operator asks for it.
+    /// The VM has no intent. It is checked for existence, and deleted only if an operator asks for
+    /// it.
     Unknown,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct Vm {
     is_discarded: bool,
     /// The next call, and when it is due.
     next: Option<(Kind, u64)>,
-    /// From when on the provider shows the VM, if it exists.
+    /// From when the provider shows the VM, if it exists.
     visible_ms: u64,
     poll_ms: u64,
     budget: PollBudget,
@@ -58,7 +59,8 @@ pub(super) struct Vm {
     has_error: bool,
     /// When a delete call last succeeded.
     deleted_ms: Option<u64>,
-    /// Read and reported at most once for each goal.
+    /// The boot log, which is read at most once per goal. `None`: not read yet. `Some(None)`: empty
+    /// or unavailable.
     boot_log: Option<Option<Box<str>>>,
     /// Observations that are repeated until the goal changes.
     conclusion: Vec<Observation>,
@@ -96,7 +98,7 @@ impl Vm {
             None if vm.goal == Goal::Unknown => Some((Kind::Get, now_ms + UNKNOWN_AFTER_MS)),
             None => Some((Kind::Get, now_ms)),
         };
-        // An earlier instance may have reported one.
+        // An earlier instance may have reported an error.
         vm.has_error = !matches!(vm.wanted(), None | Some(Wanted::Create { .. }));
         vm
     }
@@ -108,7 +110,7 @@ impl Vm {
         }
     }
 
-    /// Continues with the intent of new work.
+    /// Updates the intent after new work has arrived.
     pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_ms: u64) {
         let (is_same, was_creating) = match (self.wanted(), &intent.wanted) {
             (Some(Wanted::Delete { .. }), Wanted::Delete { .. }) => (true, false),
@@ -121,8 +123,10 @@ impl Vm {
         let key = VmRef { name: intent.name.clone(), zone: intent.offering.zone.clone() };
         let old =
             std::mem::replace(self, Vm::new(key, Goal::Intent(intent), now_ms, visibility_ms));
-        (self.budget, self.has_error) = (old.budget, old.has_error);
-        // Another instance may have created it later than this one did.
+        self.budget = old.budget;
+        self.has_error = old.has_error;
+        // After a create, the visibility delay restarts: another instance may have created the VM
+        // later than this one did.
         if !was_creating {
             self.visible_ms = old.visible_ms;
         } else if self.wanted() == Some(&Wanted::Watch { reachable: false }) {
@@ -157,7 +161,8 @@ impl Vm {
         }
     }
 
-    /// A create call has finished, with any result: the VM may be new.
+    /// Distrusts `NotFound` until `visible_ms`. Called after a create call with any result, since
+    /// the VM may be new.
     pub(super) fn hide_until(&mut self, visible_ms: u64) {
         self.visible_ms = self.visible_ms.max(visible_ms);
     }
@@ -189,7 +194,7 @@ impl Vm {
         Some(action)
     }
 
-    /// Takes the result of the awaited call. Returns an observation that is sent only once.
+    /// Handles the result of the awaited call. Returns an observation that is sent only once.
     pub(super) fn finish(
         &mut self,
         kind: Kind,
@@ -229,8 +234,9 @@ impl Vm {
 
     /// When its observations are sent next.
     pub(super) fn report_ms(&self) -> Option<u64> {
-        let has_news = !self.conclusion.is_empty() || matches!(self.boot_log, Some(Some(_)));
-        has_news.then(|| self.repeat.due_ms())
+        let has_observations =
+            !self.conclusion.is_empty() || matches!(self.boot_log, Some(Some(_)));
+        has_observations.then(|| self.repeat.due_ms())
     }
 
     /// Appends the observations that are due.
@@ -318,7 +324,11 @@ impl Vm {
                 if !reachable || state == VmState::Deleting {
                     self.poll(now_ms);
                 }
-                self.conclude(if is_refuted { Vec::new() } else { self.failure(state) });
+                self.conclude(if is_refuted {
+                    Vec::new()
+                } else {
+                    self.failure_observations(state)
+                });
             }
             Some(Wanted::Reboot(_)) if matches!(state, VmState::Running | VmState::Failed(_)) => {
                 let kind = if self.boot_log.is_some() { Kind::Reboot } else { Kind::BootLog };
@@ -327,17 +337,18 @@ impl Vm {
             }
             Some(Wanted::Reboot(_)) => {
                 self.poll(now_ms);
-                self.conclude(self.failure(state));
+                self.conclude(self.failure_observations(state));
             }
             Some(Wanted::Create { .. }) => (),
         }
     }
 
-    /// What a state says about a VM that should run.
-    fn failure(&self, state: VmState) -> Vec<Observation> {
+    /// The failures that `state` implies for a VM that should be running.
+    fn failure_observations(&self, state: VmState) -> Vec<Observation> {
         let name = || self.key.name.clone();
         let stopped = |reclaimed| Observation::Stopped { machine: name(), reclaimed };
-        let is_spot = matches!(&self.goal, Goal::Intent(it) if it.capacity == Capacity::Spot);
+        let is_spot =
+            matches!(&self.goal, Goal::Intent(intent) if intent.capacity == Capacity::Spot);
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
@@ -352,7 +363,8 @@ impl Vm {
         }
     }
 
-    /// The VM still exists. A delete call has no effect on a VM that was not visible yet.
+    /// Polls a VM that still exists, or repeats its deletion: a delete call has no effect on a VM
+    /// that was not visible yet.
     fn delete_again(&mut self, state: &VmState, now_ms: u64) {
         let wait_ms = if *state == VmState::Deleting { DELETE_STUCK_MS } else { DELETE_AGAIN_MS };
         match self.deleted_ms {
@@ -370,7 +382,8 @@ impl Vm {
     fn conclude(&mut self, conclusion: impl Into<Vec<Observation>>) {
         let conclusion = conclusion.into();
         if self.conclusion != conclusion {
-            (self.conclusion, self.repeat) = (conclusion, Repeat::default());
+            self.conclusion = conclusion;
+            self.repeat = Repeat::default();
         }
     }
 
