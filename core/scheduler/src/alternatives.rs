@@ -1,4 +1,4 @@
-//! `any_of`: which of its shapes a job uses. All its running tasks have the same one.
+//! Chooses among a job's alternative shapes (`any_of`). All running tasks of a job use one shape.
 
 use crate::placement_request::PlacementRequest;
 use crate::round::Round;
@@ -16,7 +16,7 @@ enum Prospect {
 }
 
 impl Round<'_> {
-    /// Chooses the shape that starts soonest, and of equal ones the first.
+    /// Chooses the shape that starts soonest. The first one wins a tie.
     pub(crate) fn choose_alternative(&mut self, id: JobId) {
         let plan = &self.view.jobs[id].plan;
         if !self.view.may_switch_shape(id) || self.progress.contains_key(&id) {
@@ -28,23 +28,23 @@ impl Round<'_> {
                 best = best.min((self.prospect(id, shape), position));
             }
         }
-        let other = Some(best.1).filter(|position| *position != plan.chosen.unwrap_or(0));
-        self.progress.entry(id).or_default().alternative = other;
+        let switch_to = Some(best.1).filter(|position| *position != plan.chosen.unwrap_or(0));
+        self.progress.entry(id).or_default().alternative = switch_to;
     }
 
     fn prospect(&mut self, id: JobId, shape: &Shape) -> Prospect {
-        let (view, job) = (self.view, &self.view.jobs[id]);
+        let view = self.view;
+        let job = &self.view.jobs[id];
         let request = PlacementRequest::of(view, job, shape, self.now_ms).with_needs(view, job);
         let mut options = self.options(&request);
         if self.choose(&request, &mut options).is_some() {
             return Prospect::Now;
         }
-        let (options, depth) =
-            (options.options, view.queues[job.queue].set.policy().backfill_depth);
-        if options
-            .iter()
-            .any(|it| self.could_grow(&request, it) && self.machines_to_come(it.pool) > 0)
-        {
+        let options = options.options;
+        let depth = view.queues[job.queue].set.policy().backfill_depth;
+        if options.iter().any(|option| {
+            self.could_grow(&request, option) && self.machines_to_come(option.pool) > 0
+        }) {
             return Prospect::NewMachines;
         }
         if self.find_victims(id, &request, &options).is_some() {

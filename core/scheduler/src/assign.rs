@@ -10,7 +10,8 @@ use yard_common::state::TaskState;
 use yard_core::state::{Failures, Job};
 
 impl Round<'_> {
-    /// Fills in the tasks of all placements. The length of a chain depends on how many there are.
+    /// Fills in the tasks of all placements. This comes last, since the length of a chain depends
+    /// on the number of the job's placements.
     pub(crate) fn assign_tasks(&mut self) {
         for (id, progress) in &self.progress {
             for (gang, tasks) in progress.placed.iter().zip(self.chains_of(*id, progress)) {
@@ -21,23 +22,27 @@ impl Round<'_> {
 
     fn chains_of(&self, id: JobId, progress: &Progress) -> Vec<Vec<TaskRange>> {
         let job = &self.view.jobs[id];
-        let (repaired, found) = (self.job_repairs(id, job).queued, progress.placed.len());
+        let repaired = self.job_repairs(id, job).queued;
+        let gang_count = progress.placed.len();
         if !repaired.is_empty() {
-            return chains::single_tasks_except(job, &repaired, found);
+            return chains::single_tasks_except(job, &repaired, gang_count);
         }
-        let (queued, found) = (job.tasks.counts().of(TaskState::Queued), found as u32);
-        let len = if queued <= found || !job.plan.chains() || progress.alternative.is_some() {
+        let queued = job.tasks.counts().of(TaskState::Queued);
+        let gang_count = gang_count as u32;
+        let len = if queued <= gang_count || !job.plan.chains() || progress.alternative.is_some() {
             1
         } else {
-            let places = job.allocations.saturating_add(found).saturating_add(progress.unreached);
+            let places =
+                job.allocations.saturating_add(gang_count).saturating_add(progress.unreached);
             chains::chain_len(queued, places, chains::chain_max(self.view, job, self.policy))
         };
         let lens = progress.placed.iter().map(|gang| if gang.may_chain { len } else { 1 });
         chains::build_chains(job, lens)
     }
 
-    /// A chain outlasts one task's time limit, so it must not run into a hold, a drain or a
-    /// reservation. Where tasks have just failed or must save their outputs, it would only wait.
+    /// Whether a job may run a chain on a node. A chain outlasts one task's time limit, so it must
+    /// not run into a hold, a drain or a reservation. It would only delay tasks on a node where the
+    /// job has just failed, or where tasks must save their outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node: NodeId) -> bool {
         let Some((kind, _)) = self.ledger.free_on(node) else { return false };
         let kind = &self.ledger.kinds[kind];
@@ -49,26 +54,26 @@ impl Round<'_> {
             && !self.view.pools[kind.pool].saves()
     }
 
-    /// How many more tasks would find a place if the plan had room for them, up to a number.
+    /// How many more tasks would fit if the plan were not full, up to `places_max`.
     pub(crate) fn count_places(
         &self,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-        upto: u32,
+        places_max: u32,
     ) -> u32 {
         let mut places: u32 = 0;
         for option in &options.options {
             for id in self.candidates(request, option, 0) {
                 places = places.saturating_add(self.places_on(id, request, option));
-                if places >= upto {
-                    return upto;
+                if places >= places_max {
+                    return places_max;
                 }
             }
         }
         places
     }
 
-    /// How many shares of the first group fit on a node, about.
+    /// Approximately how many shares of the first group fit on a node.
     fn places_on(
         &self,
         id: NodeId,
@@ -76,11 +81,11 @@ impl Round<'_> {
         option: &PoolOption<'_>,
     ) -> u32 {
         let demand = &option.demands[0];
-        let plain = !request.has_node_selector
+        let needs_only_amounts = !request.has_node_selector
             && request.lacking.is_empty()
             && !demand.exclusive
             && demand.gpus.count == GpuCount::None;
-        if plain
+        if needs_only_amounts
             && self.ledger.get(id).is_none()
             && let Some(slot) = self.cache.slots.get(id)
         {

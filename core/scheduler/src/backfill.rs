@@ -1,5 +1,5 @@
-//! Holds for waiting tasks, which make EASY backfill (Lifka, 1995): later jobs start only where
-//! they delay none of them.
+//! Holds for waiting tasks. They implement EASY backfill (Lifka, 1995): later jobs start only where
+//! they delay no task that has a hold.
 //!
 //! If a task waits for attempts without a time limit, its start is unknown. Its hold then applies
 //! from now. The hold of the first in line extends to more nodes as it waits, if attempts without a
@@ -22,7 +22,7 @@ use yard_core::sharing::Backfill;
 
 /// The result of holding resources for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Held {
+pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     All,
     /// The backfill depth is reached, or the holds ahead leave too little.
@@ -34,57 +34,67 @@ pub(crate) enum Held {
 }
 
 impl Round<'_> {
-    /// Holds resources for so many tasks of a job.
+    /// Holds resources for `tasks` waiting tasks of a job.
     pub(crate) fn hold(
         &mut self,
         job: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
         tasks: u32,
-    ) -> Held {
+    ) -> HoldOutcome {
         if tasks == 0 {
-            return Held::All;
+            return HoldOutcome::All;
         }
-        let mut open: Vec<_> =
-            options.iter().filter(|one| self.could_start(request, one)).collect();
-        if open.is_empty() {
+        let mut viable: Vec<_> =
+            options.iter().filter(|option| self.could_start(request, option)).collect();
+        if viable.is_empty() {
             return match self.hold_until_grown(job, request, options) {
-                Held::Useless => self.hold_after_reservations(job, request, options),
+                HoldOutcome::Useless => self.hold_after_reservations(job, request, options),
                 held => held,
             };
         }
-        let (policy, all) = (self.view.queues[request.payers.queue].set.policy(), open.len());
+        let policy = self.view.queues[request.payers.queue].set.policy();
+        let viable_count = viable.len();
         for _ in 0..tasks {
-            open.retain(|one| self.quota_projected.excess(&request.payers, &one.least).is_none());
-            let slots = open.iter().filter_map(|option| {
-                let is_early = self.depth(option) < policy.backfill_depth && !mutant!("no_holds");
-                Some((*option, is_early.then(|| self.earliest(job, request, option))??))
+            viable.retain(|option| {
+                self.quota_projected.excess(&request.payers, &option.least).is_none()
+            });
+            let slots = viable.iter().filter_map(|option| {
+                let is_within_depth =
+                    self.depth(option) < policy.backfill_depth && !mutant!("no_holds");
+                Some((*option, is_within_depth.then(|| self.earliest(job, request, option))??))
             });
             let best = slots.min_by_key(|(_, slot)| slot.moment);
             let is_held =
                 best.map(|(option, slot)| self.hold_slot(job, request, option, slot)).is_some();
             if policy.backfill == Backfill::Off {
-                open.iter().for_each(|option| self.hold_everything(job, request, option));
+                viable.iter().for_each(|option| self.hold_everything(job, request, option));
             }
             if !is_held {
-                return if open.len() < all { Held::UpToQuota } else { Held::Partly };
+                return if viable.len() < viable_count {
+                    HoldOutcome::UpToQuota
+                } else {
+                    HoldOutcome::Partly
+                };
             }
         }
-        Held::All
+        HoldOutcome::All
     }
 
     /// How many tasks have holds in the pool and GPU model of an option.
     pub(crate) fn depth(&self, option: &PoolOption<'_>) -> u32 {
-        let mut all = self.depths.iter();
-        let own = all.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
-        own.map_or(0, |(_, depth)| *depth)
+        let mut depths = self.depths.iter();
+        let entry =
+            depths.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
+        entry.map_or(0, |(_, depth)| *depth)
     }
 
-    /// The hold that a slot stands for.
+    /// Converts a slot into a hold.
     pub(crate) fn hold_for(&self, job: JobId, request: &PlacementRequest<'_>, slot: Slot) -> Hold {
         let start_ms = (slot.moment.at_ms < UNKNOWN_MS).then(|| slot.moment.at_ms.max(self.now_ms));
         let span_ms = (request.release_ms < UNKNOWN_MS).then(|| request.release_ms - self.now_ms);
-        let until_ms = start_ms.zip(span_ms).map_or(u64::MAX, |(at, ms)| at.saturating_add(ms));
+        let until_ms =
+            start_ms.zip(span_ms).map_or(u64::MAX, |(from_ms, ms)| from_ms.saturating_add(ms));
         Hold { start_ms, until_ms, ..Hold::new(job, HoldKind::Waiting, slot.shares) }
     }
 
@@ -112,7 +122,7 @@ impl Round<'_> {
         self.claim_quota_share(job, &request.payers, &option.least);
     }
 
-    /// A hold on further nodes, since attempts without a time limit may finish soon, or never.
+    /// A hold on additional nodes, since attempts without a time limit may finish soon, or never.
     fn extension(
         &self,
         hold: &Hold,
@@ -126,13 +136,14 @@ impl Round<'_> {
         if count == 0 || mutant!("hold_never_extends") {
             return None;
         }
-        let (held, group) = (hold.nodes().collect::<BTreeSet<NodeId>>(), request.group_order[0]);
-        let is_other = |(_, id): &(Moment, NodeId)| !held.contains(id);
+        let held = hold.nodes().collect::<BTreeSet<NodeId>>();
+        let group = request.group_order[0];
+        let is_unheld = |(_, id): &(Moment, NodeId)| !held.contains(id);
         let nodes: Vec<_> = match start_ms {
-            None => self.by_moment(request, option, group).filter(is_other).take(count).collect(),
+            None => self.by_moment(request, option, group).filter(is_unheld).take(count).collect(),
             Some(at_ms) => {
                 let sooner = self.possibly_sooner(request, option, Moment::at(at_ms), count);
-                sooner.into_iter().filter(is_other).take(count).collect()
+                sooner.into_iter().filter(is_unheld).take(count).collect()
             }
         };
         let shares = nodes.into_iter().filter_map(|node| self.share_from(option, group, node));
@@ -164,12 +175,13 @@ impl Round<'_> {
         if unknown.is_empty() {
             return unknown;
         }
-        let early = self.by_moment(request, option, group).take_while(|(at, _)| *at < start);
-        let all: Vec<_> = early.take(wanted).chain(unknown).collect();
-        if all.len() < wanted { Vec::new() } else { all }
+        let early =
+            self.by_moment(request, option, group).take_while(|(free_at, _)| *free_at < start);
+        let nodes: Vec<_> = early.take(wanted).chain(unknown).collect();
+        if nodes.len() < wanted { Vec::new() } else { nodes }
     }
 
-    /// The share of a hold with an unknown start, on a node that has room from a moment on.
+    /// The share of a hold with an unknown start, on a node that has room from `moment` on.
     pub(crate) fn share_from(
         &self,
         option: &PoolOption<'_>,
@@ -188,20 +200,20 @@ impl Round<'_> {
     ) {
         let groups = 0..option.demands.len();
         let nodes = groups.flat_map(|group| self.capable_nodes(request, option, group));
-        let is_closed = |id| {
+        let is_fully_held = |id| {
             self.ledger.is_held(id)
                 && self
                     .ledger
                     .room_until(id, self.now_ms + 1)
-                    .is_some_and(|it| it.amounts.cpu_milli == 0)
+                    .is_some_and(|room| room.amounts.cpu_milli == 0)
         };
-        let whole = nodes.filter(|(id, _)| !is_closed(*id)).map(|(id, node)| HeldShare {
+        let whole_nodes = nodes.filter(|(id, _)| !is_fully_held(*id)).map(|(id, node)| HeldShare {
             node: id,
             group: 0,
             amounts: node.facts.amounts,
             gpus: GpuGrant::whole(node.healthy().map(|(position, _)| position).collect()),
         });
-        let mut shares: Vec<HeldShare> = whole.collect();
+        let mut shares: Vec<HeldShare> = whole_nodes.collect();
         shares.sort_unstable_by_key(|share| share.node);
         self.spend(shares.len() as u64);
         self.ledger.hold(Hold::new(job, HoldKind::Extension, shares));
@@ -215,13 +227,14 @@ impl Round<'_> {
         job: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-    ) -> Held {
-        let (wanted, group) = (request.shape.nodes_min() as usize, request.group_order[0]);
-        let open = options.iter().filter(|option| {
+    ) -> HoldOutcome {
+        let wanted = request.shape.nodes_min() as usize;
+        let group = request.group_order[0];
+        let growable = options.iter().filter(|option| {
             self.could_grow(request, option)
                 && self.quota_projected.excess(&request.payers, &option.least).is_none()
         });
-        let found = open.map(|option| {
+        let choices = growable.map(|option| {
             let busy = wanted.saturating_sub(self.machines_to_come(option.pool));
             let nodes = self.by_moment(request, option, group).take(wanted).enumerate();
             let nodes =
@@ -229,11 +242,11 @@ impl Round<'_> {
             let shares = nodes.filter_map(|(_, node)| self.share_from(option, group, node));
             (option, shares.collect::<Vec<_>>())
         });
-        let best = found.min_by_key(|(_, shares)| Reverse(shares.len()));
-        let Some((option, shares)) = best else { return Held::Useless };
+        let best = choices.min_by_key(|(_, shares)| Reverse(shares.len()));
+        let Some((option, shares)) = best else { return HoldOutcome::Useless };
         self.ledger.hold(Hold::new(job, HoldKind::Waiting, shares));
         self.count_hold(job, request, option);
-        Held::Partly
+        HoldOutcome::Partly
     }
 
     /// Holds the unreserved nodes of a task that also needs reserved ones. A reservation with a
@@ -243,7 +256,7 @@ impl Round<'_> {
         job: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-    ) -> Held {
+    ) -> HoldOutcome {
         let depth = self.view.queues[request.payers.queue].set.policy().backfill_depth;
         for option in options {
             if self.depth(option) >= depth
@@ -251,31 +264,41 @@ impl Round<'_> {
             {
                 continue;
             }
-            let found = self.after_reservations(job, request, option);
-            let found = found.filter(|(end_ms, _)| *end_ms <= self.now_ms + UNLIMITED_JOB_MS);
-            let Some((end_ms, mut slot)) = found else { continue };
+            let opening = self.after_reservations(job, request, option);
+            let opening = opening.filter(|(end_ms, _)| *end_ms <= self.now_ms + UNLIMITED_JOB_MS);
+            let Some((end_ms, mut slot)) = opening else { continue };
             slot.shares.retain(|share| {
-                self.view.reservations_of(share.node).all(|it| it.window.from_ms >= end_ms)
+                self.view
+                    .reservations_of(share.node)
+                    .all(|reservation| reservation.window.from_ms >= end_ms)
             });
             let hold = self.hold_for(job, request, slot);
             self.ledger.hold(Hold { start_ms: hold.start_ms.or(Some(end_ms)), ..hold });
             *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
             *self.queue_holds.entry(request.payers.queue).or_default() += 1;
-            return Held::Partly;
+            return HoldOutcome::Partly;
         }
-        Held::Useless
+        HoldOutcome::Useless
     }
 
-    /// The first end of a reservation that leaves a task enough nodes, and its slot after that.
+    /// The earliest end of a reservation after which a task has enough nodes, and the task's slot
+    /// then.
     pub(crate) fn after_reservations(
         &mut self,
         job: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<(u64, Slot)> {
-        let (view, record) = (self.view, &self.view.jobs[job]);
-        let all = view.sharing.reservations.iter().filter(|(_, it)| it.request.pool == option.pool);
-        let ends: BTreeSet<u64> = all.map(|(_, it)| it.window.until_ms.max(self.now_ms)).collect();
+        let view = self.view;
+        let record = &self.view.jobs[job];
+        let reservations = view
+            .sharing
+            .reservations
+            .iter()
+            .filter(|(_, reservation)| reservation.request.pool == option.pool);
+        let ends: BTreeSet<u64> = reservations
+            .map(|(_, reservation)| reservation.window.until_ms.max(self.now_ms))
+            .collect();
         ends.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_ms| {
             let later = PlacementRequest::of(view, record, request.shape, end_ms);
             let later = later.with_needs(view, record);

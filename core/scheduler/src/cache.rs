@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::state::State;
 
-/// Indexes of the view of the last round. May be dropped at any time, and used with any view:
-/// only what differs from the last one is indexed again.
+/// Indexes of the previous round's view. The cache may be dropped at any time, and used with any
+/// view: only the differences from the previous view are indexed again.
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
     /// The view that the indexes describe; none before the first round.
@@ -23,12 +23,13 @@ pub struct Cache {
     pub(crate) victims: VictimIndex,
     /// Nodes that the cloud may reclaim soon, and that still accept jobs.
     pub(crate) at_risk: BTreeSet<NodeId>,
-    /// Nodes whose standing changes as time goes by, without a change of their record.
+    /// Nodes whose availability depends on the time, and so can change without a change of their
+    /// record.
     time_dependent_nodes: Vec<NodeId>,
 }
 
 impl Cache {
-    /// Brings the indexes in line with a view.
+    /// Updates the indexes to match `view`.
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let mut changed = std::mem::take(&mut self.time_dependent_nodes);
         match self.indexed.take().filter(|old| has_same_settings(old, view)) {
@@ -68,22 +69,27 @@ impl Cache {
         let mut attempts: Vec<AllocationId> = Vec::new();
         view.allocations.changed_since(&old.allocations, |id| attempts.push(id));
         view.jobs.changed_since(&old.jobs, |id| {
-            let (before, after) = (old.jobs.get(id), view.jobs.get(id));
+            let before = old.jobs.get(id);
+            let after = view.jobs.get(id);
             self.job_classes.update(id, before, after);
             if let Some((before, after)) = before.zip(after)
                 && before.revision != after.revision
             {
-                attempts.extend(after.tasks.iter().filter_map(|(_, it)| it.phase.allocation()));
+                attempts
+                    .extend(after.tasks.iter().filter_map(|(_, status)| status.phase.allocation()));
             }
         });
         let preempts = preempts(view);
         for id in attempts {
             let end = |state: &State| {
-                let held = state.allocations.get(id)?;
-                Some((expected_end_ms(&state.jobs[held.job], held), held.cause.is_some()))
+                let allocation = state.allocations.get(id)?;
+                Some((
+                    expected_end_ms(&state.jobs[allocation.job], allocation),
+                    allocation.cause.is_some(),
+                ))
             };
-            if let Some(held) = view.allocations.get(id).filter(|_| end(old) != end(view)) {
-                nodes.extend(held.nodes());
+            if let Some(allocation) = view.allocations.get(id).filter(|_| end(old) != end(view)) {
+                nodes.extend(allocation.nodes());
             }
             if preempts {
                 self.victims.remove(old, id);
@@ -97,9 +103,9 @@ fn preempts(view: &State) -> bool {
     view.queues.iter().any(|(_, queue)| queue.set.policy().preempts)
 }
 
-/// Whether nothing has changed that all indexes depend on.
+/// Whether the settings that all indexes depend on are unchanged.
 fn has_same_settings(old: &State, new: &State) -> bool {
-    let mut queues = old.queues.iter().filter_map(|(id, it)| Some((it, new.queues.get(id)?)));
+    let mut queues = old.queues.iter().filter_map(|(id, queue)| Some((queue, new.queues.get(id)?)));
     queues.all(|(old, new)| old.set.preemptible == new.set.preemptible)
         && preempts(old) == preempts(new)
         && old.sharing.settings.topology == new.sharing.settings.topology

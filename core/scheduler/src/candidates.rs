@@ -1,4 +1,4 @@
-//! The open nodes of some kinds, best fit first.
+//! Iterates over the open nodes of the given kinds, best fit first.
 
 use crate::free_nodes::{FreeKey, NodeKind};
 use std::cmp::Reverse;
@@ -6,8 +6,8 @@ use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
 use yard_core::fit::Demand;
 
-/// Walks the open nodes of some kinds from the fullest to the emptiest, over those that are too
-/// full by leaps.
+/// Yields open nodes from the fullest to the emptiest. Range queries skip the nodes that are too
+/// full.
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
     need: MinimumFree,
@@ -24,7 +24,7 @@ struct Head {
     kind: usize,
 }
 
-/// What a node must have free at least to be looked at.
+/// The free resources that a node needs to be a candidate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinimumFree {
     /// In ten-thousandths.
@@ -46,24 +46,24 @@ impl MinimumFree {
 impl<'s> Candidates<'s> {
     pub(crate) fn new(
         kinds: &'s [NodeKind],
-        of: impl IntoIterator<Item = usize>,
+        kind_indexes: impl IntoIterator<Item = usize>,
         need: MinimumFree,
     ) -> Candidates<'s> {
         let mut candidates = Candidates { kinds, need, heads: BinaryHeap::new() };
         let start =
             FreeKey { gpu_parts: need.gpu_parts, cpu_milli: need.cpu_milli, node: NodeId(0) };
-        for kind in of {
+        for kind in kind_indexes {
             candidates.push(kind, start);
         }
         candidates
     }
 
-    /// Lets a kind take part with its first node at or after a point that has enough CPU.
+    /// Adds the head of a kind: its first node at or after `from` that has enough free CPU.
     fn push(&mut self, kind: usize, mut from: FreeKey) {
         let open = &self.kinds[kind].open;
         while let Some((free, ())) = open.range(from..).next() {
             if free.cpu_milli >= self.need.cpu_milli {
-                // What needs no GPU goes to nodes without them first.
+                // Jobs without GPUs prefer nodes without GPUs.
                 let wastes_gpus = self.need.gpu_parts == 0 && !self.kinds[kind].gpus.is_empty();
                 self.heads.push(Reverse(Head { wastes_gpus, free: *free, kind }));
                 return;

@@ -1,12 +1,13 @@
-//! Chains: how many tasks of an array each slot gets at a time.
+//! Chains: how many tasks of an array each allocation gets at a time.
 //!
-//! When far more tasks wait than run, each place gets a chain of several. The length follows
-//! factoring (Hummel, Schonberg and Flynn, 1992): half of an even share of what waits, so that
-//! chains get shorter towards the end of the array and all places run dry together.
+//! When far more tasks wait than can run, each place (room for one allocation) gets a chain of
+//! several tasks. The length follows factoring (Hummel, Schonberg and Flynn, 1992): half of an even
+//! share of the queued tasks, so that chains get shorter towards the end of the array and all
+//! places finish together.
 //!
-//! A chain pays where its tasks are short: it saves a word to the coordinator and back for each. So
-//! it is work for a moment, by what tasks of the array took lately. Until one has ended, each place
-//! gets one.
+//! A chain saves one round trip to the coordinator per task, which matters only for short tasks. So
+//! its length is limited to a short run time, estimated from the array's recent task durations.
+//! Until a task has finished, each place gets a single task.
 
 use yard_common::id::{TaskIndex, TaskRange};
 use yard_core::feature;
@@ -16,45 +17,45 @@ use yard_common::limits::CHAIN_TASKS_MAX;
 use yard_core::retry::Tries;
 use yard_core::state::{Job, State};
 
-/// Tasks of one chain of an array of which `queued` tasks wait for `places` places, those that
-/// its tasks hold already among them.
+/// The chain length for an array with `queued` waiting tasks. `places` includes the allocations
+/// that the array already has.
 pub(crate) fn chain_len(queued: u32, places: u32, chain_max: u32) -> u32 {
     (queued / places.saturating_mul(2).max(1)).clamp(1, chain_max.max(1))
 }
 
-/// Tasks of one chain at most.
+/// The maximum number of tasks in one of the job's chains.
 pub(crate) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
-    // At first nobody noted what tasks took.
-    let is_first = view.feature_level < feature::NODE_FAULTS;
+    // Earlier feature levels do not record task durations.
+    let lacks_durations = view.feature_level < feature::NODE_FAULTS;
     let by_duration = job.task_duration.map_or(1, |task_duration| task_duration.chain_max());
-    policy.chain_max.min(if is_first { CHAIN_TASKS_MAX } else { by_duration })
+    policy.chain_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { by_duration })
 }
 
-/// The queued tasks of a job in order, in chains of the lengths that are asked for. A task that
-/// was tried before runs alone: it may fail again, and would keep the rest of a chain waiting.
+/// Splits a job's queued tasks, in order, into chains of the lengths `lens`. A retried task runs
+/// alone: it may fail again, and would delay the rest of its chain.
 pub(crate) fn build_chains(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<TaskRange>> {
     let mut runs = job.tasks.queued().map(|(run, status)| (run, status.tries == Tries::default()));
-    let mut rest = runs.next();
+    let mut next_run = runs.next();
     let mut chains = Vec::new();
     for len in lens {
         let mut chain: Vec<TaskRange> = Vec::new();
         let mut missing = len;
-        while let Some((run, fresh)) = rest {
-            if missing == 0 || !fresh && !chain.is_empty() {
+        while let Some((run, is_first_try)) = next_run {
+            if missing == 0 || !is_first_try && !chain.is_empty() {
                 break;
             }
-            let taken = if fresh { run.len.min(missing) } else { 1 };
+            let taken = if is_first_try { run.len.min(missing) } else { 1 };
             let tasks = TaskRange { first: run.first, len: taken };
             match chain.last_mut() {
                 Some(last) if last.end() == tasks.first => last.len += taken,
                 Some(_) | None => chain.push(tasks),
             }
-            rest = if taken < run.len {
-                Some((TaskRange::between(tasks.end(), run.end()), fresh))
+            next_run = if taken < run.len {
+                Some((TaskRange::between(tasks.end(), run.end()), is_first_try))
             } else {
                 runs.next()
             };
-            missing = if fresh { missing - taken } else { 0 };
+            missing = if is_first_try { missing - taken } else { 0 };
         }
         if chain.is_empty() {
             break;
@@ -64,7 +65,7 @@ pub(crate) fn build_chains(job: &Job, lens: impl IntoIterator<Item = u32>) -> Ve
     chains
 }
 
-/// So many queued tasks of a gang in order, each alone, without those that are being repaired.
+/// The first `count` queued tasks that are not being repaired, each as a chain of one.
 pub(crate) fn single_tasks_except(
     job: &Job,
     repaired: &[TaskIndex],

@@ -1,10 +1,9 @@
-//! Pending reasons: why a task waits, as the planner itself says, with numbers from its own
-//! predicates.
+//! Pending reasons: why a task waits, according to the planner itself and its predicates.
 //!
-//! The reason is found by running a round up to the task's turn, and then by asking again in
-//! worlds that differ in one thing: *would it start if nothing were in doubt? if no drain were
-//! planned? if everything else were gone?* So an explanation cannot disagree with what
-//! [`plan`](crate::plan) does.
+//! The reason is found by running a round up to the task's turn, and repeating that on copies of
+//! the state that differ in one respect: *would the task start if no node were in doubt? if no
+//! drain were planned? if the cluster were empty?* So an explanation cannot disagree with
+//! [`plan`](crate::plan).
 
 use crate::repair::Shortage;
 use crate::round::StopReason;
@@ -30,28 +29,28 @@ pub use incapable::Incapable;
 pub use repair::RepairNumbers;
 pub use start::{Basis, Start};
 
-/// Nodes that are named of those that something is to be done about; the rest would not be read.
+/// The maximum length of a list of problem nodes. Users would not read more.
 const NODES_MAX: usize = 16;
 
-/// Why a task waits, or that it does not.
+/// Why a task waits, or the fact that it does not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// The task.
     pub task: TaskId,
-    /// Where it is in its life.
+    /// The task's state.
     pub state: TaskState,
-    /// What is going to happen.
+    /// Whether the task waits, and for which reason.
     pub outlook: Outlook,
-    /// Everything that keeps it back, first of all what the reason names.
+    /// All constraints that block the task. Those that match the pending reason come first.
     pub constraints: Vec<Constraint>,
-    /// Changes that would let it start at once, each on its own.
+    /// Changes of which each alone would let the task start immediately.
     pub changes: Vec<Change>,
-    /// Where and when it is expected to start; none unless it only waits for resources.
+    /// Where and when the task is expected to start; none unless it waits only for resources.
     pub start: Option<Start>,
 }
 
 impl Explanation {
-    /// Why it waits; nothing if it runs, has ended, or starts in the next round.
+    /// The pending reason; none if the task runs, has finished, or starts in the next round.
     #[must_use]
     pub fn reason(&self) -> Option<PendingReason> {
         match self.outlook {
@@ -61,74 +60,73 @@ impl Explanation {
     }
 }
 
-/// What is going to happen to a task.
+/// Whether a task waits or is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
-    /// It runs or has ended.
+    /// The task runs or has finished.
     NotPending,
-    /// The next round of the scheduler starts it.
+    /// The next scheduling round starts the task.
     Starts,
-    /// It waits; the first reason in the order of checks.
+    /// The task waits, for the reason of the first check that fails.
     Waits(PendingReason),
 }
 
-/// Something that keeps a task back.
+/// A condition that blocks a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Constraint {
-    /// Held, and the reason given.
+    /// The job is held, with this reason.
     Held(Box<str>),
-    /// Suspended, and the reason given.
+    /// The job is suspended, with this reason.
     Suspended(Box<str>),
-    /// Jobs that it waits for and that have not ended as they must.
+    /// The dependencies that are not satisfied yet.
     Dependency(Vec<JobId>),
-    /// Not before this time, in `cluster_ms`.
+    /// The task may not start before this time, in `cluster_ms`.
     NotBefore(u64),
-    /// Its next attempt comes no earlier than this, in `cluster_ms`.
+    /// The next attempt starts no earlier than this time, in `cluster_ms`.
     Backoff(u64),
-    /// Its queue starts nothing.
+    /// The task's queue is closed.
     QueueClosed(QueueId),
-    /// Tasks of the array that hold resources, and how many may.
+    /// The array has reached its limit of concurrent tasks.
     Throttle {
-        /// Hold resources, or would after the next round.
+        /// The tasks that hold resources, or would after the next round.
         running: u32,
-        /// May.
+        /// The limit.
         max: u32,
     },
-    /// A limit.
+    /// The task would exceed a quota.
     Limit(Excess),
-    /// Too few nodes, group by group.
+    /// Too few nodes are free; the counts for each group.
     Nodes(Vec<GroupNumbers>),
-    /// Nodes that it could use and that jobs ahead of it wait for, by job.
+    /// The jobs ahead of the task, each with the number of eligible nodes that it waits for.
     Claimed(Vec<(JobId, u32)>),
-    /// Who holds resources of nodes that it could use, or gets them in the next round: those with
-    /// most first.
+    /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
     HeldBy(Vec<Holder>),
-    /// What is in doubt on nodes that it could use.
+    /// Eligible nodes whose state is uncertain.
     InDoubt {
-        /// Nodes that are silent.
+        /// Nodes that are `Suspect` or `Lost`.
         silent: u32,
-        /// Nodes with processes of ended attempts that are not seen gone.
+        /// Nodes that have not confirmed that the processes of finished attempts have exited.
         unreaped: u32,
     },
-    /// Nodes that it could use and that are cordoned since attempts failed there.
+    /// Eligible nodes that are cordoned because attempts failed there.
     Cordoned(Vec<NodeId>),
-    /// Nodes that it could use if they could do what it needs.
+    /// Nodes that would be eligible, but lack a required capability.
     Incapable(Vec<Incapable>),
-    /// Nodes that lack what it needs, while others have it.
+    /// Nodes that lack a required path which other nodes have.
     Lacking(Vec<(NodeId, Lack)>),
-    /// Nodes that it leaves alone as long as others are free.
+    /// Nodes that the task avoids as long as others are free.
     Avoids(Vec<Avoided>),
-    /// It lost nodes, and waits for others.
+    /// The task lost nodes, and waits for replacements.
     Repair(RepairNumbers),
-    /// The machines of managed pools that it waits for, or why the pools order none.
+    /// The machines of managed pools that the task waits for, or why the pools order none.
     Machines(Vec<PoolWait>),
-    /// Reservations of other workspaces, each with the number of its nodes that it could use.
+    /// Reservations of other workspaces, each with its number of eligible nodes.
     Reserved(Vec<(Box<str>, u32)>),
-    /// Where it stands in its queue.
+    /// The task's position in its queue.
     Position {
-        /// Its queue.
+        /// The queue.
         queue: QueueId,
-        /// Jobs with queued tasks before it.
+        /// The number of jobs ahead that have queued tasks.
         ahead: u32,
     },
 }
@@ -138,45 +136,44 @@ pub enum Constraint {
 pub struct Avoided {
     /// The node.
     pub node: NodeId,
-    /// The attempt of the task that failed there last; none: it was another task of the array.
+    /// The task's last attempt that failed there; none if another task of the array failed.
     pub attempt: Option<AttemptNumber>,
-    /// Whether it waits for others although this one is free: its tasks fail there alone.
+    /// Whether the job waits for other nodes even if this one is free: its tasks fail only here.
     pub is_bad: bool,
 }
 
-/// What one group of a gang finds.
+/// The request of one group of a gang, and counts of the nodes that could serve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupNumbers {
-    /// Its name.
+    /// The group's name.
     pub name: Box<str>,
-    /// Nodes that it needs at least.
+    /// The minimum number of nodes.
     pub wanted: u32,
-    /// What it takes of each node; of the first pool that it may use.
+    /// The per-node request, in the first pool that the job may use.
     pub amounts: Amounts,
-    /// What it takes of GPUs.
+    /// The per-node GPU request.
     pub gpus: GpuCount,
-    /// Nodes of the cluster.
+    /// The number of nodes in the cluster.
     pub nodes: u32,
-    /// Nodes that could run a share, as they are built.
+    /// The nodes that could run a share if they were empty.
     pub ever: u32,
-    /// Nodes that have room now and are kept for nobody else.
+    /// The nodes that have room now, and are neither held nor reserved for others.
     pub free: u32,
-    /// Nodes that fail, by the first thing that they fail at.
+    /// The unsuitable nodes, by the first check that they fail.
     pub unfit: BTreeMap<Unfit, u32>,
-    /// The most CPU, memory and disk that is free on any node that could run it, each on its own.
-    /// If none could: on any that is only too small. Nothing if there is none of those either.
+    /// The largest free CPU, memory and disk amounts, each taken separately, over the nodes that
+    /// could run a share. If there are none, over the nodes that are merely too small, if any.
     pub most_free: Option<Amounts>,
     /// The most whole GPUs of an accepted kind that are free on any such node.
     pub most_free_gpus: u32,
-    /// The most nodes that have room now and share a value of the level that the gang must lie
-    /// within, if it must.
+    /// With `within`: the largest number of free nodes in one topology domain.
     pub together: Option<u32>,
-    /// Nodes that have a GPU, of whatever kind.
+    /// The nodes that have a GPU of any model.
     pub with_gpus: u32,
 }
 
 impl GroupNumbers {
-    /// Whether it asks for GPUs, and no node has any.
+    /// Whether the group requests GPUs, and no node has any.
     #[must_use]
     pub fn lacks_gpus(&self) -> bool {
         self.gpus != GpuCount::None && self.nodes > 0 && self.with_gpus == 0
@@ -188,35 +185,35 @@ impl GroupNumbers {
 pub struct Holder {
     /// The job.
     pub job: JobId,
-    /// Nodes on which it holds something.
+    /// The number of nodes on which the job holds resources.
     pub nodes: u32,
-    /// GPUs that it holds there, in ten-thousandths.
+    /// The GPUs that the job holds there, in ten-thousandths.
     pub gpu_parts: u64,
 }
 
-/// A change that would let a task start at once.
+/// A change that would let a task start immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Fewer nodes.
+    /// Requesting only this many nodes.
     Nodes(u32),
-    /// Fewer whole GPUs a node.
+    /// Fewer whole GPUs per node.
     Gpus(u16),
-    /// A higher limit, of the one that is passed.
+    /// Raising the quota that the task would exceed.
     Limit {
-        /// What is bounded, as in [`Excess`].
+        /// The limited resource, as in [`Excess`].
         what: &'static str,
-        /// The bound, in the same unit.
+        /// The required quota, in that resource's unit.
         bound: u64,
     },
-    /// Release, resume.
+    /// Releasing or resuming the job.
     Release,
-    /// To open its queue.
+    /// Opening the job's queue.
     OpenQueue,
     /// A shorter time limit, in milliseconds, with which it is backfilled.
     TimeLimit(u64),
 }
 
-/// Why a task waits; nothing if there is no such task.
+/// Explains why a task waits. Returns `None` if there is no such task.
 #[must_use]
 pub fn explain(
     view: &State,
@@ -243,7 +240,7 @@ pub fn explain(
         let switched = result
             .start
             .as_ref()
-            .and_then(|it| what_if::with_alternative(&dry_run, it.alternative));
+            .and_then(|start| what_if::with_alternative(&dry_run, start.alternative));
         let dry_run = DryRun { view: switched.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
             constraints = dry_run.constraints(&result, outlook);
@@ -261,7 +258,7 @@ pub fn explain(
     Some(Explanation { task: task_id, state: phase.state(), outlook, constraints, changes, start })
 }
 
-/// Where attempts of a job failed, so that a task goes elsewhere if it can.
+/// The nodes that a task avoids because attempts of its job failed there.
 fn avoided(job: &Job, task: TaskIndex, now_ms: u64) -> Option<Constraint> {
     let bad_node = job.bad_node(now_ms);
     let nodes = job.failures.iter().flat_map(Failures::all).map(|failure| Avoided {
@@ -273,53 +270,54 @@ fn avoided(job: &Job, task: TaskIndex, now_ms: u64) -> Option<Constraint> {
     (!nodes.is_empty()).then_some(Constraint::Avoids(nodes))
 }
 
-/// What keeps a task out of the order of its queue, or its queue from starting it.
+/// The constraints that do not depend on resources, such as dependencies or a closed queue.
 fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Constraint> {
-    let mut found = Vec::new();
+    let mut constraints = Vec::new();
     if !phase.state().is_pending() {
-        return found;
+        return constraints;
     }
     let waits = &job.waits;
-    found.extend(waits.held.clone().map(Constraint::Held));
-    found.extend(waits.suspended.clone().map(Constraint::Suspended));
+    constraints.extend(waits.held.clone().map(Constraint::Held));
+    constraints.extend(waits.suspended.clone().map(Constraint::Suspended));
     let unfinished_dependencies = unfinished_dependencies(view, job, task);
     if waits.jobs > 0 || !unfinished_dependencies.is_empty() {
-        found.push(Constraint::Dependency(unfinished_dependencies));
+        constraints.push(Constraint::Dependency(unfinished_dependencies));
     }
     if waits.until_ms > 0 {
-        found.push(Constraint::NotBefore(waits.until_ms));
+        constraints.push(Constraint::NotBefore(waits.until_ms));
     }
     if let Phase::Backoff(until_ms) = phase {
-        found.push(Constraint::Backoff(until_ms));
+        constraints.push(Constraint::Backoff(until_ms));
     }
     if !view.queues[job.queue].set.starts {
-        found.push(Constraint::QueueClosed(job.queue));
+        constraints.push(Constraint::QueueClosed(job.queue));
     }
-    if found.is_empty() && job.awaits_search(task) {
+    if constraints.is_empty() && job.awaits_search(task) {
         let running = job.tasks.counts().active();
         let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        found.push(Constraint::Throttle { running, max: max.unwrap_or(running) });
+        constraints.push(Constraint::Throttle { running, max: max.unwrap_or(running) });
     }
-    found
+    constraints
 }
 
-/// Jobs that a task waits for and that have not ended, or whose task of the same index has not.
+/// The unfinished jobs that a task depends on. A per-index dependency counts if its task with the
+/// same index is unfinished.
 fn unfinished_dependencies(view: &State, job: &Job, task: TaskIndex) -> Vec<JobId> {
-    let whole = job
+    let whole_jobs = job
         .plan
         .after
         .whole()
         .map(|(id, _)| id)
         .filter(|id| view.jobs.get(*id).is_some_and(|other| other.ended.is_none()));
-    let each = job.plan.after.each.iter().copied().filter(|id| {
+    let per_index = job.plan.after.each.iter().copied().filter(|id| {
         let status = view.jobs.get(*id).and_then(|other| other.tasks.get(task));
         status.is_some_and(|status| !status.phase.state().is_terminal())
     });
-    whole.chain(each).collect()
+    whole_jobs.chain(per_index).collect()
 }
 
 impl Constraint {
-    /// The reason that users see for it, where it is the first.
+    /// The pending reason that users see if this is the first constraint.
     fn reason(&self) -> PendingReason {
         match self {
             Constraint::Held(_) => PendingReason::Held,
@@ -346,7 +344,7 @@ impl Constraint {
     }
 }
 
-/// Whether a queued task would start, in some world.
+/// The inputs of a round that tests whether a queued task would start in a given state.
 #[derive(Clone, Copy)]
 struct DryRun<'a> {
     view: &'a State,
@@ -355,23 +353,23 @@ struct DryRun<'a> {
     task: TaskId,
 }
 
-/// What became of the task in its turn.
+/// The outcome of the task's turn.
 struct DryRunResult {
     starts: bool,
     stop: Option<StopReason>,
-    /// Allocations of the job in the round.
+    /// The number of the job's placements in the round.
     placed: u32,
-    /// Nodes that it could use and that jobs ahead keep.
+    /// The eligible nodes that jobs ahead hold.
     claimed: BTreeMap<NodeId, JobId>,
-    /// What the round left on nodes that it placed something on.
+    /// The remaining free resources of the nodes that have a placement or a hold.
     rooms: BTreeMap<NodeId, FreeResources>,
-    /// What the round granted to jobs ahead.
+    /// The shares that the round granted to jobs ahead.
     granted: Vec<GrantedShare>,
-    /// What it lacks, if it is being repaired.
+    /// The task's shortage, if it is being repaired.
     shortage: Option<Shortage>,
     start: Option<Start>,
-    /// The starts of the holds ahead of it.
-    gaps_ms: Vec<u64>,
+    /// The start times of the holds ahead of the task.
+    hold_starts_ms: Vec<u64>,
 }
 
 /// A share that the dry run placed.
@@ -382,7 +380,7 @@ struct GrantedShare {
 }
 
 impl DryRun<'_> {
-    /// The one thing of its own that keeps a task back, if it would start without it.
+    /// Releasing the job or opening its queue, if that alone would let the task start.
     fn own_change(self, constraints: &[Constraint]) -> Option<Change> {
         let (change, world) = match constraints {
             [Constraint::Held(_) | Constraint::Suspended(_)] => {
@@ -406,7 +404,7 @@ impl DryRun<'_> {
 }
 
 impl DryRunResult {
-    /// What is going to happen, and why.
+    /// Whether the task starts, or else its pending reason.
     fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
         if self.starts {
             return Outlook::Starts;
@@ -422,7 +420,7 @@ impl DryRunResult {
         })
     }
 
-    /// Which of the reasons that lie with the machines it is.
+    /// The pending reason of a task that finds no nodes.
     fn node_reason(&self, dry_run: &DryRun<'_>) -> PendingReason {
         let view = dry_run.view;
         if !what_if::ever_starts(dry_run) {
@@ -440,14 +438,15 @@ impl DryRunResult {
 }
 
 impl DryRun<'_> {
-    /// Everything with a number that keeps the task back; what the reason names comes first.
+    /// The resource constraints that block the task. Those that match the pending reason come
+    /// first.
     fn constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
         let job = self.job();
-        let mut found = match result.stop {
+        let mut constraints = match result.stop {
             Some(StopReason::Throttle) => {
                 let max = job.plan.array.as_ref().and_then(|array| array.running_max);
                 let running = job.allocations.saturating_add(result.placed);
-                // Repairs that wait keep their places.
+                // Waiting repairs count toward the throttle.
                 let running = running.max(max.unwrap_or(0));
                 vec![Constraint::Throttle { running, max: max.unwrap_or(running) }]
             }
@@ -457,13 +456,15 @@ impl DryRun<'_> {
                 self.node_constraints(result, outlook)
             }
         };
-        if let Some(repair) = result.shortage.as_ref().and_then(|it| self.repair_numbers(it)) {
-            // It has no place in a queue, and all else is told of what it lacks.
-            found.insert(0, Constraint::Repair(repair));
-            return found;
+        if let Some(repair) =
+            result.shortage.as_ref().and_then(|shortage| self.repair_numbers(shortage))
+        {
+            // A repair has no queue position. The other constraints describe its missing nodes.
+            constraints.insert(0, Constraint::Repair(repair));
+            return constraints;
         }
-        found.push(Constraint::Position { queue: job.queue, ahead: self.jobs_ahead() });
-        found
+        constraints.push(Constraint::Position { queue: job.queue, ahead: self.jobs_ahead() });
+        constraints
     }
 
     fn node_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
@@ -476,13 +477,13 @@ impl DryRun<'_> {
         let claimed = (!claimed.is_empty()).then_some(Constraint::Claimed(claimed));
         let holders = self.holders(result);
         let held = (!holders.is_empty()).then_some(Constraint::HeldBy(holders));
-        let mut found: Vec<_> =
+        let mut constraints: Vec<_> =
             [self.in_doubt(), claimed, self.reserved(), Some(nodes), self.cordoned(), held]
                 .into_iter()
                 .flatten()
                 .collect();
-        // A stable sort keeps the rest in order behind what the reason names.
-        found.sort_by_key(|constraint| Outlook::Waits(constraint.reason()) != outlook);
-        found
+        // The sort is stable, so the other constraints keep their order.
+        constraints.sort_by_key(|constraint| Outlook::Waits(constraint.reason()) != outlook);
+        constraints
     }
 }

@@ -1,8 +1,8 @@
-//! Free resources of the nodes: nodes of one kind together, sorted by how much of them is free.
+//! An index of free resources: nodes are grouped by kind, and sorted by their free amounts.
 //!
-//! A kind is made of what decides whether a share could ever run: pool, zone, GPUs, planned drain.
-//! CPU, memory and disk are not part of it, because machines of one model report amounts that
-//! differ by a few pages.
+//! A **kind** consists of the properties that decide whether a share could ever run: pool, zone,
+//! GPUs, planned drain and reservations. CPU, memory and disk are not part of it, because nodes of
+//! one model report amounts that differ by a few pages.
 
 use crate::node_map::NodeMap;
 use crate::zones::{Zone, zone_of};
@@ -16,14 +16,14 @@ use yard_core::sharing::Window;
 use yard_core::state::{Node, State};
 use yard_core::table::Ordered;
 
-/// How much is free on a node: least first, so that the first that fits fits best.
+/// A node's free resources. The fullest node sorts first, so the first fit is the best fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FreeKey {
     /// Parts of healthy GPUs, in ten-thousandths.
     pub(crate) gpu_parts: u64,
     /// Thousandths of a CPU.
     pub(crate) cpu_milli: u64,
-    /// The node, so that no two are equal.
+    /// The node, which makes keys unique.
     pub(crate) node: NodeId,
 }
 
@@ -33,9 +33,10 @@ impl FreeKey {
         FreeKey { gpu_parts, cpu_milli: room.amounts.cpu_milli, node: id }
     }
 
-    /// What is free on a node as it is in the view.
+    /// The key of a node according to the view.
     pub(crate) fn of(id: NodeId, node: &Node) -> FreeKey {
-        let parts = (0..node.facts.devices.len()).map(|at| u64::from(node.free_parts(at)));
+        let parts =
+            (0..node.facts.devices.len()).map(|position| u64::from(node.free_parts(position)));
         FreeKey { gpu_parts: parts.sum(), cpu_milli: node.free().cpu_milli, node: id }
     }
 }
@@ -45,24 +46,24 @@ impl FreeKey {
 pub(crate) struct NodeKind {
     pub(crate) pool: PoolId,
     pub(crate) zone: Zone,
-    /// From when on nothing may run there.
+    /// When the nodes' drain begins, in `cluster_ms`.
     pub(crate) drain_ms: Option<u64>,
     /// The periods in which its nodes are reserved.
     pub(crate) reserved: Vec<Window>,
-    /// Healthy GPUs, their identities blanked.
+    /// The healthy GPUs, without their UUIDs.
     pub(crate) gpus: Vec<GpuDevice>,
     /// See [`NodeKind::gpu_runs`].
     pub(crate) runs: Vec<(GpuDevice, usize)>,
-    /// Nodes that run tasks: those in `open`, and those that are away for some minutes at most.
+    /// The schedulable nodes: those in `open`, and those that are unavailable for minutes at most.
     pub(crate) members: Ordered<NodeId, ()>,
-    /// Nodes that take tasks now, by what is free and not held.
+    /// The nodes that accept tasks now, by their free resources that are not held.
     pub(crate) open: Ordered<FreeKey, ()>,
 }
 
 impl NodeKind {
-    /// Whether its nodes have the GPUs that are asked for. `model`: the one of the gang.
+    /// Whether the nodes have the requested GPUs. `model` is the gang's GPU model.
     pub(crate) fn has_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> bool {
-        // Whole machines come with all of their GPUs, wanted or not.
+        // An exclusive share gets all GPUs of its node, even if it requests none.
         if demand.exclusive && self.gpus.first().map(|device| device.model.as_str()) != model {
             return false;
         }
@@ -77,12 +78,12 @@ impl NodeKind {
         self.gpu_runs().filter(fits).map(|(_, count)| count).sum::<usize>() >= wanted
     }
 
-    /// Its GPUs, equal neighbors as one with their count.
+    /// The GPUs, run-length encoded: each run of equal devices, with its length.
     pub(crate) fn gpu_runs(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
         self.runs.iter().map(|(device, count)| (device, *count))
     }
 
-    /// Whether an attempt that ends then, if ever, may run here.
+    /// Whether an attempt that runs until `ends_ms` (none: no limit) finishes before the drain.
     pub(crate) fn lasts_until(&self, ends_ms: Option<u64>) -> bool {
         match (self.drain_ms, ends_ms) {
             (None, _) => true,
@@ -91,7 +92,7 @@ impl NodeKind {
         }
     }
 
-    fn is_of(&self, node: &Node, zone: &Zone, reserved: &[Window]) -> bool {
+    fn describes(&self, node: &Node, zone: &Zone, reserved: &[Window]) -> bool {
         self.pool == node.pool
             && self.zone == *zone
             && self.drain_ms == node.drain_ms()
@@ -109,19 +110,19 @@ fn is_alike(a: &GpuDevice, b: &GpuDevice) -> bool {
     (&a.model, a.memory, a.mig) == (&b.model, b.memory, b.mig)
 }
 
-/// Where a node is kept.
+/// A node's entry in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSlot {
     pub(crate) kind: usize,
     pub(crate) free: FreeKey,
-    /// What is free of CPU, memory and disk: with this many nodes, a look at each record is dear.
+    /// Free CPU, memory and disk. Copied here, since reading the record of every node is slow.
     pub(crate) left: Amounts,
 }
 
-/// Free nodes, and where each node is among them.
+/// The kinds of nodes, and each node's entry in them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeSlots {
-    /// All nodes that take tasks now or within minutes.
+    /// The kinds of all nodes that accept tasks now or within minutes.
     pub(crate) kinds: Vec<NodeKind>,
     slots: NodeMap<NodeSlot>,
 }
@@ -131,7 +132,7 @@ impl NodeSlots {
         self.slots.get(id)
     }
 
-    /// Updates the slot of a node from its record, or takes it away.
+    /// Updates a node's slot from its record, or removes the slot if the node is not schedulable.
     pub(crate) fn update(&mut self, view: &State, id: NodeId, now_ms: u64) {
         let node = view.nodes.get(id);
         let before = self.slots.get(id).copied();
@@ -141,7 +142,7 @@ impl NodeSlots {
             kind.open.remove(&slot.free);
         }
         let after = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
-            let reserved = view.reservations_of(id).map(|one| one.window).collect();
+            let reserved = view.reservations_of(id).map(|reservation| reservation.window).collect();
             let kind = self.kind_of(node, zone_of(view, node), reserved);
             let free = FreeKey::of(id, node);
             let slot = NodeSlot { kind, free, left: node.free() };
@@ -157,7 +158,7 @@ impl NodeSlots {
 
     fn kind_of(&mut self, node: &Node, zone: Zone, reserved: Vec<Window>) -> usize {
         let kinds = &mut self.kinds;
-        if let Some(kind) = kinds.iter().position(|kind| kind.is_of(node, &zone, &reserved)) {
+        if let Some(kind) = kinds.iter().position(|kind| kind.describes(node, &zone, &reserved)) {
             return kind;
         }
         let blank = |device: &GpuDevice| GpuDevice { uuid: String::new(), ..device.clone() };
@@ -172,12 +173,12 @@ impl NodeSlots {
             members: Ordered::default(),
             open: Ordered::default(),
         };
-        // A kind without members has no effect; its place is used again, so that kinds do not
+        // A kind without members has no effect. Its index is reused, so that kinds do not
         // pile up over years of planned drains.
         match kinds.iter().position(|kind| kind.members.is_empty()) {
-            Some(place) => {
-                kinds[place] = kind;
-                place
+            Some(index) => {
+                kinds[index] = kind;
+                index
             }
             None => {
                 kinds.push(kind);
@@ -187,19 +188,19 @@ impl NodeSlots {
     }
 }
 
-/// Whether a node takes tasks now, apart from what is free.
+/// Whether a node accepts tasks now, regardless of its free resources.
 pub(crate) fn takes_tasks(node: &Node, now_ms: u64) -> bool {
     node.takes_work(now_ms) && node.allocations.len() + node.leftovers.len() < NODE_ASSIGNMENTS_MAX
 }
 
-/// Whether a node takes tasks now, or is expected to within minutes without anybody's help: a
-/// silent node is back or given up soon, and maintenance ends by itself. To let waiting gangs
-/// lose their place over that would starve them.
+/// Whether a node accepts tasks now, or is expected to within minutes without an operator: a
+/// `Suspect` node soon recovers or is marked `Lost`, and maintenance expires. Waiting gangs would
+/// starve if they lost their holds over such interruptions.
 pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
     let reachable = match node.state {
         NodeState::Up | NodeState::Suspect => true,
         NodeState::Lost | NodeState::Removed => false,
     };
-    let in_use = reachable && !node.cordoned && !node.unwell && !node.setup_due;
-    in_use && node.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
+    let in_service = reachable && !node.cordoned && !node.unwell && !node.setup_due;
+    in_service && node.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
 }

@@ -5,7 +5,7 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::state::Node;
 
-/// A node with what is free on it: as in the view, or less by what the round took.
+/// A node with its free resources: `room` if the round has changed them, else those of the view.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeOffer<'r> {
     pub(crate) node: &'r Node,
@@ -20,7 +20,7 @@ impl NodeOffer<'_> {
         }
     }
 
-    /// Whether the share fits, and the GPUs that it gets. `model`: the one of the gang.
+    /// The GPUs that a share gets; none if it does not fit. `model` is the gang's GPU model.
     pub(crate) fn take(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
         let (free, idle) = match self.room {
             Some(room) => (room.amounts, room.idle),
@@ -38,22 +38,25 @@ impl NodeOffer<'_> {
         self.grant(demand, model)
     }
 
-    /// The same, with the preferred whole GPUs first.
+    /// Like [`NodeOffer::take`], but chooses the preferred whole GPUs first.
     pub(crate) fn take_preferring(
         &self,
         demand: &Demand<'_>,
         model: Option<&str>,
         is_preferred: impl Fn(usize) -> bool,
     ) -> Option<GpuGrant> {
-        let any = self.take(demand, model)?;
-        if demand.exclusive || any.parts != GPU_PARTS || any.devices.positions().all(&is_preferred)
+        let grant = self.take(demand, model)?;
+        if demand.exclusive
+            || grant.parts != GPU_PARTS
+            || grant.devices.positions().all(&is_preferred)
         {
-            return Some(any);
+            return Some(grant);
         }
-        let whole = self.fitting(demand, model).filter(|at| self.parts(*at) == GPU_PARTS);
+        let whole =
+            self.fitting(demand, model).filter(|position| self.parts(*position) == GPU_PARTS);
         let mut whole: Vec<usize> = whole.collect();
-        whole.sort_by_key(|at| !is_preferred(*at));
-        Some(GpuGrant::whole(whole.into_iter().take(any.devices.len() as usize).collect()))
+        whole.sort_by_key(|position| !is_preferred(*position));
+        Some(GpuGrant::whole(whole.into_iter().take(grant.devices.len() as usize).collect()))
     }
 
     /// The positions of the healthy GPUs that a share accepts.
@@ -64,7 +67,7 @@ impl NodeOffer<'_> {
         fitting.map(|(position, _)| position)
     }
 
-    /// How many shares fit, about: parts of GPUs are added up over devices.
+    /// Approximately how many shares fit: GPU parts are summed over all devices.
     pub(crate) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.take(demand, model).is_none() {
             return 0;
@@ -91,7 +94,7 @@ impl NodeOffer<'_> {
                 let grant = GpuGrant::whole(free.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }
-            // The fullest device that has room: parts of GPUs leave whole ones alone.
+            // Use the fullest device that has room, so that fractions leave whole GPUs free.
             GpuCount::Part(parts) => {
                 let fullest = positions
                     .by_ref()
@@ -104,7 +107,7 @@ impl NodeOffer<'_> {
     }
 }
 
-/// How many shares fit into what is free of CPU, memory, disk and parts of GPUs.
+/// How many shares fit into the given free CPU, memory, disk and GPU parts.
 pub(crate) fn places_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
     let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
     let pairs = [

@@ -1,4 +1,4 @@
-//! Holds: resources that a round keeps for a waiting task, from a time on.
+//! Holds: resources that a round sets aside for a waiting task, starting at a given time.
 
 use yard_common::Amounts;
 use yard_common::gpu::GpuGrant;
@@ -9,15 +9,15 @@ use yard_common::id::{JobId, NodeId, TaskIndex};
 pub struct Hold {
     /// The waiting job.
     pub job: JobId,
-    /// Why it holds them.
+    /// Why the resources are held.
     pub kind: HoldKind,
     /// The resources.
     pub shares: Vec<HeldShare>,
     /// The task's expected start in `cluster_ms`; none: unknown, so the hold applies from now.
     pub start_ms: Option<u64>,
-    /// Its expected end; `u64::MAX`: unknown.
+    /// The task's expected end; `u64::MAX`: unknown.
     pub until_ms: u64,
-    /// How many placements of the plan were decided before it.
+    /// How many placements of the plan were decided before this hold.
     pub placements_before: usize,
 }
 

@@ -1,7 +1,7 @@
 //! Classes of pending jobs that are alike to the scheduler. Gangs in backoff count as pending.
 //!
-//! Whatever stops the first job of a class stops all of them, so the whole class leaves the round
-//! at once. A hundred thousand pending jobs are usually a few hundred classes.
+//! A cause that stops the first job of a class stops all its jobs, so the whole class leaves the
+//! round together. A hundred thousand pending jobs are usually a few hundred classes.
 //!
 //! Classes that differ only in their length form a **family**. Once one of them does not fit, a
 //! round passes over the longer ones without giving each a turn.
@@ -23,7 +23,7 @@ pub(crate) struct LaneKey {
     pub(crate) uses_gpus: bool,
 }
 
-/// What jobs of one class have in common.
+/// The properties that the jobs of one class share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClassKey {
     pub(crate) shape: ShapeId,
@@ -50,8 +50,8 @@ impl Length {
 
 impl ClassKey {
     pub(crate) fn of(id: JobId, job: &Job) -> ClassKey {
-        let (Standing { queue, workspace, priority, uses_gpus }, plan) =
-            (job.standing(), &job.plan);
+        let Standing { queue, workspace, priority, uses_gpus } = job.standing();
+        let plan = &job.plan;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
         let is_unique = (plan.sizing().spares > 0 || !plan.any_of.is_empty()) && has_run();
         ClassKey {
@@ -136,11 +136,11 @@ impl JobClasses {
         for id in view.pending.iter().map(|(key, ())| key.job).chain(in_backoff) {
             members.entry(ClassKey::of(id, &view.jobs[id])).or_default().push(id);
         }
-        let mut all = JobClasses::default();
+        let mut classes = JobClasses::default();
         for (key, jobs) in members {
-            all.change(key, |class| *class = jobs.into_iter().collect());
+            classes.change(key, |class| *class = jobs.into_iter().collect());
         }
-        all
+        classes
     }
 
     /// The job that follows another in its class.

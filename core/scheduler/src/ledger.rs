@@ -1,4 +1,4 @@
-//! The ledger: what each node has free over time, after a round's placements and holds.
+//! The ledger: each node's free resources over time, after a round's placements and holds.
 //!
 //! **Invariant.** An attempt is offered only resources that every hold can do without for as long
 //! as the attempt may run.
@@ -23,23 +23,24 @@ pub(crate) type HoldId = usize;
 
 /// A node that has a placement or a hold.
 pub(crate) struct Entry {
-    /// What is free now, held or not.
+    /// The resources that are free now, including held ones.
     pub(crate) room: FreeResources,
-    /// How many more allocations it accepts.
+    /// How many more allocations the node accepts.
     pub(crate) slots_left: usize,
     /// The releases of this round's placements, in order.
     placed: Vec<Release>,
-    held: Vec<Held>,
-    /// For the start of each hold, in order: what an attempt may take that runs beyond it.
+    held: Vec<HeldOnNode>,
+    /// For the start of each hold, in order: the resources available to an attempt that runs past
+    /// it.
     beyond: Vec<(u64, FreeResources)>,
-    /// Its key among the open nodes: what an attempt without a time limit may take.
+    /// The key among the open nodes: the resources available to an attempt without a time limit.
     unheld: FreeKey,
-    /// The same for `room`.
+    /// The key that corresponds to `room`.
     free: FreeKey,
 }
 
 #[derive(Clone, Copy)]
-struct Held {
+struct HeldOnNode {
     id: HoldId,
     from_ms: u64,
     until_ms: u64,
@@ -80,12 +81,12 @@ impl<'a> Ledger<'a> {
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<&Entry> {
-        self.positions.get(id).map(|at| &self.entries[*at])
+        self.positions.get(id).map(|index| &self.entries[*index])
     }
 
     /// The nodes that have a placement or a hold.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &Entry)> {
-        let used = self.entries.iter().filter(|one| one.placed.len() + one.held.len() > 0);
+        let used = self.entries.iter().filter(|entry| entry.placed.len() + entry.held.len() > 0);
         used.map(|entry| (entry.free.node, entry))
     }
 
@@ -98,7 +99,7 @@ impl<'a> Ledger<'a> {
         self.gaps.is_empty() && self.kinds.iter().all(|kind| kind.open.is_empty())
     }
 
-    /// Whether a node accepts another allocation, whatever it has free.
+    /// Whether a node accepts another allocation, regardless of its free resources.
     pub(crate) fn is_open(&self, id: NodeId) -> bool {
         let Some(slot) = self.cache.slots.get(id) else { return false };
         match self.get(id) {
@@ -107,13 +108,14 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// The kind of a schedulable node, and what it has free now.
+    /// The kind of a schedulable node, and its currently free resources.
     pub(crate) fn free_on(&self, id: NodeId) -> Option<(usize, FreeKey)> {
         let slot = self.cache.slots.get(id)?;
         Some((slot.kind, self.get(id).map_or(slot.free, |entry| entry.free)))
     }
 
-    /// What an attempt may take that starts now; none: whatever the view has free.
+    /// The resources available to an attempt that runs from now until `end_ms`; none if the ledger
+    /// has no entry for the node, so that the view applies.
     pub(crate) fn room_until(&self, id: NodeId, end_ms: u64) -> Option<&FreeResources> {
         let entry = self.get(id)?;
         let last = entry.beyond.iter().rfind(|(from_ms, _)| *from_ms < end_ms);
@@ -142,14 +144,16 @@ impl<'a> Ledger<'a> {
         self.cache.timelines.releases(id).iter().chain(placed)
     }
 
-    /// When a node has so much free in total, if its holds are ignored.
+    /// When a node's free resources reach `need`, ignoring its holds.
     pub(crate) fn released_by(&self, id: NodeId, need: MinimumFree) -> Moment {
         let Some((_, mut free)) = self.free_on(id) else { return Moment::LAST };
         let mut running = self.cache.timelines.releases(id).iter().peekable();
         let mut placed = self.get(id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
         let mut moment = Moment::NOW;
         while !need.fits(&free) {
-            let is_first = |one: &&Release| placed.peek().is_none_or(|it| one.moment <= it.moment);
+            let is_first = |release: &&Release| {
+                placed.peek().is_none_or(|other| release.moment <= other.moment)
+            };
             let Some(next) = running.next_if(is_first).or_else(|| placed.next()) else { break };
             free.gpu_parts += next.gpus.total_parts();
             free.cpu_milli += next.amounts.cpu_milli;
@@ -163,25 +167,26 @@ impl<'a> Ledger<'a> {
         let held = self.get(id).into_iter().flat_map(|entry| &entry.held);
         let ends = held.map(|held| Moment::at(held.until_ms)).filter(|end| *end < Moment::LAST);
         let releases = self.releases(id).map(|release| release.moment);
-        let mut all: Vec<_> = [Moment::NOW].into_iter().chain(releases).chain(ends).collect();
-        all.sort_unstable();
-        all.dedup();
-        all
+        let mut moments: Vec<_> = [Moment::NOW].into_iter().chain(releases).chain(ends).collect();
+        moments.sort_unstable();
+        moments.dedup();
+        moments
     }
 
-    /// What is free and not held at any time from a moment on.
+    /// The resources that stay free and not held from `moment` on.
     pub(crate) fn room_from(&self, id: NodeId, moment: Moment) -> FreeResources {
         self.room_if(id, |release| release.moment <= moment, |held| held.until_ms > moment.at_ms)
     }
 
-    /// What an attempt could take if some others were stopped now.
+    /// The resources available to an attempt if the allocations that match `is_stopped` stopped
+    /// now.
     pub(crate) fn room_without(
         &self,
         id: NodeId,
         end_ms: u64,
         is_stopped: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
-        let is_released = |one: &Release| one.is_stopping || is_stopped(one.allocation);
+        let is_released = |release: &Release| release.is_stopping || is_stopped(release.allocation);
         self.room_if(id, is_released, |held| held.from_ms < end_ms)
     }
 
@@ -189,19 +194,19 @@ impl<'a> Ledger<'a> {
         &self,
         id: NodeId,
         is_released: impl Fn(&Release) -> bool,
-        applies: impl Fn(&Held) -> bool,
+        applies: impl Fn(&HeldOnNode) -> bool,
     ) -> FreeResources {
         let mut room = FreeResources::when_empty(&self.view.nodes[id]);
         for running in self.releases(id).filter(|release| !is_released(release)) {
             room.subtract(&running.amounts, &running.gpus);
         }
-        for held in self.get(id).iter().flat_map(|entry| &entry.held).filter(|one| applies(one)) {
+        for held in self.get(id).iter().flat_map(|entry| &entry.held).filter(|held| applies(held)) {
             room.subtract(&held.share.amounts, &held.share.gpus);
         }
         room
     }
 
-    /// Records a gang that starts now, and counts as so many allocations on each of its nodes.
+    /// Records a gang that starts now, and counts as `slots` allocations on each of its nodes.
     pub(crate) fn place(
         &mut self,
         demands: &[Demand<'_>],
@@ -209,23 +214,26 @@ impl<'a> Ledger<'a> {
         end_ms: u64,
         slots: usize,
     ) {
-        let (view, cache) = (self.view, self.cache);
+        let view = self.view;
+        let cache = self.cache;
         let allocation = AllocationId(view.allocations.next_id().0 + self.placements as u64);
         let moment = Moment::end(end_ms, allocation);
         self.placements += 1;
         for &ShareChoice { node: id, group, gpus } in shares {
-            let (node, demand) = (&view.nodes[id], &demands[usize::from(group)]);
+            let node = &view.nodes[id];
+            let demand = &demands[usize::from(group)];
             let amounts = demand.amounts_on(node);
             self.change(id, |entry| {
                 entry.room.take(demand, node, &gpus).expect("the gang was checked");
-                let at = entry.placed.partition_point(|other| other.moment <= moment);
+                let index = entry.placed.partition_point(|other| other.moment <= moment);
                 // Groups of one gang may share a node.
-                if entry.placed[..at].last().is_none_or(|last| last.allocation != allocation) {
+                if entry.placed[..index].last().is_none_or(|last| last.allocation != allocation) {
                     entry.slots_left -= slots;
                 }
-                entry
-                    .placed
-                    .insert(at, Release { moment, allocation, is_stopping: false, amounts, gpus });
+                entry.placed.insert(
+                    index,
+                    Release { moment, allocation, is_stopping: false, amounts, gpus },
+                );
             });
             for domain in cache.topology.domains_of(id).into_iter().flatten() {
                 self.taken[domain].0 += gpus.total_parts();
@@ -236,13 +244,16 @@ impl<'a> Ledger<'a> {
 
     /// Adds a hold on schedulable nodes.
     pub(crate) fn hold(&mut self, hold: Hold) -> HoldId {
-        let (id, until_ms) = (self.holds.len(), hold.until_ms);
+        let id = self.holds.len();
+        let until_ms = hold.until_ms;
         let from_ms = match hold.start_ms {
             Some(start_ms) if mutant!("backfill_overruns") => start_ms + 600_000,
             start_ms => start_ms.unwrap_or(self.now_ms),
         };
         for &share in &hold.shares {
-            self.change(share.node, |one| one.held.push(Held { id, from_ms, until_ms, share }));
+            self.change(share.node, |entry| {
+                entry.held.push(HeldOnNode { id, from_ms, until_ms, share });
+            });
         }
         self.holds.push(Hold { placements_before: self.placements, ..hold });
         id
@@ -260,28 +271,29 @@ impl<'a> Ledger<'a> {
     /// Changes the entry of a node, and updates everything that is derived from it.
     fn change(&mut self, id: NodeId, change: impl FnOnce(&mut Entry)) {
         let slot = self.cache.slots.get(id).expect("only schedulable nodes are used");
-        let at = self.positions.get(id).copied().unwrap_or_else(|| self.add_entry(slot.free));
-        self.kinds[slot.kind].open.remove(&self.entries[at].unheld);
-        if let Some(gap_ms) = self.gap_ms(&self.entries[at]) {
-            self.gaps.remove(&(slot.kind, gap_ms, self.entries[at].free));
+        let index = self.positions.get(id).copied().unwrap_or_else(|| self.add_entry(slot.free));
+        self.kinds[slot.kind].open.remove(&self.entries[index].unheld);
+        if let Some(gap_ms) = self.gap_ms(&self.entries[index]) {
+            self.gaps.remove(&(slot.kind, gap_ms, self.entries[index].free));
         }
-        change(&mut self.entries[at]);
-        let beyond = self.rooms_beyond(id, &self.entries[at]);
-        let entry = &mut self.entries[at];
+        change(&mut self.entries[index]);
+        let beyond = self.rooms_beyond(id, &self.entries[index]);
+        let entry = &mut self.entries[index];
         entry.free = FreeKey::of_room(id, &entry.room);
         entry.unheld = beyond.last().map_or(entry.free, |(_, room)| FreeKey::of_room(id, room));
         entry.beyond = beyond;
         if entry.slots_left > 0 && (entry.held.is_empty() || entry.unheld.cpu_milli > 0) {
             self.kinds[slot.kind].open.insert(entry.unheld, ());
         }
-        let entry = &self.entries[at];
+        let entry = &self.entries[index];
         self.gaps.extend(self.gap_ms(entry).map(|gap_ms| (slot.kind, gap_ms, entry.free)));
     }
 
     fn add_entry(&mut self, free: FreeKey) -> usize {
-        let (node, at) = (&self.view.nodes[free.node], self.entries.len());
+        let node = &self.view.nodes[free.node];
+        let index = self.entries.len();
         let slots = if takes_tasks(node, self.now_ms) { NODE_ASSIGNMENTS_MAX } else { 0 };
-        self.positions.set(free.node, Some(at));
+        self.positions.set(free.node, Some(index));
         self.entries.push(Entry {
             room: FreeResources::of(node),
             slots_left: slots.saturating_sub(node.allocations.len() + node.leftovers.len()),
@@ -291,7 +303,7 @@ impl<'a> Ledger<'a> {
             unheld: free,
             free,
         });
-        at
+        index
     }
 
     fn rooms_beyond(&self, id: NodeId, entry: &Entry) -> Vec<(u64, FreeResources)> {
@@ -307,7 +319,10 @@ impl<'a> Ledger<'a> {
             );
             let before = rooms.last().map_or(&entry.room, |(_, room)| room);
             room.amounts = Amounts::min(&room.amounts, &before.amounts);
-            room.parts.iter_mut().zip(&before.parts).for_each(|(own, it)| *own = (*own).min(*it));
+            room.parts
+                .iter_mut()
+                .zip(&before.parts)
+                .for_each(|(own, earlier)| *own = (*own).min(*earlier));
             room.idle = false;
             rooms.push((at_ms, room));
         }

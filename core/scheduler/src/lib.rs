@@ -1,7 +1,8 @@
 //! The scheduler: which waiting tasks start now, and where.
 //!
-//! [`plan`] is a pure function of a view of the state. It changes nothing: what it returns becomes
-//! real only when the plan is committed, and apply checks each placement again.
+//! [`plan`] is a pure function of a view of the state. It changes nothing: its result takes effect
+//! only when the plan is committed, and apply checks each placement again. A **share** is the part
+//! of a gang that one of its groups has on one node; a node's **room** is its free resources.
 //!
 //! - **A round** (`round`) gives jobs their turns (`turn`) in order of precedence (`order`). The
 //!   node selector (`select`) answers where a task fits: now, earliest, or without some victims.
@@ -9,16 +10,16 @@
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
 //! - **Preemption** (`preemption`) stores its holds in the state, since they outlive the round.
 //! - **Repairs.** A gang that lost nodes comes before all queues, and holds its shares of the
-//!   surviving nodes (`repair`). Running attempts get spares, and grow, from what is left at the
-//!   end of a round (`more_nodes`).
+//!   surviving nodes (`repair`). Running attempts get spares, and grow, from the resources that
+//!   remain at the end of a round (`more_nodes`).
 //! - **Packing.** A gang is placed whole, in the tightest domain (`topology`) and on the fullest
 //!   nodes that fit, in one of its shapes (`alternatives`). Its tasks are chosen last (`assign`).
-//! - **Locality.** A node that has what a job would copy goes before one that fits better, but for
-//!   machines that would stay wholly free (module `savings`).
+//! - **Locality.** A node that has cached a job's data is preferred to one that fits better, unless
+//!   that would occupy an idle node (module `savings`).
 //! - **Cost.** Pending jobs that are alike are one class (module `job_classes`), and nodes of one
-//!   kind are sorted by what is free (module `free_nodes`), so that a round costs as much as it
-//!   places, not as much as waits. Both indexes live in the [`Cache`], which is derived from the
-//!   view alone: a plan with it equals a plan without it.
+//!   kind are sorted by free resources (module `free_nodes`), so that a round's cost grows with its
+//!   placements, not with the backlog. Both indexes live in the [`Cache`], which is derived from
+//!   the view alone: a plan with it equals a plan without it.
 //! - **Managed pools.** Pools are tried in the queue's capacity order, and a gang stays in one zone
 //!   (module `zones`). A gang that waits for a pool to grow claims the nodes that it has already.
 //!   [`forecast()`] computes which machines the waiting jobs need (module `growth`).
@@ -79,16 +80,16 @@ use yard_core::state::{HoldingKey, State};
 #[cfg(test)]
 mod tests;
 
-/// What the scheduler goes by, beside the state: what operators choose, and what nodes keep.
+/// The scheduler's inputs other than the state: its settings, and the contents of node caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Tasks of one chain at most, 1 to `CHAIN_TASKS_MAX`; 1: no chains.
+    /// The maximum chain length, 1 to `CHAIN_TASKS_MAX`; 1 disables chains.
     pub chain_max: u32,
     /// How victims are chosen.
     pub victims: VictimChoice,
     /// Where the previous round stopped, if its budget ran out.
     pub cursor: Cursor,
-    /// Which nodes have what jobs would otherwise copy there.
+    /// Which nodes have cached data that jobs would otherwise copy there.
     pub locality: Locality,
 }
 
@@ -113,31 +114,31 @@ pub enum VictimChoice {
     Newest,
 }
 
-/// The job classes for which rounds found nothing before their budget ran out. The next round skips
-/// them, so that every job is reached in the end.
+/// The job classes for which earlier rounds decided nothing before exhausting their budget. The
+/// next round skips them, so that every job is eventually reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor(BTreeSet<job_classes::ClassKey>);
 
-/// Work that a round may do: jobs looked at, and nodes looked at for them. A count and not a
-/// time, so that a round is the same on every machine; the caller knows what a unit takes.
+/// The work that a round may do, in jobs and nodes examined. It is a count and not a time, so that
+/// a round is deterministic; the caller knows how long a unit takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget(pub u64);
 
 impl Budget {
-    /// As much as it takes.
+    /// No limit.
     pub const UNLIMITED: Budget = Budget(u64::MAX);
 }
 
-/// What a round decided.
+/// The result of a round.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Planned {
     /// The plan.
     pub plan: Plan,
-    /// Whether every pending task was considered. If not, the budget or the bound on placements
-    /// cut the round short: the plan is legal, and the next round goes on from there.
+    /// Whether every pending task was considered. If not, the budget or the limit on placements cut
+    /// the round short: the plan is valid, and the next round continues from there.
     pub complete: bool,
-    /// What is kept for waiting jobs.
+    /// The resources and quota that are set aside for waiting jobs.
     pub claims: Claims,
     /// The cursor for the next round.
     pub cursor: Cursor,
@@ -145,16 +146,16 @@ pub struct Planned {
     pub wake_ms: Option<u64>,
 }
 
-/// What is kept for waiting jobs, from all behind them.
+/// The resources and quota that waiting jobs withhold from all jobs behind them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
-    /// Resources, in the order in which they were held.
+    /// The holds, in the order in which they were made.
     pub holds: Vec<Hold>,
-    /// Limits: what comes free of them, up to what the job needs.
+    /// The job that claims each quota. Freed quota goes to that job, up to its request.
     pub limits: BTreeMap<HoldingKey, JobId>,
 }
 
-/// Decides what starts now, and where.
+/// Decides which tasks start now, and where.
 pub fn plan(
     cache: &mut Cache,
     view: &State,

@@ -20,11 +20,11 @@ pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 // --- Cache -----------------------------------------------------------------------------------
 
-/// What takes minutes to copy: for so much a job also begins a machine that is wholly free.
+/// The size from which copying takes minutes. To avoid such a copy, a job may occupy an idle node.
 pub(crate) const LOCALITY_LARGE_BYTES: u64 = 16 << 30;
-/// Nodes that have a thing and are looked at for a job that needs it. Where more have it, each job
-/// looks at others.
-pub(crate) const LOCALITY_LOOKS_MAX: usize = 64;
+/// How many nodes with a cached item are examined for a job that needs it. If more nodes have the
+/// item, different jobs examine different nodes.
+pub(crate) const LOCALITY_CANDIDATES_MAX: usize = 64;
 
 /// How many ends of reservations are tried as the start of a task that they block.
 pub(crate) const RESERVATION_ENDS_MAX: usize = 8;

@@ -1,7 +1,7 @@
-//! A linter for plans: the rules that every legal plan obeys, checked the slow and obvious way.
+//! A linter for plans: the rules that every valid plan obeys, checked the slow and obvious way.
 //!
-//! It shares only the predicates of [`yard_core::fit`] with the planner: no index, no
-//! line, no cache. Tests and the simulator hold each plan against it.
+//! The linter shares the predicates of [`yard_core::fit`] with the planner, but none of its
+//! indexes, job classes or cache. Tests and the simulator check each plan with it.
 
 use crate::chains::chain_max;
 use crate::timeline::{Moment, Release};
@@ -35,121 +35,131 @@ pub struct Violation {
     pub rule: Rule,
 }
 
-/// What is wrong.
+/// The ways in which a plan can be invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// More placements than one plan may hold.
     TooMany(usize),
-    /// It is not pending, or its queue starts nothing.
+    /// The job is not pending, or its queue is closed.
     NotPending,
-    /// It was placed after a job that is behind it.
+    /// The job was placed after a job of lower precedence.
     OutOfOrder,
     /// A task is not queued, or placed twice.
     Task(TaskIndex),
-    /// A chain that is too long, of a gang, or with a task that was tried before.
+    /// A chain is empty or too long, belongs to a gang, or contains a retried task.
     Chain,
     /// More tasks of the array run than it allows.
     Throttle(u32),
-    /// A limit is passed.
+    /// A quota is exceeded.
     Limit(Excess),
     /// A group has too few or too many nodes, or one of them twice.
     Group(u8),
-    /// The nodes are of two pools, zones, values of the topology level, or GPU models.
+    /// The gang spans two pools, zones, topology domains or GPU models.
     Apart,
     /// A node cannot take its share.
     Unfit(NodeId, Unfit),
-    /// It takes resources of a node that a job ahead holds.
+    /// The job takes resources of a node that a job ahead holds.
     Overtakes(NodeId, JobId),
-    /// It keeps too few nodes to start ever, or more than it needs.
+    /// The job holds too few nodes ever to start, or more than it needs.
     Keeps(usize),
-    /// It takes of a limit that stops a job ahead.
+    /// The job uses a quota that blocks a job ahead.
     TakesLimit(HoldingKey, JobId),
-    /// It keeps nodes, and those behind it take what it needs of a limit to start there.
+    /// The job holds nodes, but later jobs use the quota that it needs to start there.
     LosesLimit(Excess),
-    /// It has to wait although it would fit.
+    /// The job waits although it would fit.
     PassedOver,
-    /// It copies what this node has, which is in use and has room for it.
+    /// The job copies data that is cached on this node, which is not idle and has room for the job.
     Copies(NodeId),
-    /// It skips this node, which has room and comes first in its queue's capacity order.
+    /// The job skips this node, which has room and comes first in its queue's capacity order.
     CapacityOrder(NodeId),
-    /// It is being repaired, and neither uses nor keeps this node, which it has left.
+    /// The job is being repaired, and neither uses nor holds this surviving node.
     Abandons(NodeId),
-    /// It uses a node during another workspace's reservation.
+    /// The job uses a node during another workspace's reservation.
     Reserved(NodeId),
 }
 
-/// Every rule that a plan breaks; nothing for a legal one.
+/// Returns all violations of a plan; empty for a valid plan.
 #[must_use]
 pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Vec<Violation> {
     let placements = &planned.plan.placements;
-    let switched =
-        planned.plan.decisions.as_ref().map(|it| view.with_alternatives(&it.alternatives));
+    let switched = planned
+        .plan
+        .decisions
+        .as_ref()
+        .map(|decisions| view.with_alternatives(&decisions.alternatives));
     let view = switched.as_ref().unwrap_or(view);
-    let mut check = Linter::new(view, now_ms, policy, planned);
+    let mut linter = Linter::new(view, now_ms, policy, planned);
     if let Some(last) = placements.get(PLAN_PLACEMENTS_MAX) {
-        check.report(last.job, Rule::TooMany(placements.len()));
+        linter.report(last.job, Rule::TooMany(placements.len()));
     }
-    let order = check.order();
-    check.turns = order.iter().enumerate().map(|(at, job)| (*job, at)).collect();
-    if !check.has_fixed_order(&order) {
-        check.check_in_plan_order(planned, &order);
-        return check.violations;
+    let order = linter.order();
+    linter.turns = order.iter().enumerate().map(|(position, job)| (*job, position)).collect();
+    if !linter.has_fixed_order(&order) {
+        linter.check_in_plan_order(planned, &order);
+        return linter.violations;
     }
-    let repaired = placements.iter().take_while(|one| check.repair_of(one).is_some()).count();
+    let repaired =
+        placements.iter().take_while(|placement| linter.repair_of(placement).is_some()).count();
     let (repaired, placements) = placements.split_at(repaired);
-    check.check_repairs(repaired, planned.complete);
-    check.placements = placements;
-    check.activate(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
-    let place = |job: JobId| order.iter().position(|other| *other == job);
+    linter.check_repairs(repaired, planned.complete);
+    linter.placements = placements;
+    linter.activate(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
+    let position_of = |job: JobId| order.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
-        if place(pair[0].job) > place(pair[1].job) {
-            check.report(pair[1].job, Rule::OutOfOrder);
+        if position_of(pair[0].job) > position_of(pair[1].job) {
+            linter.report(pair[1].job, Rule::OutOfOrder);
         }
     }
-    for placement in placements.iter().filter(|placement| place(placement.job).is_none()) {
-        check.report(placement.job, Rule::NotPending);
+    for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
+        linter.report(placement.job, Rule::NotPending);
     }
     // A plan that was cut short says nothing about the last job that it placed and those behind.
-    let last = placements.last().and_then(|placement| place(placement.job));
+    let last = placements.last().and_then(|placement| position_of(placement.job));
     let considered = if planned.complete { order.len() } else { last.unwrap_or(0) };
-    for (at, id) in order.iter().enumerate() {
+    for (position, id) in order.iter().enumerate() {
         let job = &view.jobs[*id];
-        // They had their turns.
-        let is_queued = |task: &_| job.tasks.get(*task).is_some_and(|it| it.phase == Phase::Queued);
+        // The job's repairs were checked above.
+        let is_queued =
+            |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == Phase::Queued);
         let mut taken: BTreeSet<_> =
             view.repairs_of(*id).map(|(task, _)| task).filter(is_queued).collect();
         let mut placed = view.repairs_of(*id).count();
         for placement in placements.iter().filter(|placement| placement.job == *id) {
-            check.check_placement(job, placement, placed, &mut taken);
+            linter.check_placement(job, placement, placed, &mut taken);
             placed += 1;
         }
-        let left = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
-        if at < considered && left > 0 && !check.is_throttled(job, placed) {
-            check.check_waiting(*id, job);
+        let unplaced = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
+        if position < considered && unplaced > 0 && !linter.is_throttled(job, placed) {
+            linter.check_waiting(*id, job);
         }
-        check.activate(|hold| {
+        linter.activate(|hold| {
             hold.job == *id && matches!(hold.kind, HoldKind::Waiting | HoldKind::Extension)
         });
     }
-    planned.plan.more_nodes.iter().flatten().for_each(|more| check.check_more_nodes(more));
-    check.check_claimants();
-    check.violations
+    planned
+        .plan
+        .more_nodes
+        .iter()
+        .flatten()
+        .for_each(|more_nodes| linter.check_more_nodes(more_nodes));
+    linter.check_claimants();
+    linter.violations
 }
 
-/// Tasks of several nodes that wait for their next try.
+/// The number of a gang job's tasks that are in backoff.
 fn gang_tasks_in_backoff(job: &Job) -> u32 {
     if job.plan.is_gang() { job.tasks.counts().of(TaskState::Backoff) } else { 0 }
 }
 
-/// The state of the world after the placements that were checked so far.
+/// The cluster's state after the placements that were checked so far.
 struct Linter<'a> {
     view: &'a State,
     now_ms: u64,
     policy: &'a Policy,
-    /// Who keeps what.
+    /// The plan's holds and quota claims.
     claims: &'a Claims,
     placements: &'a [Placement],
-    /// The place of each job in the order in which they are served.
+    /// Each job's position in the order of precedence.
     turns: BTreeMap<JobId, usize>,
     /// The nodes that checked placements use.
     rooms: BTreeMap<NodeId, NodeRoom>,
@@ -196,8 +206,7 @@ impl<'a> Linter<'a> {
         self.violations.push(Violation { job, rule });
     }
 
-    /// All jobs with tasks that wait to be placed, of queues that start tasks, in the order in
-    /// which they are served.
+    /// All jobs of open queues that have tasks to place, in order of precedence.
     fn order(&self) -> Vec<JobId> {
         let jobs = self.view.jobs.iter().filter(|(_, job)| {
             let tasks = job.tasks.counts().of(TaskState::Queued) + gang_tasks_in_backoff(job);
@@ -238,7 +247,7 @@ impl<'a> Linter<'a> {
         })
     }
 
-    /// Whether a node takes one more allocation, apart from what is free.
+    /// Whether a node accepts one more allocation, regardless of its free resources.
     fn open(&self, id: NodeId, node: &Node, job: &Job) -> Result<(), Unfit> {
         let added = self.room(id, node).new_allocations;
         let held = node.allocations.len() + node.leftovers.len() + added;
@@ -255,7 +264,8 @@ impl<'a> Linter<'a> {
         nth: usize,
         taken: &mut BTreeSet<TaskIndex>,
     ) {
-        let (id, shape) = (placement.job, self.shape(job));
+        let id = placement.job;
+        let shape = self.shape(job);
         if self.is_throttled(job, nth) {
             self.report(id, Rule::Throttle(job.allocations));
         }
@@ -274,14 +284,14 @@ impl<'a> Linter<'a> {
         self.charge_quota(id, job, &holding);
     }
 
-    /// Takes a share from its node, and adds it to what its gang holds. `first`: whether it is the
-    /// first of the gang there.
+    /// Subtracts a share from its node, and adds it to `holding`. `is_first_on_node` is false if
+    /// the gang already has a share there.
     fn check_share(
         &mut self,
         id: JobId,
         job: &Job,
         share: &ShareChoice,
-        first: bool,
+        is_first_on_node: bool,
         holding: &mut Holding,
     ) {
         let Some(node) = self.view.nodes.get(share.node) else {
@@ -299,7 +309,7 @@ impl<'a> Linter<'a> {
             self.report(id, Rule::Reserved(share.node));
         }
         let mut room = self.room(share.node, node);
-        let open = if first { self.open(share.node, node, job) } else { Ok(()) };
+        let open = if is_first_on_node { self.open(share.node, node, job) } else { Ok(()) };
         let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
         let fits = self
             .view
@@ -310,10 +320,10 @@ impl<'a> Linter<'a> {
         if let Err(why) = fits {
             return self.report(id, Rule::Unfit(share.node, why));
         }
-        room.new_allocations += usize::from(first);
+        room.new_allocations += usize::from(is_first_on_node);
         let allocation = self.view.allocations.next_id();
-        let (moment, amounts) =
-            (Moment::end(self.release_ms(job), allocation), demand.amounts_on(node));
+        let moment = Moment::end(self.release_ms(job), allocation);
+        let amounts = demand.amounts_on(node);
         room.placed.push(Release {
             moment,
             allocation,
@@ -338,10 +348,11 @@ impl<'a> Linter<'a> {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
         let status = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
-        let fresh = |task| status(task).is_some_and(|status| status.tries == Tries::default());
+        let is_first_try =
+            |task| status(task).is_some_and(|status| status.tries == Tries::default());
         if tasks.is_empty()
             || tasks.len() > chain_max(self.view, job, self.policy) as usize
-            || is_chain && !(job.plan.chains() && tasks.iter().all(fresh))
+            || is_chain && !(job.plan.chains() && tasks.iter().all(is_first_try))
         {
             self.report(placement.job, Rule::Chain);
         }
@@ -353,22 +364,23 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// All or nothing, and together.
+    /// Checks that a gang is complete, and in one pool, zone, topology domain and GPU model.
     fn check_gang(&mut self, shape: &Shape, placement: &Placement) {
-        for (at, group) in shape.groups.iter().enumerate() {
-            let of_group = placement.shares.iter().filter(|share| usize::from(share.group) == at);
+        for (index, group) in shape.groups.iter().enumerate() {
+            let of_group =
+                placement.shares.iter().filter(|share| usize::from(share.group) == index);
             let nodes: Vec<NodeId> = of_group.map(|share| share.node).collect();
             let distinct: BTreeSet<_> = nodes.iter().collect();
             let count = nodes.len() as u32;
-            let spares = self.view.jobs[placement.job].plan.spares_of(at);
+            let spares = self.view.jobs[placement.job].plan.spares_of(index);
             let status = placement
                 .tasks
                 .first()
-                .and_then(|it| self.view.jobs[placement.job].tasks.get(it.first));
+                .and_then(|range| self.view.jobs[placement.job].tasks.get(range.first));
             let has_run = status.is_some_and(|status| status.attempt.0 > 0);
-            let least = group.nodes_min - if has_run { spares } else { 0 };
-            if distinct.len() != nodes.len() || !(least..=group.nodes_max).contains(&count) {
-                self.report(placement.job, Rule::Group(u8::try_from(at).unwrap_or(u8::MAX)));
+            let nodes_min = group.nodes_min - if has_run { spares } else { 0 };
+            if distinct.len() != nodes.len() || !(nodes_min..=group.nodes_max).contains(&count) {
+                self.report(placement.job, Rule::Group(u8::try_from(index).unwrap_or(u8::MAX)));
             }
         }
         let view = self.view;
@@ -390,7 +402,9 @@ impl<'a> Linter<'a> {
             self.report(placement.job, Rule::Apart);
         }
         let sorted = placement.shares.is_sorted_by_key(|share| share.group);
-        if !sorted || placement.shares.iter().any(|s| usize::from(s.group) >= shape.groups.len()) {
+        if !sorted
+            || placement.shares.iter().any(|share| usize::from(share.group) >= shape.groups.len())
+        {
             self.report(placement.job, Rule::Group(u8::MAX));
         }
     }

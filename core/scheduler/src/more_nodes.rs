@@ -1,6 +1,5 @@
-//! More nodes for attempts that run: spares in place of those that were used up, and what an
-//! elastic gang grows by. They get what is left when everybody who waits has had a turn, and claim
-//! nothing.
+//! Additional nodes for running attempts: replacements for used spares, and the growth of elastic
+//! gangs. They get the resources that remain after all waiting jobs' turns, and make no holds.
 
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -28,12 +27,13 @@ impl Round<'_> {
     }
 
     /// Whether an option has the pool, zone and GPUs of a running attempt. A node that could not
-    /// start next to the others would stop the gang for nothing, again and again: whole machines
-    /// without GPUs do not go with those that have some.
+    /// start with the others would stop the gang repeatedly and in vain: exclusive nodes without
+    /// GPUs cannot be combined with nodes that have some.
     pub(crate) fn is_home(&self, allocation: &Allocation, option: &PoolOption<'_>) -> bool {
         let group = self.view.jobs[allocation.job].plan.sizing().group;
         let mut shares = allocation.shares.iter();
-        let model = shares.find_map(|it| fit::model_of(self.view.nodes.get(it.node)?, &it.gpus));
+        let model =
+            shares.find_map(|share| fit::model_of(self.view.nodes.get(share.node)?, &share.gpus));
         if model.is_some() && model != option.model.as_deref() {
             return false;
         }
@@ -47,12 +47,14 @@ impl Round<'_> {
 
     /// Nodes on which the job has failed are never added, since it can run without them.
     fn add_nodes_to(&mut self, id: AllocationId, wanted: usize) {
-        let (view, allocation) = (self.view, &self.view.allocations[id]);
+        let view = self.view;
+        let allocation = &self.view.allocations[id];
         let job = &view.jobs[allocation.job];
         let group = job.plan.sizing().group;
         let mut shape = job.plan.shape.clone();
-        for (at, one) in (0u8..).zip(&mut shape.groups) {
-            (one.nodes_min, one.nodes_max) = (0, if at == group { wanted as u32 } else { 0 });
+        for (index, resized) in (0u8..).zip(&mut shape.groups) {
+            (resized.nodes_min, resized.nodes_max) =
+                (0, if index == group { wanted as u32 } else { 0 });
         }
         if let Some(level) = shape.place.within.take() {
             let value = fit::label_of(&view.nodes[allocation.shares[0].node], &level);
@@ -60,13 +62,14 @@ impl Round<'_> {
         }
         let usual = PlacementRequest::new(view, job, self.now_ms).avoiding(view, self.now_ms, job);
         let own = allocation.shares.iter().map(|share| (share.node, share.group));
-        let excluded = own.chain(allocation.spares().iter().map(|it| (it.node, group))).collect();
+        let excluded =
+            own.chain(allocation.spares().iter().map(|spare| (spare.node, group))).collect();
         let group_order = vec![group.into()];
         let request = PlacementRequest { shape: &shape, excluded, group_order, tasks: 0, ..usual };
         let mut options = request.options(view, &self.ledger.kinds, &Holdings::default());
-        options.options.retain(|one| self.is_home(allocation, one));
+        options.options.retain(|option| self.is_home(allocation, option));
         let Some(mut gang) = self.choose(&request, &mut options) else { return };
-        if gang.shares.iter().all(|it| view.suits_gang(allocation, it.node, &it.gpus))
+        if gang.shares.iter().all(|share| view.suits_gang(allocation, share.node, &share.gpus))
             && self.quota_used_or_claimed.can_add(&request.payers, &gang.holding)
         {
             self.allocate(&request, &options.options[gang.option].demands, &gang);

@@ -1,4 +1,4 @@
-//! The order of a round. [`Precedence`] defines it.
+//! The order of turns in a round, as defined by [`Precedence`].
 //!
 //! Each placement adds to its accounts, so the next turn is chosen only after the previous one.
 
@@ -12,7 +12,7 @@ use yard_core::mutant;
 use yard_core::sharing::{AccountKey, cost};
 use yard_core::state::{Holding, HoldingKey, Payers, State};
 
-/// Lower goes first. The order of the fields is the order of precedence.
+/// Lower values are served first. The order of the fields is the order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Precedence {
     queue: Reverse<i32>,
@@ -74,7 +74,10 @@ struct Lane<'a> {
 
 impl Lane<'_> {
     fn first(&self) -> Option<(&Position, &Head)> {
-        self.head.into_iter().chain(self.rest.first_key_value()).min_by_key(|(at, _)| **at)
+        self.head
+            .into_iter()
+            .chain(self.rest.first_key_value())
+            .min_by_key(|(position, _)| **position)
     }
 
     fn pop(&mut self) -> Option<Head> {
@@ -90,9 +93,9 @@ impl Lane<'_> {
 /// The classes of a family that have had no turn.
 #[derive(Clone, Copy)]
 struct Remainder {
-    /// The class before them.
+    /// The class that precedes the remaining ones.
     class: ClassKey,
-    /// Their first jobs all come after this one.
+    /// The first jobs of the remaining classes all come after this job.
     after: JobId,
     /// Classes of this length or more get no turn.
     too_long: Option<Length>,
@@ -115,12 +118,12 @@ pub(crate) struct Order<'a> {
     current: Option<usize>,
     /// Promoted and deferred jobs.
     others: BTreeMap<Precedence, (ClassKey, Option<Remainder>)>,
-    /// What is left of the last turn's family.
+    /// The remaining classes of the last turn's family.
     remainder: Option<Remainder>,
     /// The users whose promotion is used up.
     promoted: BTreeSet<AccountKey>,
     usage: BTreeMap<AccountKey, u64>,
-    /// What workspaces with a guarantee run, including this round's placements.
+    /// The usage of workspaces that have a guarantee, including this round's placements.
     guaranteed: BTreeMap<HoldingKey, Holding>,
     /// When aging next promotes a job, in `cluster_ms`.
     pub(crate) next_promotion_ms: Option<u64>,
@@ -163,7 +166,8 @@ impl<'a> Order<'a> {
             let own = watched.iter().filter(|(_, class)| class.lane == *key);
             let rest =
                 own.map(|&(id, class)| (class.position(id), Head { class, has_more: false }));
-            let (rest, mut later) = (rest.collect(), heads.iter());
+            let rest = rest.collect();
+            let mut later = heads.iter();
             order.lanes.push(Lane { key: *key, is_fair, head: later.next(), heads: later, rest });
             order.rank(order.lanes.len() - 1);
             order.promote(key, heads, now_ms);
@@ -176,7 +180,8 @@ impl<'a> Order<'a> {
         let period_ms = self.view.queues[lane.queue].set.policy().promotes_after_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
         let last_ms = self.view.sharing.account(accounts(lane)[1]).promoted_ms;
-        let (view, classes) = (self.view, self.classes);
+        let view = self.view;
+        let classes = self.classes;
         let due_ms = |job: JobId| view.jobs[job].submitted.cluster_ms.max(last_ms) + period_ms;
         // Job ids rise with the time of submission.
         let Some(first_ms) = heads.keys().map(|(_, job)| *job).min().map(due_ms) else { return };
@@ -198,43 +203,53 @@ impl<'a> Order<'a> {
         self.next_promotion_ms = Some(at_ms.min(self.next_promotion_ms.unwrap_or(at_ms)));
     }
 
-    fn push_other(&mut self, job: JobId, class: ClassKey, tier: Tier, more: Option<Remainder>) {
+    fn push_other(
+        &mut self,
+        job: JobId,
+        class: ClassKey,
+        tier: Tier,
+        new_remainder: Option<Remainder>,
+    ) {
         let precedence =
             Precedence { tier, priority: Reverse(0), ..Precedence::fixed(self.view, job) };
         let (_, remainder) = self.others.entry(precedence).or_insert((class, None));
-        *remainder = remainder.or(more);
+        *remainder = remainder.or(new_remainder);
     }
 
     /// Queues the next class of the last turn's family.
     fn continue_family(&mut self) -> Option<()> {
-        let left = self.remainder.take()?;
+        let remainder = self.remainder.take()?;
         let Some(lane) = self.current else {
-            return self.defer_family(left, Bound::Excluded(left.class.length));
+            return self.defer_family(remainder, Bound::Excluded(remainder.class.length));
         };
-        let heads = self.classes.family(&left.class)?.heads.range(left.after..);
+        let heads = self.classes.family(&remainder.class)?.heads.range(remainder.after..);
         let (job, length) =
-            heads.map(|(job, length)| (*job, *length)).find(|it| left.includes(*it))?;
-        let class = ClassKey { length, ..left.class };
+            heads.map(|(job, length)| (*job, *length)).find(|head| remainder.includes(*head))?;
+        let class = ClassKey { length, ..remainder.class };
         self.lanes[lane].rest.insert(class.position(job), Head { class, has_more: true });
         Some(())
     }
 
-    fn defer_family(&mut self, left: Remainder, from: Bound<Length>) -> Option<()> {
-        let (job, length) =
-            self.classes.family(&left.class)?.by_length(from).find(|it| left.includes(*it))?;
-        let class = ClassKey { length, ..left.class };
+    fn defer_family(&mut self, remainder: Remainder, from: Bound<Length>) -> Option<()> {
+        let (job, length) = self
+            .classes
+            .family(&remainder.class)?
+            .by_length(from)
+            .find(|head| remainder.includes(*head))?;
+        let class = ClassKey { length, ..remainder.class };
         self.push_other(
             job,
             class,
             Tier::Deferred(length.span_ms),
-            Some(Remainder { class, ..left }),
+            Some(Remainder { class, ..remainder }),
         );
         Some(())
     }
 
-    /// Gives no turn to the classes of the last turn's family that are at least so long.
+    /// Skips the classes of the last turn's family that have at least this length.
     pub(crate) fn skip_from(&mut self, length: Length) {
-        self.remainder = self.remainder.map(|left| Remainder { too_long: Some(length), ..left });
+        self.remainder =
+            self.remainder.map(|remainder| Remainder { too_long: Some(length), ..remainder });
     }
 
     fn precedence(&self, lane: usize) -> Option<Precedence> {
@@ -245,8 +260,9 @@ impl<'a> Order<'a> {
         let least = Holding { amounts, gpu_parts: 1, ..Holding::default() };
         let running = self.guaranteed.get(&HoldingKey::Workspace(key.workspace));
         let is_guaranteed =
-            running.is_some_and(|it| entitlement.covers(&it.plus(&least), key.uses_gpus));
-        let [workspace, user] = accounts(&key).map(|it| if is_fair { self.usage[&it] } else { 0 });
+            running.is_some_and(|running| entitlement.covers(&running.plus(&least), key.uses_gpus));
+        let [workspace, user] =
+            accounts(&key).map(|account| if is_fair { self.usage[&account] } else { 0 });
         Some(Precedence {
             queue: Reverse(self.view.queues[key.queue].set.priority),
             tier: if is_guaranteed { Tier::Guaranteed } else { Tier::Normal },
@@ -271,7 +287,9 @@ impl<'a> Order<'a> {
         loop {
             let first = self.ranking.peek().map(|Reverse((precedence, _))| *precedence);
             let other = self.others.first_entry();
-            if let Some(other) = other.filter(|it| first.is_none_or(|first| *it.key() < first)) {
+            if let Some(other) =
+                other.filter(|entry| first.is_none_or(|first| *entry.key() < first))
+            {
                 let (Precedence { job, tier, .. }, (class, remainder)) = other.remove_entry();
                 self.remainder = remainder;
                 let is_single = tier == Tier::Promoted;
@@ -280,13 +298,14 @@ impl<'a> Order<'a> {
                 }
                 return Some(Turn { job, class, tier, is_single });
             }
-            let Reverse((precedence, at)) = self.ranking.pop()?;
-            if let Some(later) = self.precedence(at).filter(|now| *now != precedence) {
-                self.ranking.push(Reverse((later, at)));
+            let Reverse((precedence, lane_index)) = self.ranking.pop()?;
+            if let Some(later) = self.precedence(lane_index).filter(|now| *now != precedence) {
+                self.ranking.push(Reverse((later, lane_index)));
                 continue;
             }
-            self.current = Some(at);
-            let (lane, Precedence { job, tier, .. }) = (&mut self.lanes[at], precedence);
+            self.current = Some(lane_index);
+            let lane = &mut self.lanes[lane_index];
+            let Precedence { job, tier, .. } = precedence;
             let Head { class, has_more } = lane.pop()?;
             self.remainder = has_more.then_some(Remainder { class, after: job, too_long: None });
             let is_single = (lane.is_fair || tier == Tier::Guaranteed) && !self.ranking.is_empty();
@@ -297,9 +316,9 @@ impl<'a> Order<'a> {
     /// Gives the job of the last turn another one.
     pub(crate) fn repeat(&mut self, turn: Turn) {
         match (self.current, turn.tier) {
-            (Some(at), _) => {
+            (Some(lane_index), _) => {
                 let head = Head { class: turn.class, has_more: false };
-                self.lanes[at].rest.insert(turn.class.position(turn.job), head);
+                self.lanes[lane_index].rest.insert(turn.class.position(turn.job), head);
             }
             // Its regular turn is still to come.
             (None, Tier::Promoted) => {}
@@ -317,8 +336,8 @@ impl<'a> Order<'a> {
     /// Moves the rest of a family behind all others of its queue's priority, shortest first.
     pub(crate) fn defer(&mut self, turn: Turn) {
         self.push_other(turn.job, turn.class, Tier::Deferred(turn.class.length.span_ms), None);
-        if let Some(left) = self.remainder.take() {
-            self.defer_family(left, Bound::Unbounded);
+        if let Some(remainder) = self.remainder.take() {
+            self.defer_family(remainder, Bound::Unbounded);
         }
     }
 

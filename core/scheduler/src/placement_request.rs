@@ -1,6 +1,7 @@
-//! What a class of jobs asks for, and the pools that could give it, each with a GPU model.
+//! The request of a job class, and its options: the pools, zones and GPU models that could serve
+//! it.
 //!
-//! All shares of a gang lie in one pool and have GPUs of one model. `auto` amounts depend on the
+//! All shares of a gang are in one pool and have GPUs of one model. `auto` amounts depend on the
 //! pool, so demands do too.
 
 use crate::free_nodes::NodeKind;
@@ -17,10 +18,10 @@ use yard_core::provision::{Capacity, CapacityOrder};
 use yard_core::sharing::Window;
 use yard_core::state::{Excess, Failures, Holding, Holdings, Job, Node, Payers, State};
 
-/// What one task of a class asks for.
+/// The request of one task of a class.
 pub(crate) struct PlacementRequest<'a> {
     pub(crate) view: &'a State,
-    /// The nodes that are looked for. A repair looks for fewer than `job_shape` has.
+    /// The shape to place. For a repair it may have fewer nodes than `job_shape`.
     pub(crate) shape: &'a Shape,
     pub(crate) job_shape: &'a Shape,
     pub(crate) capacity_order: CapacityOrder,
@@ -28,12 +29,12 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) queue_pools: &'a [PoolId],
     /// When an attempt that starts now ends at the latest.
     pub(crate) ends_ms: Option<u64>,
-    /// When it would have released its resources; `u64::MAX`: unknown.
+    /// When that attempt would have released its resources; `u64::MAX`: unknown.
     pub(crate) release_ms: u64,
     pub(crate) now_ms: u64,
     /// See [`State::clearance_ms`].
     pub(crate) clearance_ms: u64,
-    /// The tasks that it counts for in quotas: 0 for more nodes of a running attempt.
+    /// The request's task count in quotas: 0 for additional nodes of a running attempt.
     pub(crate) tasks: u64,
     /// Nodes that a group already has.
     pub(crate) excluded: BTreeSet<(NodeId, u8)>,
@@ -42,19 +43,19 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) has_node_selector: bool,
     /// The groups, those that are hard to place first.
     pub(crate) group_order: Vec<usize>,
-    /// Nodes that are left alone as long as others are free: attempts of the job failed there.
+    /// Nodes that are avoided as long as others are free, since attempts of the job failed there.
     pub(crate) avoided: Vec<NodeId>,
-    /// The name of one that is left alone as long as there are others: its tasks fail there alone.
+    /// The name of the only node on which the job's tasks fail. It is not used while others exist.
     pub(crate) bad_node: Option<&'a str>,
-    /// Names of nodes that lack what the job needs, while others have it.
+    /// The names of nodes that lack a required path which other nodes have.
     pub(crate) lacking: Vec<&'a str>,
     /// Whether an attempt of the job did not find a directory or program on its node.
     pub(crate) missed_path: bool,
-    /// What nodes save it that have what it needs.
+    /// The nodes that have cached the job's data.
     pub(crate) savings: Savings,
-    /// Nodes that go before all others, each for one group: what a repair has left.
+    /// Nodes that are tried first, each for one group, such as a repair's surviving nodes.
     pub(crate) preferred: Vec<(NodeId, u8)>,
-    /// What all repairs have left: but for its own, it leaves these alone.
+    /// The surviving nodes of all repairs. The task avoids them, except for its own.
     pub(crate) reserved: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
     pub(crate) is_repair: bool,
@@ -68,21 +69,21 @@ pub(crate) struct PoolOption<'a> {
     pub(crate) zone: Option<Zone>,
     /// None for a gang without GPUs.
     pub(crate) model: Option<String>,
-    /// What a share of each group takes here.
+    /// The demand of one share of each group in this pool.
     pub(crate) demands: Vec<Demand<'a>>,
-    /// What the smallest gang holds at least.
+    /// The minimum quota usage of the smallest gang.
     pub(crate) least: Holding,
 }
 
-/// Where a task may go, as far as limits allow.
+/// The options that a task's quotas allow.
 pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
     pub(crate) options: Vec<PoolOption<'a>>,
-    /// The first limit that excluded a pool.
+    /// The first quota that excluded a pool.
     pub(crate) over_quota: Option<OverQuota>,
 }
 
-/// A request that would exceed a limit.
+/// A request that would exceed a quota.
 #[derive(Clone, Copy)]
 pub(crate) struct OverQuota {
     pub(crate) excess: Excess,
@@ -103,9 +104,9 @@ impl<'a> PlacementRequest<'a> {
     ) -> PlacementRequest<'a> {
         let mut order: Vec<usize> = (0..shape.groups.len()).collect();
         let cpus = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
-        order.sort_by_key(|at| {
-            let group = &shape.groups[*at];
-            (Reverse(group.gpus.parts()), Reverse(cpus(group)), *at)
+        order.sort_by_key(|index| {
+            let group = &shape.groups[*index];
+            (Reverse(group.gpus.parts()), Reverse(cpus(group)), *index)
         });
         let place = &shape.place;
         PlacementRequest {
@@ -139,7 +140,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// The same for one job of the class, which goes elsewhere than where it failed.
+    /// Adds a job's required paths, and the nodes that it avoids because it failed there.
     pub(crate) fn avoiding(self, view: &'a State, now_ms: u64, job: &Job) -> PlacementRequest<'a> {
         let request = self.with_needs(view, job);
         let Some(failures) = &job.failures else { return request };
@@ -148,7 +149,7 @@ impl<'a> PlacementRequest<'a> {
         PlacementRequest { avoided, bad_node: bad_node.map(|node| &*node.name), ..request }
     }
 
-    /// The same for one job of the class, which needs directories and programs.
+    /// Excludes the nodes that lack a job's required directories or programs.
     pub(crate) fn with_needs(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
         let lacking = view.lacking(job);
         let lacking = lacking.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
@@ -156,7 +157,7 @@ impl<'a> PlacementRequest<'a> {
         PlacementRequest { lacking: lacking.collect(), missed_path, ..self }
     }
 
-    /// Whether names and labels let the task use a node of a pool that it may use.
+    /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
     pub(crate) fn allows(&self, node: &Node) -> bool {
         self.bad_node.is_none_or(|name| *name != *node.name)
             && !self.lacking.contains(&&*node.name)
@@ -164,37 +165,38 @@ impl<'a> PlacementRequest<'a> {
                 || self.view.allows(self.shape, self.queue_pools, node).is_ok())
     }
 
-    /// Whether it leaves a node alone as long as others are free.
+    /// Whether the task avoids a node as long as others are free.
     pub(crate) fn avoids(&self, id: NodeId) -> bool {
         let is_reserved = self.reserved.is_some_and(|reserved| reserved.contains(&id));
         self.avoided.contains(&id) || is_reserved && !self.is_preferred(id)
     }
 
-    /// Whether a node goes before others.
+    /// Whether a node is tried before others.
     pub(crate) fn is_preferred(&self, id: NodeId) -> bool {
         self.preferred.iter().any(|(node, _)| *node == id)
     }
 
-    /// The part of a pool that a node lies in: all nodes of a gang that must share a value of a
-    /// level lie in one.
+    /// The node's value of the `within` label, which all nodes of the gang must share.
     pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         self.shape.place.within.as_ref().and_then(|level| fit::label_of(node, level))
     }
 
-    /// Whether its attempts may run on nodes of a kind, for as long as they may take, in a pool.
+    /// Whether nodes of a kind belong to an option, and are neither drained nor reserved for others
+    /// while the attempt may run.
     pub(crate) fn may_use(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
-        let excludes =
-            |it: &Window| it.excludes(self.payers.workspace, self.now_ms, self.clearance_ms);
+        let excludes = |window: &Window| {
+            window.excludes(self.payers.workspace, self.now_ms, self.clearance_ms)
+        };
         option.includes(kind)
             && kind.lasts_until(self.ends_ms)
             && !kind.reserved.iter().any(excludes)
     }
 
-    /// Whether nodes of a kind are reserved for its workspace now.
+    /// Whether nodes of a kind are reserved for the job's workspace now.
     pub(crate) fn has_reserved(&self, kind: &NodeKind) -> bool {
-        kind.reserved
-            .iter()
-            .any(|it| it.workspace == self.payers.workspace && it.from_ms <= self.now_ms)
+        kind.reserved.iter().any(|window| {
+            window.workspace == self.payers.workspace && window.from_ms <= self.now_ms
+        })
     }
 
     pub(crate) fn excludes(&self, id: NodeId, group: usize) -> bool {
@@ -241,22 +243,22 @@ impl<'a> PlacementRequest<'a> {
         let shapes = self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable = shapes.filter(|shape| shape.gpus > 0).map(|shape| &*shape.gpu_model);
         let present: BTreeSet<&str> = present.chain(orderable).collect();
-        // Whole machines without a wish for GPUs: those without first.
+        // An exclusive job that requests no GPUs tries nodes without GPUs first.
         // A repair keeps the nodes of its groups without GPUs even while no node has a healthy GPU.
         // A managed pool needs an option even then, so that the forecast explains what it lacks.
-        let needs_one = self.is_repair || !self.view.managed_pools.is_empty();
-        let without = (lists.is_empty() || needs_one && present.is_empty()).then_some(None);
-        without.into_iter().chain(present.into_iter().map(|model| Some(model.into()))).collect()
+        let needs_option = self.is_repair || !self.view.managed_pools.is_empty();
+        let no_model = (lists.is_empty() || needs_option && present.is_empty()).then_some(None);
+        no_model.into_iter().chain(present.into_iter().map(|model| Some(model.into()))).collect()
     }
 
-    /// The pools that quotas and budgets leave, for the smallest size of the gang.
+    /// The options that quotas and budgets allow for the smallest size of the gang.
     pub(crate) fn options(
         &self,
         view: &State,
         kinds: &[NodeKind],
         holdings: &Holdings,
     ) -> PoolOptions<'a> {
-        let mut found = PoolOptions { options: Vec::new(), over_quota: None };
+        let mut result = PoolOptions { options: Vec::new(), over_quota: None };
         let mut allowed = Vec::new();
         for pool in self.pools(view) {
             if view.exhausted_budget(pool, Some(self.payers.workspace)).is_some() {
@@ -277,34 +279,36 @@ impl<'a> PlacementRequest<'a> {
                     }
                 }
                 Some(excess) => {
-                    found.over_quota.get_or_insert(OverQuota { excess, requested: least });
+                    result.over_quota.get_or_insert(OverQuota { excess, requested: least });
                 }
             }
         }
         if allowed.is_empty() {
-            return found;
+            return result;
         }
         for model in self.models(kinds) {
             let option =
                 |pool: &PoolOption<'a>| PoolOption { model: model.clone(), ..pool.clone() };
-            found.options.extend(allowed.iter().map(option));
+            result.options.extend(allowed.iter().map(option));
         }
         if !view.managed_pools.is_empty() {
-            found.options.sort_by_key(|one| capacity_rank(view, self.capacity_order, one.pool));
+            result
+                .options
+                .sort_by_key(|option| capacity_rank(view, self.capacity_order, option.pool));
         }
-        found
+        result
     }
 }
 
 impl PoolOption<'_> {
-    /// Whether nodes of a kind are in its pool and zone.
+    /// Whether nodes of a kind are in this option's pool and zone.
     pub(crate) fn includes(&self, kind: &NodeKind) -> bool {
         kind.pool == self.pool && self.zone.as_ref().is_none_or(|zone| *zone == kind.zone)
     }
 }
 
 impl PoolOptions<'_> {
-    /// Leaves out the pools where one more task would pass a limit by now.
+    /// Removes the options in which one more task would now exceed a quota.
     pub(crate) fn retain_within_quota(&mut self, holdings: &Holdings, payers: &Payers) {
         let over_quota = &mut self.over_quota;
         self.options.retain(|option| match holdings.excess(payers, &option.least) {
@@ -335,7 +339,7 @@ fn has_missed_path(job: &Job) -> bool {
     next.into_iter().chain(failed).any(|cause| needs.missed(cause).is_some())
 }
 
-/// What the smallest gang holds at least; whole machines may be more.
+/// The minimum quota usage of the smallest gang. Exclusive nodes may count for more.
 fn least_holding(shape: &Shape, demands: &[Demand<'_>]) -> Holding {
     let mut holding = Holding { tasks: 1, ..Holding::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {

@@ -1,4 +1,4 @@
-//! Preemption: when a task may look for victims, and the holds that outlive the round.
+//! Preemption: when a task may search for victims, and the holds that outlive the round.
 
 use crate::gpus::NodeOffer;
 use crate::hold::{HeldShare, Hold, HoldKind};
@@ -54,13 +54,13 @@ impl VictimIndex {
     }
 }
 
-/// What entitles a task to preempt.
+/// The properties that entitle a task to preempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rights {
     standing: Standing,
     is_guaranteed: bool,
-    /// Whether its own workspace is excluded.
-    spares_own: bool,
+    /// Whether attempts of the task's own workspace are exempt.
+    exempts_own_workspace: bool,
 }
 
 /// The preemptions of one round.
@@ -72,9 +72,9 @@ pub(crate) struct Evictions {
     pub(crate) nodes_priced: Cell<usize>,
     /// When the next attempt that a task could preempt reaches its minimum run time.
     pub(crate) next_ms: Cell<Option<u64>>,
-    /// What the stopping attempts of each workspace hold.
+    /// The resources that each workspace's stopping attempts hold.
     leaving: BTreeMap<WorkspaceId, Holding>,
-    /// Whether any running attempt is exposed to these rights.
+    /// For each set of rights, whether it allows preempting any running attempt.
     has_victims: BTreeMap<Rights, bool>,
     /// The new machines that tasks wait for instead of preempting, in [`MACHINE_PARTS`].
     awaited: BTreeMap<PoolId, usize>,
@@ -95,9 +95,11 @@ impl Round<'_> {
         self.cache.victims.stopping.iter().for_each(|id| self.evictions.count_leaving(view, *id));
         let stored = || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
         // All holds first, so that no task takes what was freed for a later one.
-        let holds: Vec<_> = stored().map(|one| self.ledger.hold(self.stored_hold(one))).collect();
+        let holds: Vec<_> =
+            stored().map(|preemption| self.ledger.hold(self.stored_hold(preemption))).collect();
         for (preemption, hold) in stored().zip(holds) {
-            let (id, job) = (preemption.job, &view.jobs[preemption.job]);
+            let id = preemption.job;
+            let job = &view.jobs[preemption.job];
             let shares = self.ledger.roll_back(hold);
             if self.backlog(id).startable() == 0 {
                 continue;
@@ -148,7 +150,8 @@ impl Round<'_> {
             victims.iter().for_each(|id| self.evictions.count_leaving(self.view, *id));
             self.evictions.victims.extend(&victims);
             let choice = |&HeldShare { node, group, gpus, .. }| ShareChoice { node, group, gpus };
-            let switches = self.progress.get(&job).is_some_and(|it| it.alternative.is_some());
+            let switches =
+                self.progress.get(&job).is_some_and(|progress| progress.alternative.is_some());
             let revision = self.view.jobs[job].revision + u32::from(switches);
             let shares = shares.iter().map(choice).collect();
             self.evictions.decided.push(Preemption {
@@ -172,45 +175,47 @@ impl Round<'_> {
     ) -> Option<Clearing> {
         let standing =
             Standing { uses_gpus: request.shape.uses_gpus(), ..self.view.jobs[job].standing() };
-        let found = options.iter().filter_map(|option| {
+        let clearings = options.iter().filter_map(|option| {
             let is_possible = self.has_victims(standing, &option.least)
                 && self.quota_projected.excess(&request.payers, &option.least).is_none()
                 && self.could_start(request, option);
             let rights = is_possible.then(|| self.rights(standing, &option.least))?;
             let clearing = self.clearing(request, option, rights)?;
-            // Whole nodes may be more than the job has asked for.
+            // Exclusive nodes may be larger than the job's request.
             let actual = self.rights(standing, &holding_of(&clearing.shares));
             let clearing =
                 if actual == rights { clearing } else { self.clearing(request, option, actual)? };
-            let clearing = match self.could_cycle(job, standing, &clearing) {
-                true => self.clearing(request, option, Rights { spares_own: true, ..actual })?,
-                false => clearing,
+            let clearing = if self.could_cycle(job, standing, &clearing) {
+                self.clearing(request, option, Rights { exempts_own_workspace: true, ..actual })?
+            } else {
+                clearing
             };
             let excess =
                 self.quota_projected.excess(&request.payers, &holding_of(&clearing.shares));
             excess.is_none().then_some(clearing)
         });
-        found.min_by_key(|clearing| clearing.loss)
+        clearings.min_by_key(|clearing| clearing.loss)
     }
 
     /// Whether a job would replace guaranteed work of its workspace by borrowed work, while a job
     /// waits that may preempt it for that. The first victim would then reclaim the guarantee, and
     /// the three would preempt each other forever.
     fn could_cycle(&self, job: JobId, own: Standing, clearing: &Clearing) -> bool {
-        let (view, none) = (self.view, Holding::default());
+        let view = self.view;
+        let empty = Holding::default();
         let victims = clearing.victims.iter().map(|id| &view.allocations[*id]);
-        let mut victims = victims.filter(|it| view.jobs[it.job].workspace == own.workspace);
-        let leaving = self.evictions.leaving.get(&own.workspace).unwrap_or(&none);
+        let mut victims = victims.filter(|victim| view.jobs[victim.job].workspace == own.workspace);
+        let leaving = self.evictions.leaving.get(&own.workspace).unwrap_or(&empty);
         let running = self.quota_used.get(HoldingKey::Workspace(own.workspace)).minus(leaving);
-        let left = victims.clone().fold(running, |sum, victim| sum.minus(&victim.holding()));
-        let after = left.plus(&holding_of(&clearing.shares));
+        let remaining = victims.clone().fold(running, |sum, victim| sum.minus(&victim.holding()));
+        let after = remaining.plus(&holding_of(&clearing.shares));
         let entitlement = view.sharing.entitlement(own.workspace);
         let lanes = self.cache.job_classes.lanes.values();
         let waiting = lanes.filter_map(|heads| Some(heads.values().next()?.class.standing()));
         view.is_preemptible(&view.jobs[job])
             && victims.any(|victim| {
                 entitlement.covers(
-                    &left.plus(&victim.holding()),
+                    &remaining.plus(&victim.holding()),
                     view.jobs[victim.job].standing().uses_gpus,
                 )
             })
@@ -222,16 +227,17 @@ impl Round<'_> {
             })
     }
 
-    /// For how many of so many tasks managed pools are about to provide machines.
+    /// For how many of `tasks` tasks the managed pools are about to provide machines.
     pub(crate) fn tasks_awaiting_machines(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
         tasks: u32,
     ) -> u32 {
-        let (mut left, hardest) = (tasks as usize, request.group_order[0]);
+        let mut unserved = tasks as usize;
+        let hardest = request.group_order[0];
         for option in options {
-            if left == 0 || !self.could_grow(request, option) {
+            if unserved == 0 || !self.could_grow(request, option) {
                 continue;
             }
             let free = self.candidates(request, option, hardest);
@@ -251,22 +257,23 @@ impl Round<'_> {
                 continue;
             }
             let parts = missing * (MACHINE_PARTS / per_machine).max(1);
-            let served = left.min(unclaimed / parts);
+            let served = unserved.min(unclaimed / parts);
             *awaited += served * parts;
-            left -= served;
+            unserved -= served;
         }
-        tasks - left as u32
+        tasks - unserved as u32
     }
 
-    fn rights(&self, standing: Standing, more: &Holding) -> Rights {
-        let total = self.quota_projected.get(HoldingKey::Workspace(standing.workspace)).plus(more);
+    fn rights(&self, standing: Standing, requested: &Holding) -> Rights {
+        let total =
+            self.quota_projected.get(HoldingKey::Workspace(standing.workspace)).plus(requested);
         let entitlement = self.view.sharing.entitlement(standing.workspace);
         let is_guaranteed =
             entitlement.covers(&total, standing.uses_gpus) && !mutant!("guarantee_not_reclaimed");
-        Rights { standing, is_guaranteed, spares_own: false }
+        Rights { standing, is_guaranteed, exempts_own_workspace: false }
     }
 
-    /// Whether a task that needs so much could preempt anything in the cluster.
+    /// Whether a task with the quota usage `least` could preempt any attempt in the cluster.
     pub(crate) fn has_victims(&mut self, standing: Standing, least: &Holding) -> bool {
         let underway = self.view.sharing.preemptions.len() + self.evictions.decided.len();
         if !self.view.queues[standing.queue].set.policy().preempts || underway >= PREEMPTIONS_MAX {
@@ -276,16 +283,17 @@ impl Round<'_> {
         if let Some(known) = self.evictions.has_victims.get(&rights) {
             return *known;
         }
-        let found = self.exposed_lists(rights).any(|(_, mut list)| list.next().is_some());
-        *self.evictions.has_victims.entry(rights).or_insert(found)
+        let has_any = self.exposed_lists(rights).any(|(_, mut list)| list.next().is_some());
+        *self.evictions.has_victims.entry(rights).or_insert(has_any)
     }
 
-    /// `taken`: what the victim's workspace already loses to this task.
+    /// Whether `rights` allow preempting an attempt with the standing `victim`. `taken` is the
+    /// usage that the victim's workspace already loses to this task.
     pub(crate) fn may_preempt(&self, rights: Rights, victim: Standing, taken: &Holding) -> bool {
         let leaving = self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
         let total = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
         let total = total.minus(&leaving).minus(taken);
-        !(rights.spares_own && victim.workspace == rights.standing.workspace)
+        !(rights.exempts_own_workspace && victim.workspace == rights.standing.workspace)
             && self.view.may_preempt(rights.standing, rights.is_guaranteed, victim, &total)
     }
 
@@ -297,24 +305,26 @@ impl Round<'_> {
             .map(|(victim, list)| (victim.uses_gpus || !rights.standing.uses_gpus, list))
             .unzip();
         let count = lists.len();
-        let mut head = move |at: usize| Some((is_useful[at], lists[at].next()?, at));
+        let mut head = move |list_index: usize| {
+            Some((is_useful[list_index], lists[list_index].next()?, list_index))
+        };
         let mut heads: BinaryHeap<_> = (0..count).filter_map(&mut head).collect();
         std::iter::from_fn(move || {
-            let (_, (_, id), at) = heads.pop()?;
-            heads.extend(head(at));
+            let (_, (_, id), list_index) = heads.pop()?;
+            heads.extend(head(list_index));
             Some(id)
         })
     }
 
-    /// The same for each standing, with the time since which their work is unsaved.
+    /// The preemptible attempts by standing, each with the time since which its work is unsaved.
     fn exposed_lists(
         &self,
         rights: Rights,
     ) -> impl Iterator<Item = (Standing, impl Iterator<Item = (u64, AllocationId)>)> {
-        let all = self.cache.victims.running.iter();
-        let all =
-            all.filter(move |(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
-        all.map(move |(victim, attempts)| {
+        let by_standing = self.cache.victims.running.iter();
+        let by_standing = by_standing
+            .filter(move |(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
+        by_standing.map(move |(victim, attempts)| {
             let min_run_ms = self.view.queues[victim.queue].set.policy().min_run_ms;
             let next_ms = &self.evictions.next_ms;
             let ready = attempts.iter().rev().filter(move |(.., started_ms)| {

@@ -1,5 +1,5 @@
-//! Quota claims: the first job that waits under a quota keeps what it needs of it. Otherwise its
-//! nodes would be of no use once they are free.
+//! Quota claims: the first job that waits under a quota claims its request from that quota.
+//! Otherwise later jobs could exhaust the quota before the job's held nodes are free.
 
 use crate::job_classes::ClassKey;
 use crate::placement_request::{OverQuota, PlacementRequest};
@@ -21,16 +21,16 @@ impl Round<'_> {
         })
     }
 
-    /// Keeps what a task needs of all limits that it counts for.
+    /// Claims a task's request from all quotas that apply to it.
     pub(crate) fn claim_quota_share(&mut self, job: JobId, payers: &Payers, least: &Holding) {
         self.quota_projected.add(payers, least);
         let keys = payers.keys().into_iter();
-        let stop_at_quota =
+        let limited =
             keys.filter(|(_, scope, _)| self.quota_used_or_claimed.limit(*scope).is_some());
-        self.claim_quota(job, stop_at_quota.map(|(key, ..)| key).collect(), least);
+        self.claim_quota(job, limited.map(|(key, ..)| key).collect(), least);
     }
 
-    /// Keeps what a task needs of limits from all behind it, unless somebody ahead does.
+    /// Claims `asked` from each of the quotas `keys` that no job ahead has claimed.
     pub(crate) fn claim_quota(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
         for key in keys {
             if !self.quota_claims.contains_key(&key) && !mutant!("limit_not_kept") {
@@ -40,8 +40,8 @@ impl Round<'_> {
         }
     }
 
-    /// Why limits stop a job: they are passed, or kept for one ahead. The first that they stop
-    /// keeps what comes free of them, unless that would never do.
+    /// Returns why quotas block a job: they are exceeded, or claimed by a job ahead. The first
+    /// blocked job claims the quota as it is freed, unless it could never start anyway.
     pub(crate) fn stop_at_quota(
         &mut self,
         id: JobId,
@@ -50,20 +50,20 @@ impl Round<'_> {
     ) -> StopReason {
         let OverQuota { excess, requested } = *over;
         let keys = self.quota_used_or_claimed.to_keep(&request.payers, &requested);
-        let first = keys.last().and_then(|key| self.quota_claims.get(key)).copied();
-        let stop = match (self.quota_used.excess(&request.payers, &requested), first) {
+        let claimant = keys.last().and_then(|key| self.quota_claims.get(key)).copied();
+        let stop = match (self.quota_used.excess(&request.payers, &requested), claimant) {
             (Some(excess), _) => StopReason::Limit(excess),
-            (None, Some(first)) => StopReason::Kept(first),
+            (None, Some(claimant)) => StopReason::Kept(claimant),
             (None, None) => StopReason::Limit(excess),
         };
-        if first.is_none() && self.could_start_alone(request) {
+        if claimant.is_none() && self.could_start_alone(request) {
             self.claim_quota(id, keys, &requested);
         }
         stop
     }
 
-    /// A job that finds no nodes to keep is not looked at, but a limit may stop it as well. What is
-    /// left of that is kept for it like for any other.
+    /// Claims quota for a job whose turn is skipped because it can hold no nodes. A quota may block
+    /// that job as well, and is then claimed as for any other job.
     pub(crate) fn claim_quota_only(&mut self, id: JobId, class: &ClassKey) {
         if !self.has_unclaimed_quota(&class.payers()) {
             return;
@@ -85,6 +85,8 @@ impl Round<'_> {
     fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
         let options =
             request.options(self.view, &self.ledger.kinds, &self.view.holdings.emptied()).options;
-        options.iter().any(|at| self.could_start(request, at) || self.could_grow(request, at))
+        options
+            .iter()
+            .any(|option| self.could_start(request, option) || self.could_grow(request, option))
     }
 }

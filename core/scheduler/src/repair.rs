@@ -1,8 +1,9 @@
-//! Repairs: a gang that lost nodes is served before the queues, gets the nodes that it has left,
-//! and holds its shares of them until it has found the rest (docs/adr/0048).
+//! Repairs: a gang that lost nodes is served before the queues, gets its surviving nodes, and holds
+//! its shares of them until it has found replacements (docs/adr/0048).
 //!
-//! Repairs have their turns in the order of their jobs. One that can start only with what a later
-//! one has left takes that, so two never wait for each other. It gets no more nodes than it had.
+//! Repairs have their turns in the order of their jobs. A repair that can start only with the
+//! surviving nodes of a later one takes them, so two repairs never deadlock. A repair gets no more
+//! nodes than the gang had.
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
@@ -25,27 +26,27 @@ pub(crate) struct Shortage {
     pub(crate) stop: StopReason,
     /// Nodes that each group needs to start now.
     pub(crate) needed: Vec<u32>,
-    /// The nodes that it has left and could use, each with its group.
+    /// The usable surviving nodes, each with its group.
     pub(crate) surviving: Vec<(NodeId, u8)>,
-    /// Those that it could use, were they not full: an earlier repair took them, say.
+    /// The surviving nodes that are full, for example because an earlier repair took them.
     full: Vec<(NodeId, u8)>,
-    /// How many of them have no room until processes of the last attempt are gone.
+    /// How many of `surviving` have no room until the last attempt's processes have exited.
     pub(crate) reaping: u32,
-    /// Pool and GPU model of those; none: it keeps nothing.
+    /// The pool, zone and GPU model of the surviving nodes; none if the repair holds nothing.
     pub(crate) home: Option<HomePool>,
 }
 
 impl Shortage {
-    /// The nodes on which it holds shares, each with its group.
+    /// The nodes on which the repair holds shares, each with its group.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, u8)> {
         self.surviving.iter().chain(&self.full).copied()
     }
 
     /// The number of nodes that each group lacks.
     pub(crate) fn missing(&self) -> impl Iterator<Item = u32> {
-        (0u8..).zip(&self.needed).map(|(at, needed)| {
-            let left = self.surviving.iter().filter(|(_, group)| *group == at).count();
-            needed.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX))
+        (0u8..).zip(&self.needed).map(|(index, needed)| {
+            let surviving = self.surviving.iter().filter(|(_, group)| *group == index).count();
+            needed.saturating_sub(u32::try_from(surviving).unwrap_or(u32::MAX))
         })
     }
 }
@@ -59,23 +60,23 @@ pub(crate) struct HomePool {
 }
 
 impl HomePool {
-    pub(crate) fn is(&self, option: &PoolOption<'_>) -> bool {
+    pub(crate) fn matches(&self, option: &PoolOption<'_>) -> bool {
         (self.pool, &self.zone, &self.model) == (option.pool, &option.zone, &option.model)
     }
 }
 
-/// The repairs of one job, of which its turn in the queue leaves the tasks out.
+/// The tasks of one job that are being repaired. The job's regular turn skips them.
 #[derive(Default)]
 pub(crate) struct JobRepairs {
     /// Tasks that are queued, in order.
     pub(crate) queued: Vec<TaskIndex>,
-    /// Tasks that wait for their next try.
+    /// The number of tasks in backoff.
     pub(crate) in_backoff: u32,
-    /// Tasks that the round has placed.
+    /// The number of tasks that the round has placed.
     pub(crate) placed: u32,
 }
 
-/// The place of a repair among the others.
+/// The sort key of a repair.
 pub(crate) fn turn_of(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
     (Precedence::fixed(view, task.job), task.index)
 }
@@ -83,8 +84,8 @@ pub(crate) fn turn_of(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
 impl Round<'_> {
     /// Gives every repair its turn.
     pub(crate) fn repair_all(&mut self) {
-        // Only after all turns, or one would keep what another one has left, while other nodes are
-        // free.
+        // Replacements are held only after all turns. Otherwise a repair would hold another one's
+        // surviving nodes while other nodes are free.
         for task in self.repair_turns() {
             self.hold_replacements(task);
         }
@@ -110,23 +111,24 @@ impl Round<'_> {
         order.into_iter().map(|(task, _)| *task).collect()
     }
 
-    /// What the repairs of a job have come to.
+    /// Summarizes a job's repairs in this round.
     pub(crate) fn job_repairs(&self, id: JobId, job: &Job) -> JobRepairs {
-        let mut found = JobRepairs::default();
+        let mut repairs = JobRepairs::default();
         if self.view.repairs.is_empty() {
-            return found;
+            return repairs;
         }
         for (index, _) in self.view.repairs_of(id) {
-            match is_queued(job, index) {
-                true => found.queued.push(index),
-                false => found.in_backoff += 1,
+            if is_queued(job, index) {
+                repairs.queued.push(index);
+            } else {
+                repairs.in_backoff += 1;
             }
-            found.placed += u32::from(self.placed_repairs.contains(&TaskId { job: id, index }));
+            repairs.placed += u32::from(self.placed_repairs.contains(&TaskId { job: id, index }));
         }
-        found
+        repairs
     }
 
-    /// Places a task, or keeps what it has left and says why it waits.
+    /// Places a task, or holds its surviving nodes and returns why it waits.
     fn repair(
         &mut self,
         task: TaskId,
@@ -134,7 +136,8 @@ impl Round<'_> {
         reserved: &BTreeSet<NodeId>,
     ) -> Option<Shortage> {
         self.spend(repair.shares.len() as u64);
-        let (view, job) = (self.view, &self.view.jobs[task.job]);
+        let view = self.view;
+        let job = &self.view.jobs[task.job];
         let usual = PlacementRequest::new(view, job, self.now_ms);
         let usual = usual.avoiding(view, self.now_ms, job);
         let usual = PlacementRequest { bad_node: None, is_repair: true, ..usual };
@@ -148,14 +151,18 @@ impl Round<'_> {
         let mut request =
             PlacementRequest { shape: &shape, preferred, reserved: Some(reserved), ..usual };
         request.avoided.extend(&self.cache.at_risk);
-        request.avoided.retain(|node| shortage.surviving.iter().all(|(left, _)| left != node));
+        request
+            .avoided
+            .retain(|node| shortage.surviving.iter().all(|(survivor, _)| survivor != node));
         let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
-        let at_home = |option: &PoolOption<'_>| {
-            let left = shortage.surviving.iter();
-            left.filter(|(node, group)| self.is_usable(*node, *group, &request, option)).count()
+        let usable_survivors = |option: &PoolOption<'_>| {
+            let survivors = shortage.surviving.iter();
+            survivors
+                .filter(|(node, group)| self.is_usable(*node, *group, &request, option))
+                .count()
         };
-        options.options.sort_by_cached_key(|option| Reverse(at_home(option)));
-        // Where two gangs had shares on one node, the later one waits with the first.
+        options.options.sort_by_cached_key(|option| Reverse(usable_survivors(option)));
+        // If two gangs had shares on one node, the later repair waits with the earlier one.
         let is_held_up = shortage.reaping > 0
             || repair.nodes(0).any(|(node, _)| {
                 self.ledger.is_held(node) && shortage.full.iter().any(|(full, _)| *full == node)
@@ -165,8 +172,8 @@ impl Round<'_> {
             request.savings = self.find_savings(task.job, job, &request, &options);
             if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
                 self.allocate(&request, &demands, &gang);
-                let (tasks, shares) =
-                    (vec![TaskRange::one(task.index)], shares_in_rank_order(repair, &gang));
+                let tasks = vec![TaskRange::one(task.index)];
+                let shares = shares_in_rank_order(repair, &gang);
                 self.placements.push(Placement { job: task.job, tasks, shares });
                 return None;
             }
@@ -175,7 +182,8 @@ impl Round<'_> {
             (Some(option), _) => {
                 self.hold_survivors(task, &shortage, &request, &options.options);
                 self.claim_quota_share(task.job, &request.payers, &option.least);
-                let (zone, model) = (option.zone.clone(), option.model.clone());
+                let zone = option.zone.clone();
+                let model = option.model.clone();
                 shortage.home = Some(HomePool { pool: option.pool, zone, model });
             }
             (None, Some(over)) => {
@@ -186,16 +194,20 @@ impl Round<'_> {
         Some(shortage)
     }
 
-    /// What a repair has left, and the shape that it looks for now.
+    /// Returns a repair's shortage, and the shape that it needs now.
     fn assess_repair(
         &self,
         job: &Job,
         repair: &Repair,
         request: &PlacementRequest<'_>,
     ) -> (Shortage, Shape) {
-        let (view, kinds, sized) = (self.view, &self.ledger.kinds, job.plan.sizing().group);
+        let view = self.view;
+        let kinds = &self.ledger.kinds;
+        let sized = job.plan.sizing().group;
         let options = request.options(view, kinds, &Holdings::default()).options;
-        let (mut left, mut full, mut reaping) = (Vec::new(), Vec::new(), 0);
+        let mut survivors = Vec::new();
+        let mut full = Vec::new();
+        let mut reaping = 0;
         for (node, group) in repair.nodes(sized) {
             let usable = |option: &&PoolOption<'_>| self.is_usable(node, group, request, option);
             let Some(option) = options.iter().find(usable) else { continue };
@@ -203,41 +215,44 @@ impl Round<'_> {
             let mut leftovers = view.nodes[node].leftovers.iter();
             let reaps = !has_room && leftovers.any(|(id, _)| id.allocation == repair.allocation);
             reaping += u32::from(reaps);
-            match has_room || reaps {
-                true => left.push((node, group)),
-                false => full.push((node, group)),
+            if has_room || reaps {
+                survivors.push((node, group));
+            } else {
+                full.push((node, group));
             }
         }
-        let own = left.iter().filter(|(_, group)| *group == sized).count();
-        let own = u32::try_from(own).unwrap_or(u32::MAX);
-        let (at, mut shape) = (usize::from(sized), request.shape.clone());
-        let least = *job.plan.running_nodes(at).start();
-        let group = &mut shape.groups[at];
-        group.nodes_max = repair.size.max(own).min(group.nodes_max);
-        // Nodes that are only slow to get rid of the last attempt do not make it smaller.
+        let survivor_count = survivors.iter().filter(|(_, group)| *group == sized).count();
+        let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
+        let sized_index = usize::from(sized);
+        let mut shape = request.shape.clone();
+        let nodes_min = *job.plan.running_nodes(sized_index).start();
+        let group = &mut shape.groups[sized_index];
+        group.nodes_max = repair.size.max(survivor_count).min(group.nodes_max);
+        // Nodes that are still reaping the last attempt do not shrink the gang.
         let has_replacement = |option: &PoolOption<'_>| {
-            let more = if self.could_grow(request, option) {
+            let to_come = if self.could_grow(request, option) {
                 self.machines_to_come(option.pool)
             } else {
                 0
             };
             let size = repair.size as usize;
-            self.capable_nodes(request, option, at).take(size).count() + more >= size
+            self.capable_nodes(request, option, sized_index).take(size).count() + to_come >= size
         };
         let is_late = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
-        group.nodes_min = if is_late { own.clamp(least, repair.size) } else { repair.size };
-        let sized = PlacementRequest::new(view, job, self.now_ms);
-        let sized = PlacementRequest { shape: &shape, ..sized };
-        if sized.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
-            // No replacement would get it past a limit.
-            shape.groups[at].nodes_min = least;
+        group.nodes_min =
+            if is_late { survivor_count.clamp(nodes_min, repair.size) } else { repair.size };
+        let usual = PlacementRequest::new(view, job, self.now_ms);
+        let resized = PlacementRequest { shape: &shape, ..usual };
+        if resized.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
+            // A quota would block the gang even with replacements.
+            shape.groups[sized_index].nodes_min = nodes_min;
         }
         let needed = shape.groups.iter().map(|group| group.nodes_min).collect();
         (
             Shortage {
                 stop: StopReason::NoRoom,
                 needed,
-                surviving: left,
+                surviving: survivors,
                 full,
                 reaping,
                 home: None,
@@ -246,7 +261,7 @@ impl Round<'_> {
         )
     }
 
-    /// Whether a node is open to a share of a group, whatever is free there.
+    /// Whether a node is eligible for a share of a group, regardless of its free resources.
     fn is_usable(
         &self,
         id: NodeId,
@@ -259,14 +274,15 @@ impl Round<'_> {
             && self.is_big_enough(option, group.into(), &self.view.nodes[id])
     }
 
-    /// The next gang: with nodes on which the job failed only if it lacks some otherwise, and with
-    /// those of other repairs only if it cannot start without.
+    /// Chooses the next gang. It uses nodes on which the job failed only if it would be smaller
+    /// otherwise, and the nodes of other repairs only if it cannot start without them.
     fn choose_repaired_gang<'r>(
         &mut self,
         request: &mut PlacementRequest<'_>,
         options: &mut PoolOptions<'r>,
     ) -> Option<(Gang, Vec<Demand<'r>>)> {
-        let most: usize = request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
+        let nodes_max: usize =
+            request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
         let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
             let gang = round.choose(request, options);
             gang.map(|gang| {
@@ -275,25 +291,25 @@ impl Round<'_> {
             })
         };
         let size =
-            |found: &Option<(Gang, _)>| found.as_ref().map_or(0, |(gang, _)| gang.shares.len());
+            |choice: &Option<(Gang, _)>| choice.as_ref().map_or(0, |(gang, _)| gang.shares.len());
         let mut best = choose(self, request);
-        if size(&best) < most && !std::mem::take(&mut request.avoided).is_empty() {
+        if size(&best) < nodes_max && !std::mem::take(&mut request.avoided).is_empty() {
             let other = choose(self, request);
             best = if size(&other) > size(&best) { other } else { best };
         }
         if best.is_some() || self.view.repairs.len() == 1 {
             return best;
         }
-        // As few of theirs as will do: all others go first.
-        let all =
+        // Prefer all other nodes, so as to take as few as possible from other repairs.
+        let all_options =
             request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed).options;
         let mut others = Vec::new();
-        for (at, group) in (0u8..).zip(&request.shape.groups) {
-            for option in &all {
-                let free = self.candidates(request, option, at.into()).filter(|id| {
-                    !request.avoids(*id) && self.has_room(request, option, at.into(), *id)
+        for (group_index, group) in (0u8..).zip(&request.shape.groups) {
+            for option in &all_options {
+                let free = self.candidates(request, option, group_index.into()).filter(|id| {
+                    !request.avoids(*id) && self.has_room(request, option, group_index.into(), *id)
                 });
-                others.extend(free.take(group.nodes_max as usize).map(|id| (id, at)));
+                others.extend(free.take(group.nodes_max as usize).map(|id| (id, group_index)));
             }
         }
         request.preferred.extend(others);
@@ -311,9 +327,12 @@ impl Round<'_> {
     ) {
         // Group by group, since groups may share a node.
         for &group in &request.group_order {
-            let nodes = shortage.nodes().filter(|(_, of)| usize::from(*of) == group);
-            let shares = nodes.filter_map(|(id, of)| {
-                let option = options.iter().find(|one| self.is_usable(id, of, request, one))?;
+            let nodes =
+                shortage.nodes().filter(|(_, node_group)| usize::from(*node_group) == group);
+            let shares = nodes.filter_map(|(id, node_group)| {
+                let option = options
+                    .iter()
+                    .find(|option| self.is_usable(id, node_group, request, option))?;
                 let moment = self.fits_from(request, option, group, id, Moment::NOW)?;
                 self.share_from(option, group, (moment, id))
             });
@@ -327,7 +346,8 @@ impl Round<'_> {
         let Some(shortage @ Shortage { home: Some(home), .. }) = self.shortages.get(&task) else {
             return;
         };
-        let (view, job) = (self.view, &self.view.jobs[task.job]);
+        let view = self.view;
+        let job = &self.view.jobs[task.job];
         let mut shape = job.plan.shape.clone();
         for (group, missing) in shape.groups.iter_mut().zip(shortage.missing()) {
             group.nodes_min = missing;
@@ -342,7 +362,7 @@ impl Round<'_> {
             ..usual.with_needs(view, job)
         };
         let options = request.options(view, &self.ledger.kinds, &Holdings::default()).options;
-        let at_home = options.iter().find(|one| home.is(one));
+        let at_home = options.iter().find(|option| home.matches(option));
         if let Some(slot) = at_home.and_then(|option| self.earliest(task.job, &request, option)) {
             self.ledger.hold(Hold::new(task.job, HoldKind::Replacements(task.index), slot.shares));
         }
@@ -353,7 +373,7 @@ fn is_queued(job: &Job, index: TaskIndex) -> bool {
     job.tasks.get(index).is_some_and(|status| status.phase == Phase::Queued)
 }
 
-/// The shares of a gang such that each node that is left has its place again, and so its ranks and
+/// Orders a gang's shares so that each surviving node keeps its position, and thus its ranks and
 /// their part of the data. Spares fill the gaps before other nodes do.
 fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
     let ran: BTreeSet<(u8, Option<NodeId>)> = repair.shares.iter().copied().collect();
@@ -363,8 +383,11 @@ fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
         let mut new: Vec<ShareChoice> = group.iter().filter(is_new).copied().collect();
         new.sort_by_key(|share| !repair.spares.contains(&share.node));
         let mut new = new.into_iter();
-        let by_node: BTreeMap<_, _> = group.iter().map(|it| (Some(it.node), *it)).collect();
-        for (_, node) in repair.shares.iter().filter(|(of, _)| *of == group[0].group) {
+        let by_node: BTreeMap<_, _> =
+            group.iter().map(|share| (Some(share.node), *share)).collect();
+        for (_, node) in
+            repair.shares.iter().filter(|(share_group, _)| *share_group == group[0].group)
+        {
             shares.extend(by_node.get(node).copied().or_else(|| new.next()));
         }
         shares.extend(new);

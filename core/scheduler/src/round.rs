@@ -20,37 +20,37 @@ use yard_core::provision::BudgetScope;
 use yard_core::sharing::{Backfill, PolicyDecisions};
 use yard_core::state::{Excess, Holding, HoldingKey, Holdings, State};
 
-/// Why the rest of a job's queued tasks waits.
+/// Why a job's remaining queued tasks wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// As many of its tasks run as it allows.
+    /// The array has reached its limit of concurrent tasks.
     Throttle,
-    /// It would exceed a quota in every pool.
+    /// The task would exceed a quota in every pool.
     Limit(Excess),
     /// The rest of a quota is claimed by a job ahead.
     Kept(JobId),
-    /// It does not fit now.
+    /// The task does not fit now.
     NoRoom,
-    /// It does not fit now, and no further task like it gets a hold.
+    /// The task does not fit now, and no further task of its class gets a hold.
     Behind,
-    /// It would not fit even if all other jobs finished.
+    /// The task would not fit even if all other jobs finished.
     NoNodes,
 }
 
-/// What a round has decided for one job so far.
+/// A round's decisions for one job so far.
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) placed: Vec<PlacedGang>,
-    /// Its tasks that have a hold.
+    /// The number of tasks that have a hold.
     pub(crate) held: u32,
-    /// Free places that the round had no budget for.
+    /// How many more tasks would have fit if the round had not been cut short.
     pub(crate) unreached: u32,
-    /// The alternative that it switches to.
+    /// The alternative that the job switches to.
     pub(crate) alternative: Option<u8>,
 }
 
 pub(crate) struct PlacedGang {
-    /// Its position in the plan.
+    /// The placement's position in the plan.
     pub(crate) position: usize,
     pub(crate) may_chain: bool,
 }
@@ -93,7 +93,7 @@ pub(crate) struct Round<'a> {
     pub(crate) shortages: BTreeMap<TaskId, Shortage>,
     /// The waiting tasks that have a hold, by pool and GPU model.
     pub(crate) depths: BTreeMap<(PoolId, Option<String>), u32>,
-    /// The same by queue.
+    /// The waiting tasks that have a hold, by queue.
     pub(crate) queue_holds: BTreeMap<QueueId, u32>,
     /// The job after whose turn the round ends, for an explanation.
     watched: Option<JobId>,
@@ -167,7 +167,7 @@ impl<'a> Round<'a> {
                 TurnEnd::Done | TurnEnd::Stopped(StopReason::Throttle | StopReason::NoRoom) => {
                     self.order.put_back(turn)
                 }
-                // The same would stop the rest of its class.
+                // The same cause would stop the rest of the class.
                 TurnEnd::Stopped(_) => {
                     let is_head = self.cache.job_classes.is_head(&turn.class, turn.job);
                     self.passed
@@ -192,7 +192,7 @@ impl<'a> Round<'a> {
             StopReason::Throttle | StopReason::NoNodes | StopReason::Limit(_),
         ) = end
         {
-            // Going first would not help it, so its owner's next job gets the promotion.
+            // A promotion would not help this job, so its owner's next job gets it.
             return;
         }
         self.order.end_promotion(turn);
@@ -200,11 +200,15 @@ impl<'a> Round<'a> {
 
     /// Skips or defers a turn, and returns whether it did.
     fn postpones(&mut self, turn: Turn) -> bool {
-        let (class, queue) = (&turn.class, turn.class.lane.queue);
+        let class = &turn.class;
+        let queue = turn.class.lane.queue;
         let policy = self.view.queues[queue].set.policy();
-        let is_deep =
-            || self.queue_holds.get(&queue).is_some_and(|it| *it >= policy.backfill_depth);
-        if policy.backfill == Backfill::ShortestFirst && turn.tier == Tier::Normal && is_deep() {
+        let is_depth_reached =
+            || self.queue_holds.get(&queue).is_some_and(|holds| *holds >= policy.backfill_depth);
+        if policy.backfill == Backfill::ShortestFirst
+            && turn.tier == Tier::Normal
+            && is_depth_reached()
+        {
             self.order.defer(turn);
             return true;
         }
@@ -226,7 +230,7 @@ impl<'a> Round<'a> {
                 self.order.skip_from(length)
             }
             Some(_) => {}
-            // Others of its class may use the nodes that lack what it needs.
+            // Other jobs of the class may use the nodes that lack this job's paths.
             None => self.order.put_back(turn),
         }
         true
@@ -240,7 +244,8 @@ impl<'a> Round<'a> {
     fn eligibility(&self, class: &ClassKey, lacking: Vec<NodeId>) -> EligibilityKey {
         let ClassKey { shape, variant, lane, preemptible, .. } = *class;
         let mut reservations = self.view.sharing.reservations.iter();
-        let has_reserved = reservations.any(|(_, one)| one.window.workspace == lane.workspace);
+        let has_reserved =
+            reservations.any(|(_, reservation)| reservation.window.workspace == lane.workspace);
         let mut budgets = self.view.spending.budgets.iter();
         let has_budget =
             budgets.any(|(key, _)| key.scope == BudgetScope::Workspace(lane.workspace));
@@ -295,14 +300,15 @@ impl<'a> Round<'a> {
         let preemptions = self.evictions.decided;
         let switches = self.progress.iter().filter_map(|(id, progress)| {
             let position = progress.alternative?;
-            let is_used = !progress.placed.is_empty() || preemptions.iter().any(|it| it.job == *id);
+            let is_used = !progress.placed.is_empty()
+                || preemptions.iter().any(|preemption| preemption.job == *id);
             is_used.then_some((*id, position))
         });
         let alternatives = switches.collect();
         let decisions = PolicyDecisions { alternatives, preemptions, promoted: self.promoted };
         let plan = Plan {
             placements: self.placements,
-            more_nodes: Some(self.more_nodes).filter(|all| !all.is_empty()),
+            more_nodes: Some(self.more_nodes).filter(|additions| !additions.is_empty()),
             decisions: (decisions != PolicyDecisions::default()).then(|| Box::new(decisions)),
             ..Plan::default()
         };

@@ -1,14 +1,14 @@
 //! Data locality: how much copying a node saves a job ([`yard_core::locality`]), and when that
 //! outweighs best fit.
 //!
-//! The node that fits best is found first, as for any other job. One that saves more copying takes
-//! its place, unless that would begin a machine that is wholly free, or fill one with GPUs for a
-//! job without: gangs wait for these for hours. Where copying takes minutes it does that, too, as
-//! long as another machine stays as free. So a preference never makes a job wait, and costs a few
-//! looks.
+//! The best-fitting node is found first, as for any other job. A node that saves more copying
+//! replaces it, unless that would occupy an idle node, or put a job without GPUs on a GPU node:
+//! gangs wait hours for such nodes. A copy that takes minutes overrides both exceptions, as long as
+//! another node stays equally free. So locality never makes a job wait, and costs only a few
+//! lookups.
 
 use crate::free_nodes::FreeKey;
-use crate::limits::{LOCALITY_LARGE_BYTES, LOCALITY_LOOKS_MAX};
+use crate::limits::{LOCALITY_CANDIDATES_MAX, LOCALITY_LARGE_BYTES};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
 use std::cmp::Reverse;
@@ -22,9 +22,9 @@ use yard_core::state::Job;
 /// The nodes that save a job copying and have room for it.
 #[derive(Debug, Default)]
 pub(crate) struct Savings {
-    /// What nodes keep of it, and how much that is, in bytes.
+    /// The job's items that nodes may have cached, each with its size in bytes.
     cached_items: Vec<(LocalityKey, u64)>,
-    /// Those that save most first, and of these the fullest; with what they save.
+    /// The nodes with their savings: largest saving first, and then the fullest node.
     nodes: Vec<NodeSaving>,
 }
 
@@ -40,15 +40,15 @@ impl Savings {
         self.nodes.is_empty()
     }
 
-    /// What a node saves, in bytes.
+    /// The bytes that need not be copied to a node.
     fn of(&self, node: NodeId, locality: &Locality) -> u64 {
-        let here = self.cached_items.iter().filter(|(key, _)| locality.has(*key, node));
-        here.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
+        let cached = self.cached_items.iter().filter(|(key, _)| locality.has(*key, node));
+        cached.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
 
 impl Round<'_> {
-    /// Finds out which nodes save a job copying.
+    /// Finds the nodes that save a job copying.
     pub(crate) fn find_savings(
         &mut self,
         id: JobId,
@@ -61,19 +61,20 @@ impl Round<'_> {
         if locality.is_empty() || mutant!("locality_ignored") {
             return savings;
         }
-        // Where many have it, the jobs look at different ones.
+        // If many nodes have an item, different jobs sample different nodes.
         let from = id.0 % u64::from(self.view.nodes.next_id().0.max(1));
         let from = NodeId(u32::try_from(from).unwrap_or(0));
-        let (mut nodes, mut steps) = (BTreeSet::new(), 0);
+        let mut nodes = BTreeSet::new();
+        let mut steps = 0;
         for key in job.plan.locality_keys() {
-            let mut most = 0;
-            for (node, bytes) in locality.nodes_with(key, from).take(LOCALITY_LOOKS_MAX) {
-                // The same thing takes a little more on some disks.
-                most = bytes.max(most);
+            let mut bytes_max = 0;
+            for (node, bytes) in locality.nodes_with(key, from).take(LOCALITY_CANDIDATES_MAX) {
+                // The size of an item varies slightly between file systems.
+                bytes_max = bytes.max(bytes_max);
                 nodes.insert(node);
                 steps += 1;
             }
-            savings.cached_items.push((key, most));
+            savings.cached_items.push((key, bytes_max));
         }
         self.spend(steps);
         nodes.retain(|node| self.has_unclaimed_room(*node, request, &options.options));
@@ -90,7 +91,7 @@ impl Round<'_> {
         savings
     }
 
-    /// Leaves out the nodes of the last placement that have no room for another one.
+    /// Removes from the savings the nodes of the last placement that have no room for another task.
     pub(crate) fn drop_full(&self, request: &mut PlacementRequest<'_>, options: &PoolOptions<'_>) {
         let Some(gang) = self.placements.last() else { return };
         let mut nodes = std::mem::take(&mut request.savings.nodes);
@@ -101,8 +102,8 @@ impl Round<'_> {
         request.savings.nodes = nodes;
     }
 
-    /// The node that a share goes to in place of the one that fits best, if there is a better one.
-    /// `fits`: the GPUs that a node would grant. `gang_nodes`: how many nodes the gang has so far.
+    /// A node with better locality than `best_fit`, if one is worth using. `fits` returns the GPUs
+    /// that a node would grant, and `gang_nodes` is the gang's size so far.
     pub(crate) fn better_locality(
         &self,
         request: &PlacementRequest<'_>,
@@ -113,7 +114,7 @@ impl Round<'_> {
         let savings = &request.savings;
         let best_fit_bytes = savings.of(best_fit, &self.policy.locality);
         let better = savings.nodes.iter().take_while(|saving| saving.bytes > best_fit_bytes);
-        let mut worth = better.filter(|NodeSaving { node, bytes }| {
+        let mut worthwhile = better.filter(|NodeSaving { node, bytes }| {
             self.outweighs_fit(
                 bytes - best_fit_bytes,
                 *node,
@@ -122,10 +123,10 @@ impl Round<'_> {
                 request.shape.uses_gpus(),
             )
         });
-        worth.find_map(|saving| Some((saving.node, fits(saving.node)?)))
+        worthwhile.find_map(|saving| Some((saving.node, fits(saving.node)?)))
     }
 
-    /// Whether so many bytes are worth a node that fits less well.
+    /// Whether saving `bytes` of copying justifies using `node` instead of `best_fit`.
     fn outweighs_fit(
         &self,
         bytes: u64,
@@ -141,20 +142,20 @@ impl Round<'_> {
         };
         let kinds = &self.ledger.kinds;
         let size = |free: FreeKey| (free.gpu_parts, free.cpu_milli);
-        let fills_gpus =
+        let wastes_gpus =
             !wants_gpus && !kinds[kind].gpus.is_empty() && kinds[best_fit_kind].gpus.is_empty();
         let breaks_idle_node =
             self.is_idle(node) && (!self.is_idle(best_fit) || size(free) > size(best_fit_free));
-        if !fills_gpus && !breaks_idle_node {
+        if !wastes_gpus && !breaks_idle_node {
             return true;
         }
-        let as_free = || kinds[kind].open.range(FreeKey { node: NodeId(0), ..free }..);
-        // Beside itself, and what the gang takes.
+        let equally_free = || kinds[kind].open.range(FreeKey { node: NodeId(0), ..free }..);
+        // An equally free node must remain in addition to this one and those of the gang.
         bytes >= LOCALITY_LARGE_BYTES
-            && (!breaks_idle_node || as_free().nth(gang_nodes + 1).is_some())
+            && (!breaks_idle_node || equally_free().nth(gang_nodes + 1).is_some())
     }
 
-    /// Whether a node has room for some share of a job, and nobody ahead keeps it.
+    /// Whether a node has room for some share of a job, given the holds of jobs ahead.
     fn has_unclaimed_room(
         &self,
         node: NodeId,
@@ -163,9 +164,9 @@ impl Round<'_> {
     ) -> bool {
         options.iter().any(|option| {
             let mut groups = 0..option.demands.len();
-            groups.any(|at| {
-                self.is_candidate(node, request, option, at)
-                    && self.has_room(request, option, at, node)
+            groups.any(|group| {
+                self.is_candidate(node, request, option, group)
+                    && self.has_room(request, option, group, node)
             })
         })
     }

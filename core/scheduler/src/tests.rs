@@ -1,4 +1,4 @@
-//! The small parts of the planner, each against the plain way to say it.
+//! Unit tests of the planner's building blocks, some against a naive implementation.
 
 use crate::candidates::{Candidates, MinimumFree};
 use crate::chains::{build_chains, chain_len};
@@ -107,7 +107,7 @@ fn whole_gpus_are_free_ones_of_one_model() {
 }
 
 #[test]
-fn a_part_goes_to_the_fullest_gpu_with_room() {
+fn a_gpu_fraction_uses_the_fullest_gpu_with_room() {
     let node = node(&["h100"; 4], &[0, 5_000, 9_000, GPU_PARTS]);
     let part = |parts| grant(&node, GpuCount::Part(parts), Some("h100"));
     assert_eq!(part(1_000), Some(GpuGrant::part(2, 1_000)));
@@ -217,7 +217,7 @@ fn any_free() -> impl Strategy<Value = FreeKey> {
 }
 
 proptest! {
-    /// A slot says as much as the record of its node, for shares without GPUs.
+    /// For shares without GPUs, a node's slot gives the same count as its record.
     #[test]
     fn places_are_the_same_by_slot_and_by_record(
         used in (0..=8_000u64, 0..=64u64),
@@ -239,24 +239,24 @@ proptest! {
     /// The oracle: filter and sort.
     #[test]
     fn candidates_come_best_fit_first(
-        with in btree_set(any_free(), 0..40),
-        without in btree_set(any_free(), 0..40),
+        with_gpus in btree_set(any_free(), 0..40),
+        without_gpus in btree_set(any_free(), 0..40),
         gpus in 0..4u64,
         cpus in 0..6u64,
     ) {
-        let without = without.into_iter().map(|free| FreeKey { gpu_parts: 0, ..free });
-        let kinds = [kind(2, with), kind(0, without)];
+        let without_gpus = without_gpus.into_iter().map(|free| FreeKey { gpu_parts: 0, ..free });
+        let kinds = [kind(2, with_gpus), kind(0, without_gpus)];
         let need = MinimumFree { gpu_parts: gpus * 5_000, cpu_milli: cpus * 1_000 };
-        let found: Vec<NodeId> = Candidates::new(&kinds, [0, 1], need).collect();
+        let actual: Vec<NodeId> = Candidates::new(&kinds, [0, 1], need).collect();
         let mut expected: Vec<(bool, FreeKey)> = Vec::new();
-        for (at, kind) in kinds.iter().enumerate() {
+        for (index, kind) in kinds.iter().enumerate() {
             let fits = kind.open.iter().map(|(free, ())| *free).filter(|free| {
                 free.gpu_parts >= need.gpu_parts && free.cpu_milli >= need.cpu_milli
             });
-            expected.extend(fits.map(|free| (gpus == 0 && at == 0, free)));
+            expected.extend(fits.map(|free| (gpus == 0 && index == 0, free)));
         }
         expected.sort_unstable();
         let expected: Vec<NodeId> = expected.into_iter().map(|(_, free)| free.node).collect();
-        prop_assert_eq!(found, expected);
+        prop_assert_eq!(actual, expected);
     }
 }

@@ -19,7 +19,7 @@ const SMALLEST_GPU_PARTS: u64 = 625;
 const SMALLEST_CPU_MILLI: u64 = 125;
 
 /// An expected time. Unknown times are ordered oldest attempt first, so that starting a job never
-/// makes its node look better, and holds stay where they are.
+/// makes its node seem to be free sooner, and holds do not move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
     pub(crate) at_ms: u64,
@@ -66,7 +66,7 @@ pub(crate) fn expected_end_ms(job: &Job, allocation: &Allocation) -> u64 {
     }
 }
 
-/// Everything that a node will release, in order.
+/// All future releases on a node, in order.
 pub(crate) fn releases_of(view: &State, id: NodeId) -> Vec<Release> {
     let node = &view.nodes[id];
     let release = |allocation: AllocationId, amounts, gpus| {
@@ -74,21 +74,22 @@ pub(crate) fn releases_of(view: &State, id: NodeId) -> Vec<Release> {
         let moment = Moment::end(expected_end_ms(&view.jobs[held.job], held), allocation);
         Release { moment, allocation, is_stopping: held.cause.is_some(), amounts, gpus }
     };
-    let mut all = Vec::with_capacity(node.allocations.len());
+    let mut releases = Vec::with_capacity(node.allocations.len());
     for (allocation, ()) in node.allocations.iter() {
         let shares = view.allocations[*allocation].shares.iter().filter(|share| share.node == id);
-        all.extend(shares.map(|share| release(*allocation, share.amounts, share.gpus)));
+        releases.extend(shares.map(|share| release(*allocation, share.amounts, share.gpus)));
     }
-    all.extend(view.spares_on(id).map(|(of, spare)| release(of, spare.amounts, spare.gpus)));
-    all.extend(node.leftovers.iter().map(|(assignment, left)| Release {
-        moment: if left.in_doubt { Moment::LAST } else { Moment::SOON },
+    releases
+        .extend(view.spares_on(id).map(|(owner, spare)| release(owner, spare.amounts, spare.gpus)));
+    releases.extend(node.leftovers.iter().map(|(assignment, leftover)| Release {
+        moment: if leftover.in_doubt { Moment::LAST } else { Moment::SOON },
         allocation: assignment.allocation,
-        is_stopping: !left.in_doubt,
-        amounts: left.amounts,
-        gpus: left.gpus,
+        is_stopping: !leftover.in_doubt,
+        amounts: leftover.amounts,
+        gpus: leftover.gpus,
     }));
-    all.sort_by_key(|release| release.moment);
-    all
+    releases.sort_by_key(|release| release.moment);
+    releases
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +103,8 @@ type Position = (usize, Moment, NodeId);
 
 impl Timeline {
     fn position(&self, threshold: usize) -> Position {
-        let (mut free, mut moment) = (self.slot.free, Moment::NOW);
+        let mut free = self.slot.free;
+        let mut moment = Moment::NOW;
         for release in &self.releases {
             let is_reached = match threshold {
                 0 => true,
@@ -137,7 +139,7 @@ pub(crate) struct Timelines {
     nodes: NodeMap<Timeline>,
     /// For each threshold, the nodes by when they reach it. Built on first use.
     orders: [OnceCell<BTreeSet<Position>>; 2 * STEPS],
-    /// The nodes on which something is stopping.
+    /// The nodes on which an attempt is stopping.
     pub(crate) stopping: BTreeSet<NodeId>,
     /// The nodes that run an attempt with an unknown end.
     pub(crate) unlimited: BTreeSet<NodeId>,
@@ -164,10 +166,11 @@ impl Timelines {
         for (nodes, is_in) in
             [(&mut self.stopping, is_stopping), (&mut self.unlimited, is_unlimited)]
         {
-            match is_in {
-                true => nodes.insert(id),
-                false => nodes.remove(&id),
-            };
+            if is_in {
+                nodes.insert(id);
+            } else {
+                nodes.remove(&id);
+            }
         }
         self.nodes.set(id, new);
     }

@@ -11,7 +11,7 @@ use yard_core::state::State;
 /// A node's domain on each level, tightest first.
 type Domains = [Option<usize>; TOPOLOGY_LEVELS_MAX];
 
-/// A rack, for example.
+/// A topology domain, such as a rack.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Domain {
     pub(crate) level: usize,
@@ -19,12 +19,12 @@ pub(crate) struct Domain {
     pub(crate) members: BTreeSet<NodeId>,
     /// The [`kind_bit`] of every node that has been a member.
     pub(crate) kinds: u64,
-    /// What its members have free together.
+    /// The members' total free GPU parts.
     pub(crate) gpu_parts: u64,
     pub(crate) cpu_milli: u64,
 }
 
-/// A filter for kinds of nodes that may have false positives.
+/// A kind's bit in a mask of kinds. Kinds share bits, so the mask may have false positives.
 pub(crate) fn kind_bit(kind: usize) -> u64 {
     1 << (kind % 64)
 }
@@ -44,12 +44,12 @@ impl Topology {
 
     /// The names of a node's domains, widest first. Ranks are sorted by them.
     pub(crate) fn path(&self, id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
-        let mut path = self.domains_of(id).map(|at| Some(&*self.domains[at?].name));
+        let mut path = self.domains_of(id).map(|index| Some(&*self.domains[index?].name));
         path.reverse();
         path
     }
 
-    /// Follows a change of a node's slot or labels.
+    /// Updates the domains after a change of a node's slot or labels.
     pub(crate) fn update(
         &mut self,
         view: &State,
@@ -57,8 +57,8 @@ impl Topology {
         before: Option<NodeSlot>,
         after: Option<NodeSlot>,
     ) {
-        for (at, slot) in self.domains_of(id).into_iter().filter_map(|at| at.zip(before)) {
-            let domain = &mut self.domains[at];
+        for (index, slot) in self.domains_of(id).into_iter().filter_map(|index| index.zip(before)) {
+            let domain = &mut self.domains[index];
             domain.members.remove(&id);
             domain.gpu_parts -= slot.free.gpu_parts;
             domain.cpu_milli = domain.cpu_milli.wrapping_sub(slot.free.cpu_milli);
@@ -67,17 +67,17 @@ impl Topology {
         for (level, label) in view.sharing.settings.topology.iter().enumerate() {
             let Some(slot) = after else { break };
             let Some(name) = fit::label_of(&view.nodes[id], label) else { continue };
-            let at = self.by_name[level].get(name).copied().unwrap_or(self.domains.len());
-            if at == self.domains.len() {
-                self.by_name[level].insert(name.into(), at);
+            let index = self.by_name[level].get(name).copied().unwrap_or(self.domains.len());
+            if index == self.domains.len() {
+                self.by_name[level].insert(name.into(), index);
                 self.domains.push(Domain { level, name: name.into(), ..Domain::default() });
             }
-            let domain = &mut self.domains[at];
+            let domain = &mut self.domains[index];
             domain.members.insert(id);
             domain.kinds |= kind_bit(slot.kind);
             domain.gpu_parts += slot.free.gpu_parts;
             domain.cpu_milli = domain.cpu_milli.wrapping_add(slot.free.cpu_milli);
-            own[level] = Some(at);
+            own[level] = Some(index);
         }
         if own != self.domains_of(id) {
             self.of_node.set(id, Some(own));

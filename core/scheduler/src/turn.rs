@@ -1,6 +1,6 @@
 //! One job's turn: it starts the tasks that fit, and then preempts or holds for the others.
 
-use crate::backfill::Held;
+use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
 use crate::order::{Tier, Turn};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
@@ -25,7 +25,7 @@ pub(crate) enum TurnEnd {
     Stopped(StopReason),
 }
 
-/// The tasks of a job that are no repairs, and have neither a placement nor a hold.
+/// The tasks of a job that are not being repaired, and have neither a placement nor a hold.
 pub(crate) struct Backlog {
     queued: u32,
     /// Gangs whose backoff ends soon.
@@ -46,7 +46,9 @@ impl Backlog {
 
 impl<'a> Round<'a> {
     pub(crate) fn take_turn(&mut self, turn: Turn) -> TurnEnd {
-        let (view, id, job) = (self.view, turn.job, &self.view.jobs[turn.job]);
+        let view = self.view;
+        let id = turn.job;
+        let job = &self.view.jobs[turn.job];
         self.spend(1);
         self.choose_alternative(id);
         let shape = self.next_shape(id);
@@ -55,13 +57,13 @@ impl<'a> Round<'a> {
         request.avoided.extend(&self.cache.at_risk);
         let mut options = self.options(&request);
         if request.bad_node.is_some()
-            && !options.options.iter().any(|at| self.could_start(&request, at))
+            && !options.options.iter().any(|option| self.could_start(&request, option))
         {
             request.bad_node = None;
         }
         request.savings = self.find_savings(id, job, &request, &options);
-        let mut left = self.backlog(id).startable();
-        while left > 0 {
+        let mut startable = self.backlog(id).startable();
+        while startable > 0 {
             let Some(gang) = self.choose(&request, &mut options) else {
                 // A node where the job has failed, or that is at risk, is better than none.
                 if std::mem::take(&mut request.avoided).is_empty() {
@@ -72,14 +74,14 @@ impl<'a> Round<'a> {
             self.start(id, &request, &options.options[gang.option], gang);
             self.drop_full(&mut request, &options);
             options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
-            left -= 1;
-            if left > 0 && self.must_stop() {
-                let unreached = self.count_places(&request, &options, left);
+            startable -= 1;
+            if startable > 0 && self.must_stop() {
+                let unreached = self.count_places(&request, &options, startable);
                 self.progress.entry(id).or_default().unreached = unreached;
                 return TurnEnd::Yielded;
             }
             // Whether the next task needs its spares depends on that task.
-            if left > 0 && (turn.is_single || job.plan.sizing().spares > 0) {
+            if startable > 0 && (turn.is_single || job.plan.sizing().spares > 0) {
                 return TurnEnd::Yielded;
             }
         }
@@ -113,9 +115,10 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
     ) -> StopReason {
-        let most = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
+        let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
         let backlog = self.backlog(turn.job);
-        let (queued, mut waiting) = (backlog.startable().min(most), backlog.waiting().min(most));
+        let queued = backlog.startable().min(tasks_max);
+        let mut waiting = backlog.waiting().min(tasks_max);
         if self.has_victims(turn.class.standing(), &Holding::default()) {
             let served = self.tasks_awaiting_machines(request, &options.options, queued);
             let preempts = |_: &u32| self.preempt(turn.job, request, &options.options);
@@ -135,21 +138,21 @@ impl<'a> Round<'a> {
     ) -> StopReason {
         let held = self.hold(id, request, &options.options, tasks);
         match (held, options.over_quota) {
-            (Held::All, _) => return StopReason::NoRoom,
-            (Held::Useless, Some(over)) => return self.stop_at_quota(id, request, &over),
+            (HoldOutcome::All, _) => return StopReason::NoRoom,
+            (HoldOutcome::Useless, Some(over)) => return self.stop_at_quota(id, request, &over),
             // Its other shapes, or jobs under other quotas, may have more pools.
-            (Held::Partly | Held::Useless, None)
+            (HoldOutcome::Partly | HoldOutcome::Useless, None)
                 if request.bad_node.is_none()
                     && (class.variant == 0 || !self.has_quota(&request.payers)) =>
             {
                 self.block(id, class)
             }
-            (Held::Partly | Held::Useless | Held::UpToQuota, _) => {}
+            (HoldOutcome::Partly | HoldOutcome::Useless | HoldOutcome::UpToQuota, _) => {}
         }
         if request.bad_node.is_some() || !request.lacking.is_empty() {
-            // Other jobs of its class may use the nodes that it stays away from.
+            // Other jobs of the class may use the nodes that this job excludes.
             StopReason::NoRoom
-        } else if held == Held::Useless {
+        } else if held == HoldOutcome::Useless {
             StopReason::NoNodes
         } else {
             StopReason::Behind
@@ -159,11 +162,14 @@ impl<'a> Round<'a> {
     pub(crate) fn backlog(&self, id: JobId) -> Backlog {
         let job = &self.view.jobs[id];
         let repairs = self.job_repairs(id, job);
-        let served = self.progress.get(&id).map_or(0, |it| it.placed.len() as u32 + it.held);
+        let served = self
+            .progress
+            .get(&id)
+            .map_or(0, |progress| progress.placed.len() as u32 + progress.held);
         let served = served + repairs.queued.len() as u32;
         let queued = job.tasks.counts().of(TaskState::Queued);
         let retrying = self.tasks_retrying_soon(job).saturating_sub(repairs.in_backoff);
-        // A repair keeps its place among the tasks that may run at a time, even while it waits.
+        // A repair counts toward the array's throttle, even while it waits.
         let active = job.allocations.saturating_add(served + repairs.in_backoff);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
@@ -187,16 +193,20 @@ impl<'a> Round<'a> {
 
     /// The shape of a job's next task. Only a first attempt waits for its spares.
     pub(crate) fn next_shape(&self, id: JobId) -> Cow<'a, Shape> {
-        let (view, job, progress) = (self.view, &self.view.jobs[id], self.progress.get(&id));
-        let other = progress.and_then(|it| job.plan.alternatives().nth(it.alternative?.into()));
+        let view = self.view;
+        let job = &self.view.jobs[id];
+        let progress = self.progress.get(&id);
+        let other =
+            progress.and_then(|progress| job.plan.alternatives().nth(progress.alternative?.into()));
         let mut shape = Cow::Borrowed(other.unwrap_or(view.shapes.get(job.shape)));
         let sizing = job.plan.sizing();
         if sizing.spares > 0 && view.feature_level >= feature::SHARING {
             let queued = job.tasks.queued().flat_map(|(run, _)| run.indices());
             let mut queued =
                 queued.filter(|&index| !view.repairs.contains(&TaskId { job: id, index }));
-            let next = queued.nth(progress.map_or(0, |it| it.placed.len()));
-            if next.and_then(|index| job.tasks.get(index)).is_none_or(|it| it.attempt.0 > 0) {
+            let next = queued.nth(progress.map_or(0, |progress| progress.placed.len()));
+            if next.and_then(|index| job.tasks.get(index)).is_none_or(|status| status.attempt.0 > 0)
+            {
                 shape.to_mut().groups[usize::from(sizing.group)].nodes_min -= sizing.spares;
             }
         }

@@ -14,7 +14,7 @@ pub(crate) fn zone_of(view: &State, node: &Node) -> Zone {
     view.machine_of(node).and_then(|machine| machine.offering.zone.clone())
 }
 
-/// Whether zones matter to a job in a pool: both the job's nodes and the pool's zones are several.
+/// Whether zones matter: the job needs several nodes, and the pool has several zones.
 fn has_choice(view: &State, pool: PoolId, shape: &Shape) -> bool {
     !shape.is_single_node()
         && view.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
@@ -26,7 +26,7 @@ pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &Shape) -> bool 
     let managed = view.managed_pools.get(&pool).filter(|_| has_choice(view, pool, shape));
     let Some(managed) = managed else { return false };
     let mut by_zone: BTreeMap<&Zone, u32> = BTreeMap::new();
-    for (_, machine) in view.machines_of(pool).filter(|(_, one)| one.counts_toward_min()) {
+    for (_, machine) in view.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
         *by_zone.entry(&machine.offering.zone).or_default() += 1;
     }
     let elsewhere = by_zone.values().sum::<u32>() - by_zone.values().max().unwrap_or(&0);

@@ -17,7 +17,8 @@ use yard_common::id::{JobId, NodeId, TaskId};
 
 impl DryRun<'_> {
     pub(super) fn run(&self) -> DryRunResult {
-        let (DryRun { view, now_ms, policy, task }, mut cache) = (*self, Cache::default());
+        let DryRun { view, now_ms, policy, task } = *self;
+        let mut cache = Cache::default();
         cache.refresh(view, now_ms);
         let mut round = Round::new(&cache, view, now_ms, policy, Budget::UNLIMITED, Some(task.job));
         round.resume_preemptions();
@@ -44,7 +45,7 @@ impl DryRun<'_> {
         });
         let ahead = round.ledger.holds.iter().filter(|hold| !hold.shares.is_empty());
         DryRunResult {
-            // If the plan is full before its turn, the next one continues with it.
+            // If the plan is full before the task's turn, the next round continues with the task.
             starts: end == TurnEnd::Yielded || self.placement(&round).is_some(),
             stop,
             placed: (round.placements.len() - others.count()) as u32,
@@ -53,7 +54,7 @@ impl DryRun<'_> {
             granted: granted.collect(),
             shortage,
             start,
-            gaps_ms: ahead.filter_map(|hold| hold.start_ms).collect(),
+            hold_starts_ms: ahead.filter_map(|hold| hold.start_ms).collect(),
         }
     }
 
@@ -70,7 +71,7 @@ impl DryRun<'_> {
         }
     }
 
-    /// The nodes that would have room for the task without the holds ahead, and whose these are.
+    /// The nodes that would have room for the task without the holds ahead, with the holding jobs.
     fn held_ahead(
         &self,
         round: &mut Round<'_>,
@@ -84,15 +85,16 @@ impl DryRun<'_> {
         let mut blocked = BTreeSet::new();
         for option in &request.options(self.view, &round.ledger.kinds, &round.quota_used).options {
             let domains: BTreeSet<_> = round.domains(request, option).collect();
-            for at in 0..option.demands.len() {
-                let nodes = round.capable_nodes(request, option, at).filter(|(id, node)| {
+            let has_groups = option.demands.len() > 1;
+            for group in 0..option.demands.len() {
+                let nodes = round.capable_nodes(request, option, group).filter(|(id, node)| {
                     let room = round.ledger.get(*id).map(|entry| &entry.room);
                     round.ledger.is_held(*id)
                         && takes_tasks(node, self.now_ms)
                         && domains.contains(&request.domain_of(node))
-                        && NodeOffer { node, room }.take_at(option, at).is_some()
+                        && NodeOffer { node, room }.take_at(option, group).is_some()
                         // Several groups may need to share a node that has room for only one.
-                        && (option.demands.len() > 1 || !round.has_room(request, option, at, *id))
+                        && (has_groups || !round.has_room(request, option, group, *id))
                 });
                 blocked.extend(nodes.map(|(id, _)| id));
             }
@@ -102,9 +104,10 @@ impl DryRun<'_> {
         nodes.filter(|(node, _)| blocked.remove(node)).collect()
     }
 
-    /// How many jobs of its queue precede the task, by the current usage.
+    /// How many jobs of the same queue precede the task, given the current usage.
     pub(super) fn jobs_ahead(&self) -> u32 {
-        let (classes, mut ahead) = (JobClasses::of(self.view), BTreeSet::new());
+        let classes = JobClasses::of(self.view);
+        let mut ahead = BTreeSet::new();
         let mut order = Order::new(&classes, self.view, self.now_ms, None);
         while let Some(turn) = order.pop().filter(|turn| turn.job != self.task.job) {
             let job = &self.view.jobs[turn.job];

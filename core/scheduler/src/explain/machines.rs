@@ -14,7 +14,7 @@ pub(super) fn add(
     outlook: &mut Outlook,
     constraints: &mut Vec<Constraint>,
 ) {
-    let is_node_counts = |one: &Constraint| matches!(one, Constraint::Nodes(_));
+    let is_node_counts = |constraint: &Constraint| matches!(constraint, Constraint::Nodes(_));
     if view.managed_pools.is_empty() || !constraints.iter().any(is_node_counts) {
         return;
     }
@@ -37,11 +37,11 @@ pub(super) fn add(
         *outlook = Outlook::Waits(PendingReason::Resources);
     }
     // "0 of 0 nodes could ever run it" would mislead where the nodes are still to come.
-    let misleads = |one: &Constraint| {
-        let Constraint::Nodes(groups) = one else { return false };
-        groups.iter().any(|it| it.nodes == 0 || provided.is_ok() && it.ever < it.wanted)
+    let misleads = |constraint: &Constraint| {
+        let Constraint::Nodes(groups) = constraint else { return false };
+        groups.iter().any(|group| group.nodes == 0 || provided.is_ok() && group.ever < group.wanted)
     };
-    constraints.retain(|one| !misleads(one));
+    constraints.retain(|constraint| !misleads(constraint));
     // Pools that can never run the job come last, unless they are the reason.
     let is_first = match outlook {
         Outlook::Waits(PendingReason::Resources) => !waits[0].cause.is_permanent(),

@@ -1,4 +1,4 @@
-//! The numbers of an explanation: what is asked for, what there is, who has it, who keeps it.
+//! The numbers of an explanation: requested and free resources, and the jobs that use or hold them.
 
 use super::what_if;
 use super::{Change, Constraint, DryRun, DryRunResult, GroupNumbers, Holder, NODES_MAX};
@@ -14,7 +14,7 @@ use yard_core::fit::{self, Demand, FreeResources, Unfit};
 use yard_core::job::{Group, JobPlan, Shape};
 use yard_core::state::Node;
 
-/// Jobs that are named of those that hold or keep something; the rest would not be read.
+/// The maximum length of a list of jobs or reservations. Users would not read more.
 pub(super) const JOBS_MAX: usize = 8;
 
 impl DryRun<'_> {
@@ -30,23 +30,23 @@ impl DryRun<'_> {
         Demand::of(self.shape(), group, &self.view.pools[pool])
     }
 
-    /// Whether a node could run a share of a group, as it is built.
-    fn ever(&self, group: &Group, node: &Node) -> Result<(), Unfit> {
+    /// Whether a node could run a share of a group if it were empty.
+    fn fits_ever(&self, group: &Group, node: &Node) -> Result<(), Unfit> {
         self.view.allows(self.shape(), self.queue_pools(), node)?;
         fit::ever(&self.demand(group, node.pool), None, node)
     }
 
-    /// Whether a node could take a share of a group now, others' claims aside. `room`: what the
-    /// round left there.
-    fn now(&self, group: &Group, node: &Node, room: &FreeResources) -> Result<(), Unfit> {
-        self.ever(group, node)?;
+    /// Whether a node could take a share of a group now, ignoring holds. `room` is the node's free
+    /// resources after the round.
+    fn fits_now(&self, group: &Group, node: &Node, room: &FreeResources) -> Result<(), Unfit> {
+        self.fits_ever(group, node)?;
         let lacking = self.view.lacking(self.job());
         if lacking.iter().any(|(id, _)| self.view.nodes[*id].name == node.name) {
             return Err(Unfit::Lacks);
         }
         fit::open(node, self.now_ms, self.job().plan.time_limit_ms)?;
         let demand = self.demand(group, node.pool);
-        // Automatic CPUs and memory run out with the GPUs, which are what the user asked for.
+        // Automatic CPUs and memory are exhausted with the GPUs, so report the requested GPUs.
         let gpu_parts: u64 = room.parts.iter().copied().map(u64::from).sum();
         if !demand.exclusive && gpu_parts < demand.gpus.parts() {
             return Err(Unfit::Gpus);
@@ -63,22 +63,25 @@ impl DryRun<'_> {
     /// Nodes that some group could use.
     fn usable(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         let groups = &self.shape().groups;
-        let usable = |node: &Node| groups.iter().any(|group| self.ever(group, node).is_ok());
+        let usable = |node: &Node| groups.iter().any(|group| self.fits_ever(group, node).is_ok());
         self.view.nodes.iter().filter(move |(_, node)| usable(node))
     }
 
     pub(super) fn group_numbers(&self, result: &DryRunResult) -> Vec<GroupNumbers> {
-        let numbers = |(at, group): (usize, &Group)| {
+        let numbers = |(index, group): (usize, &Group)| {
             let pools = self.view.pools.iter().map(|(id, _)| id);
-            let mut mine = pools.filter(|pool| {
+            let mut allowed_pools = pools.filter(|pool| {
                 self.shape().pool.is_none_or(|only| only == *pool)
                     && (self.queue_pools().is_empty() || self.queue_pools().contains(pool))
             });
             let amounts =
-                mine.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
-            let mut found = GroupNumbers {
+                allowed_pools.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
+            let mut counts = GroupNumbers {
                 name: group.name.clone(),
-                wanted: result.shortage.as_ref().map_or(group.nodes_min, |it| it.needed[at]),
+                wanted: result
+                    .shortage
+                    .as_ref()
+                    .map_or(group.nodes_min, |shortage| shortage.needed[index]),
                 amounts,
                 gpus: group.gpus.count,
                 nodes: 0,
@@ -97,66 +100,66 @@ impl DryRun<'_> {
                 }
                 let room =
                     result.rooms.get(&id).cloned().unwrap_or_else(|| FreeResources::of(node));
-                let before = found.free;
+                let free_before = counts.free;
                 let is_kept = result.claimed.contains_key(&id)
                     || self.view.reserved_against(self.job(), id, self.now_ms).is_some();
-                self.count(&mut found, group, node, &room, is_kept);
+                self.count_node(&mut counts, group, node, &room, is_kept);
                 let within = self.shape().place.within.as_ref();
                 if let Some(value) = within.and_then(|level| fit::label_of(node, level)) {
-                    *by_value.entry(value).or_default() += found.free - before;
-                    found.together = by_value.values().copied().max();
+                    *by_value.entry(value).or_default() += counts.free - free_before;
+                    counts.together = by_value.values().copied().max();
                 }
             }
-            found
+            counts
         };
         self.shape().groups.iter().enumerate().map(numbers).collect()
     }
 
-    fn count(
+    fn count_node(
         &self,
-        found: &mut GroupNumbers,
+        counts: &mut GroupNumbers,
         group: &Group,
         node: &Node,
         room: &FreeResources,
         claimed: bool,
     ) {
-        found.nodes += 1;
-        found.with_gpus += u32::from(!node.facts.devices.is_empty());
-        let now = self.now(group, node, room);
-        match now {
-            Ok(()) => found.free += u32::from(!claimed),
-            Err(why) => *found.unfit.entry(why).or_default() += 1,
+        counts.nodes += 1;
+        counts.with_gpus += u32::from(!node.facts.devices.is_empty());
+        let fit_now = self.fits_now(group, node, room);
+        match fit_now {
+            Ok(()) => counts.free += u32::from(!claimed),
+            Err(why) => *counts.unfit.entry(why).or_default() += 1,
         }
-        let ever = !now.is_err_and(Unfit::is_for_ever);
-        // What is too small counts as long as there is nothing better.
-        if !ever && (found.ever > 0 || !now.is_err_and(Unfit::is_too_small)) {
+        let could_ever_fit = !fit_now.is_err_and(Unfit::is_for_ever);
+        // Nodes that are too small count only until a large enough one is found.
+        if !could_ever_fit && (counts.ever > 0 || !fit_now.is_err_and(Unfit::is_too_small)) {
             return;
         }
-        if ever && found.ever == 0 {
-            (found.most_free, found.most_free_gpus) = (None, 0);
+        if could_ever_fit && counts.ever == 0 {
+            (counts.most_free, counts.most_free_gpus) = (None, 0);
         }
-        found.ever += u32::from(ever);
-        let most = found.most_free.unwrap_or(Amounts::ZERO);
-        found.most_free = Some(Amounts {
-            cpu_milli: most.cpu_milli.max(room.amounts.cpu_milli),
-            memory_bytes: most.memory_bytes.max(room.amounts.memory_bytes),
-            disk_bytes: most.disk_bytes.max(room.amounts.disk_bytes),
+        counts.ever += u32::from(could_ever_fit);
+        let most_free = counts.most_free.unwrap_or(Amounts::ZERO);
+        counts.most_free = Some(Amounts {
+            cpu_milli: most_free.cpu_milli.max(room.amounts.cpu_milli),
+            memory_bytes: most_free.memory_bytes.max(room.amounts.memory_bytes),
+            disk_bytes: most_free.disk_bytes.max(room.amounts.disk_bytes),
         });
         let whole = node.healthy().filter(|(position, device)| {
             group.gpus.accepts(device) && room.parts[*position] == GPU_PARTS
         });
-        found.most_free_gpus = found.most_free_gpus.max(whole.count() as u32);
+        counts.most_free_gpus = counts.most_free_gpus.max(whole.count() as u32);
     }
 
-    /// Who holds resources of the nodes that the task could use.
+    /// The jobs that use resources of the nodes that the task could use.
     pub(super) fn holders(&self, result: &DryRunResult) -> Vec<Holder> {
         let usable: BTreeSet<NodeId> = self.usable().map(|(id, _)| id).collect();
         let mut held: BTreeMap<(JobId, NodeId), u64> = BTreeMap::new();
         for id in &usable {
             for (allocation, ()) in self.view.nodes[*id].allocations.iter() {
                 let allocation = &self.view.allocations[*allocation];
-                let here = allocation.shares.iter().filter(|share| share.node == *id);
-                let parts: u64 = here.map(|share| share.gpus.total_parts()).sum();
+                let shares = allocation.shares.iter().filter(|share| share.node == *id);
+                let parts: u64 = shares.map(|share| share.gpus.total_parts()).sum();
                 *held.entry((allocation.job, *id)).or_default() += parts;
             }
             for (allocation, spare) in self.view.spares_on(*id) {
@@ -179,9 +182,10 @@ impl DryRun<'_> {
         holders
     }
 
-    /// What is in doubt on nodes that the task could use.
+    /// Counts the eligible nodes that are unreachable or have unreaped processes.
     pub(super) fn in_doubt(&self) -> Option<Constraint> {
-        let (mut silent, mut unreaped) = (0, 0);
+        let mut silent = 0;
+        let mut unreaped = 0;
         for (_, node) in self.usable() {
             silent += u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
             unreaped += u32::from(!node.leftovers.is_empty());
@@ -189,14 +193,14 @@ impl DryRun<'_> {
         (silent + unreaped > 0).then_some(Constraint::InDoubt { silent, unreaped })
     }
 
-    /// Nodes that it could use, were they not cordoned.
+    /// The eligible nodes that are cordoned.
     pub(super) fn cordoned(&self) -> Option<Constraint> {
         let cordoned = self.usable().filter(|(_, node)| node.cordoned);
         let nodes: Vec<_> = cordoned.map(|(id, _)| id).take(NODES_MAX).collect();
         (!nodes.is_empty()).then_some(Constraint::Cordoned(nodes))
     }
 
-    /// Changes that would let the task start at once: asked of the planner, not guessed.
+    /// The changes that would let the task start immediately. Each is verified by a dry run.
     pub(super) fn changes(&self, result: &DryRunResult) -> Vec<Change> {
         match &result.stop {
             Some(StopReason::Limit(excess)) => {
@@ -207,7 +211,7 @@ impl DryRun<'_> {
                     .into_iter()
                     .collect()
             }
-            // A job that has run keeps its shape, and spares are no nodes to do without.
+            // A job that has run keeps its shape, and a smaller gang must not give up its spares.
             Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes)
                 if result.shortage.is_some() || self.job().plan.sizing().spares > 0 =>
             {
@@ -236,19 +240,25 @@ impl DryRun<'_> {
     fn shorter_limit(&self, result: &DryRunResult) -> Option<Change> {
         let overhead_ms =
             JobPlan { time_limit_ms: Some(0), ..(*self.job().plan).clone() }.span_ms()?;
-        let reservations = self.view.sharing.reservations.iter().map(|(_, it)| it.window.from_ms);
-        let limits = result.gaps_ms.iter().copied().chain(reservations).filter_map(|at_ms| {
-            // Whole minutes, and some time for the user to act.
-            let minutes = at_ms.checked_sub(self.now_ms + overhead_ms + 30_000)? / 60_000;
-            (minutes > 0).then_some(minutes * 60_000)
-        });
+        let reservations = self
+            .view
+            .sharing
+            .reservations
+            .iter()
+            .map(|(_, reservation)| reservation.window.from_ms);
+        let limits =
+            result.hold_starts_ms.iter().copied().chain(reservations).filter_map(|at_ms| {
+                // Whole minutes, and some time for the user to act.
+                let minutes = at_ms.checked_sub(self.now_ms + overhead_ms + 30_000)? / 60_000;
+                (minutes > 0).then_some(minutes * 60_000)
+            });
         let limits: Vec<u64> = limits.collect::<BTreeSet<_>>().into_iter().collect();
         let fitting =
             limits.partition_point(|ms| self.starts_in(&what_if::with_time_limit(self, *ms)));
         limits[..fitting].last().copied().map(Change::TimeLimit)
     }
 
-    /// A smaller gang, or fewer GPUs a node.
+    /// The changes to a smaller gang, or to fewer GPUs per node.
     fn smaller_shapes(&self, result: &DryRunResult) -> Vec<Change> {
         let ([group], [numbers]) = (&self.shape().groups[..], &self.group_numbers(result)[..])
         else {

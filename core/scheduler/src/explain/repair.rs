@@ -1,4 +1,4 @@
-//! What a repair has, and what it waits for.
+//! The part of an explanation that concerns a repair: its surviving and missing nodes.
 
 use super::DryRun;
 use crate::repair::Shortage;
@@ -10,30 +10,31 @@ use yard_common::id::NodeId;
 pub struct RepairNumbers {
     /// Why the last attempt ended.
     pub cause: ExitCause,
-    /// Nodes that it needs to start now; one that has shares of two groups counts twice.
+    /// The nodes that the gang needs to start now. A node with shares of two groups counts twice.
     pub needed: u32,
-    /// The nodes that it has left, as they are counted there.
+    /// The surviving nodes, counted in the same way.
     pub left: Vec<NodeId>,
-    /// How many of them have no room until processes of the last attempt are gone.
+    /// How many surviving nodes have no room until the last attempt's processes have exited.
     pub reaping: u32,
-    /// From when on it does with fewer nodes, in `cluster_ms`, and with how few.
+    /// When the gang may start with fewer nodes, in `cluster_ms`, and its minimum size then.
     pub smaller: Option<(u64, u32)>,
-    /// When it becomes a task like any other of its queue, in `cluster_ms`.
+    /// When the repair expires and the task returns to its queue, in `cluster_ms`.
     pub until_ms: u64,
 }
 
 impl DryRun<'_> {
-    /// The numbers of the repair of the task.
+    /// Describes the task's repair.
     pub(super) fn repair_numbers(&self, shortage: &Shortage) -> Option<RepairNumbers> {
         let repair = self.view.repairs.get(&self.task)?;
-        let (needed, least) = (shortage.needed.iter().sum(), self.job().plan.running_nodes_min());
-        let may_shrink = self.now_ms < repair.smaller_ms && least < needed;
+        let needed = shortage.needed.iter().sum();
+        let nodes_min = self.job().plan.running_nodes_min();
+        let may_shrink = self.now_ms < repair.smaller_ms && nodes_min < needed;
         Some(RepairNumbers {
             cause: repair.cause,
             needed,
             left: shortage.surviving.iter().map(|(node, _)| *node).collect(),
             reaping: shortage.reaping,
-            smaller: may_shrink.then_some((repair.smaller_ms, least)),
+            smaller: may_shrink.then_some((repair.smaller_ms, nodes_min)),
             until_ms: repair.until_ms(),
         })
     }

@@ -1,4 +1,4 @@
-//! Where and when a task is expected to start, and what that estimate rests on.
+//! Where and when a task is expected to start, and the basis of that estimate.
 
 use super::DryRun;
 use crate::hold::{Hold, HoldKind};
@@ -12,30 +12,30 @@ use yard_core::command::Placement;
 /// The expected start of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// When, in `cluster_ms`; none: unknown.
+    /// The start time in `cluster_ms`; none: unknown.
     pub at_ms: Option<u64>,
-    /// What the estimate rests on.
+    /// The basis of the estimate.
     pub basis: Basis,
-    /// Where.
+    /// The expected nodes.
     pub nodes: Vec<NodeId>,
-    /// The position of its shape among the job's alternatives.
+    /// The position of the chosen shape among the job's alternatives.
     pub alternative: u8,
-    /// The attempts that are stopped for any task of its job.
+    /// The attempts that are preempted for any task of the job.
     pub victims: Vec<AllocationId>,
 }
 
-/// What an estimate rests on.
+/// The basis of an estimated start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Basis {
     /// The resources are free.
     Free,
-    /// It has a hold, and the jobs before it have time limits.
+    /// The task has a hold, and the jobs ahead have time limits.
     TimeLimits,
-    /// It waits for attempts that are being stopped.
+    /// The task waits for attempts that are being stopped.
     Preemption,
-    /// It has no hold yet, so the estimate ignores some of the tasks ahead.
+    /// The task has no hold yet, so the estimate ignores some of the tasks ahead.
     Behind,
-    /// It has a hold, and waits for these jobs without a time limit.
+    /// The task has a hold, and waits for these jobs without a time limit.
     NoTimeLimit(Vec<JobId>),
 }
 
@@ -51,9 +51,13 @@ impl DryRun<'_> {
         request: &PlacementRequest<'_>,
         stop: Option<StopReason>,
     ) -> Option<Start> {
-        let (view, id) = (self.view, self.task.job);
+        let view = self.view;
+        let id = self.task.job;
         let preemptions = view.preemptions_for(id).chain(&round.evictions.decided);
-        let victims = preemptions.filter(|it| it.job == id).flat_map(|it| &it.victims).copied();
+        let victims = preemptions
+            .filter(|preemption| preemption.job == id)
+            .flat_map(|preemption| &preemption.victims)
+            .copied();
         let victims: Vec<_> = victims.filter(|id| view.allocations.contains(*id)).collect();
         let switched = round.progress.get(&id).and_then(|progress| progress.alternative);
         let alternative = switched.or(self.job().plan.chosen).unwrap_or(0);
@@ -74,11 +78,12 @@ impl DryRun<'_> {
         }
         if !options.iter().any(|option| round.could_start(request, option)) {
             while let Some(own) =
-                round.ledger.holds.iter().position(|it| it.job == id && !it.shares.is_empty())
+                round.ledger.holds.iter().position(|hold| hold.job == id && !hold.shares.is_empty())
             {
                 round.ledger.roll_back(own);
             }
-            let slots = options.iter().filter_map(|it| round.after_reservations(id, request, it));
+            let slots =
+                options.iter().filter_map(|option| round.after_reservations(id, request, option));
             let first_ms = slots.map(|(_, slot)| slot.moment.at_ms).min()?;
             return start((first_ms < UNKNOWN_MS).then_some(first_ms), Basis::Behind, Vec::new());
         }
@@ -107,15 +112,18 @@ impl DryRun<'_> {
         {
             return None;
         }
-        let times = view.allocations.iter().filter_map(|(_, it)| view.preemptible_from_ms(it));
+        let times = view
+            .allocations
+            .iter()
+            .filter_map(|(_, allocation)| view.preemptible_from_ms(allocation));
         let useful = self.now_ms + 1..usual.at_ms.unwrap_or(u64::MAX);
         let mut times: BTreeSet<u64> = times.filter(|at_ms| useful.contains(at_ms)).collect();
         [times.pop_first(), times.pop_last()].into_iter().flatten().find_map(|now_ms| {
-            DryRun { now_ms, ..*self }.run().start.filter(|it| it.basis == Basis::Preemption)
+            DryRun { now_ms, ..*self }.run().start.filter(|start| start.basis == Basis::Preemption)
         })
     }
 
-    /// A job's holds are for its waiting tasks in order.
+    /// The task's hold. A job's holds belong to its waiting tasks in order.
     fn own_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
         let runs = self.job().tasks.queued().map(|(run, _)| run);
         let before = runs.map(|run| run.end().min(self.task.index).saturating_sub(run.first));
@@ -132,7 +140,8 @@ impl DryRun<'_> {
     fn unlimited_jobs(&self, round: &Round<'_>, hold: &Hold) -> Vec<JobId> {
         let releases = hold.nodes().flat_map(|node| round.ledger.releases(node));
         let unknown = releases.filter(|release| release.moment.at_ms == UNKNOWN_MS);
-        let jobs = unknown.filter_map(|it| Some(self.view.allocations.get(it.allocation)?.job));
+        let jobs =
+            unknown.filter_map(|release| Some(self.view.allocations.get(release.allocation)?.job));
         jobs.collect::<BTreeSet<_>>().into_iter().take(super::numbers::JOBS_MAX).collect()
     }
 }

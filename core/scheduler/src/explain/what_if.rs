@@ -1,5 +1,4 @@
-//! What-if copies of the state, which differ from the view in one thing. They are copies that
-//! nobody commits.
+//! What-if copies of the state, which differ from the view in one respect and are never committed.
 
 use super::DryRun;
 use crate::could_provide;
@@ -16,18 +15,18 @@ fn nodes(view: &State) -> Vec<NodeId> {
     view.nodes.iter().map(|(id, _)| id).collect()
 }
 
-/// Silent nodes are back, and what is left behind is gone.
+/// The state in which unreachable nodes are up again, and all leftover processes are reaped.
 pub(super) fn without_doubt(view: &State) -> State {
     let mut world = view.clone();
     for id in nodes(view) {
-        let silent = matches!(view.nodes[id].state, NodeState::Suspect | NodeState::Lost);
-        if silent {
+        let is_unreachable = matches!(view.nodes[id].state, NodeState::Suspect | NodeState::Lost);
+        if is_unreachable {
             world.nodes[id].state = NodeState::Up;
         }
         let leftovers: Vec<_> =
-            view.nodes[id].leftovers.iter().map(|(_, left)| left.clone()).collect();
-        for left in &leftovers {
-            world.nodes[id].give_back(&left.amounts, &left.gpus);
+            view.nodes[id].leftovers.iter().map(|(_, leftover)| leftover.clone()).collect();
+        for leftover in &leftovers {
+            world.nodes[id].give_back(&leftover.amounts, &leftover.gpus);
         }
         if !leftovers.is_empty() {
             world.nodes[id].leftovers = Ordered::default();
@@ -36,7 +35,7 @@ pub(super) fn without_doubt(view: &State) -> State {
     world
 }
 
-/// Drains that have not begun do not come.
+/// The state without the drains that have not begun.
 pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
     let mut world = view.clone();
     for id in nodes(view) {
@@ -51,17 +50,18 @@ pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
     world
 }
 
-/// The queue starts tasks.
+/// The state in which a queue is open.
 pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
     let mut world = view.clone();
     world.queues[queue].set.starts = true;
     world
 }
 
-/// Whether some task of the job would start in a cluster of the same machines, all of them in
-/// use and empty, without other jobs and without limits; or on machines that a pool can order.
+/// Whether some task of the job would start if all nodes were healthy and empty, without other jobs
+/// or quotas, or on machines that a pool can order.
 pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
-    let (view, job) = (dry_run.view, dry_run.job());
+    let view = dry_run.view;
+    let job = dry_run.job();
     let pools = &view.queues[job.queue].set.pools;
     if job.plan.alternatives().any(|shape| could_provide(view, shape, pools).is_ok()) {
         return true;
@@ -75,11 +75,12 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
         let node = &mut world.nodes[id];
         (node.state, node.cordoned, node.maintenance_until_ms) = (NodeState::Up, false, 0);
         (node.unwell, node.setup_due) = (false, false);
-        // Servers of volumes answer again.
-        let away = |one: &&Capability| capability::is_volume(&one.name);
-        if old.facts.capabilities.iter().flatten().any(|one| away(&one)) {
-            let rest = old.facts.capabilities.iter().flatten().filter(|one| !away(one));
-            node.facts.make_mut().capabilities = Some(rest.cloned().collect());
+        // Assume that all volume servers are reachable.
+        let is_volume = |declared: &&Capability| capability::is_volume(&declared.name);
+        if old.facts.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
+            let others =
+                old.facts.capabilities.iter().flatten().filter(|declared| !is_volume(declared));
+            node.facts.make_mut().capabilities = Some(others.cloned().collect());
         }
         if mutant!("full_is_never") {
             continue;
@@ -92,7 +93,7 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
     world.repairs = Ordered::default();
     (world.sharing.reservations, world.sharing.preemptions) = Default::default();
     world.holdings = Holdings::default();
-    // Timers say who waits for another try, and keeps nodes for it.
+    // Timers list the tasks in backoff, which would hold nodes.
     (world.pending, world.timers) = (Pending::default(), Timers::default());
     let job = &mut world.jobs[dry_run.task.job];
     job.allocations = 0;
@@ -101,7 +102,7 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
     result.starts || result.placed > 0
 }
 
-/// The job asks for another shape.
+/// The state in which the job requests another shape.
 pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
     let mut world = dry_run.view.clone();
     let id = world.shapes.acquire(shape);
@@ -110,14 +111,14 @@ pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
     world
 }
 
-/// The job has another time limit.
+/// The state in which the job has another time limit.
 pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
     let mut world = dry_run.view.clone();
     world.jobs[dry_run.task.job].plan.make_mut().time_limit_ms = Some(limit_ms);
     world
 }
 
-/// The bound of one amount of a limit is so high.
+/// The state in which the quota of `scope` on the resource `what` is `bound`.
 pub(super) fn with_limit(view: &State, scope: LimitScope, what: &str, bound: u64) -> State {
     let mut world = view.clone();
     let Some(mut limit) = view.holdings.limit(scope).copied() else { return world };
@@ -133,7 +134,7 @@ pub(super) fn with_limit(view: &State, scope: LimitScope, what: &str, bound: u64
     world
 }
 
-/// The state after the job has switched to an alternative; none: it has that shape already.
+/// The state after the job has switched to an alternative; none if it already has that shape.
 pub(super) fn with_alternative(dry_run: &DryRun<'_>, position: u8) -> Option<State> {
     let old = Some(&dry_run.job().plan).filter(|plan| plan.chosen.unwrap_or(0) != position)?;
     let shape = old.alternatives().nth(position.into())?;

@@ -1,4 +1,4 @@
-//! The shapes that managed pools may order for a job, whatever is free or failing at present.
+//! The shapes that managed pools may order for a job, regardless of current capacity or failures.
 
 use super::WaitCause;
 use super::supply::assess;

@@ -43,7 +43,7 @@ struct Task<'t> {
     options: &'t [PoolOption<'t>],
 }
 
-/// What a pool does for a task.
+/// The result of asking a pool for new machines for a task.
 enum Outcome {
     Placed(Gang),
     /// The task waits for the first machine of a shape, and orders nothing elsewhere.
@@ -59,7 +59,8 @@ impl Forecaster<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> Result<Option<Gang>, Shortfall> {
-        let (task, pools) = (Task { job, request, options }, self.pools(request, options));
+        let task = Task { job, request, options };
+        let pools = self.pools(request, options);
         for tier in Tier::ALL {
             for pool in &pools {
                 if let Some(gang) = self.use_existing(task, *pool, tier) {
@@ -67,11 +68,11 @@ impl Forecaster<'_> {
                 }
             }
         }
-        let known = self.obstacles.len();
+        let obstacles_before = self.obstacles.len();
         for pool in pools {
             match self.order_in(task, pool)? {
                 Outcome::Placed(gang) => {
-                    self.obstacles.truncate(known);
+                    self.obstacles.truncate(obstacles_before);
                     return Ok(Some(gang));
                 }
                 Outcome::Measuring => break,
@@ -90,16 +91,17 @@ impl Forecaster<'_> {
     ) {
         for option in &options.options {
             let latent = self.latent.get(&option.pool).into_iter().flatten();
-            let suitable = latent
-                .filter(|one| !one.is_draining && self.round.suits(one.node, request, option));
-            for node in suitable.map(|one| one.node).collect::<Vec<_>>() {
+            let suitable = latent.filter(|latent| {
+                !latent.is_draining && self.round.suits(latent.node, request, option)
+            });
+            for node in suitable.map(|latent| latent.node).collect::<Vec<_>>() {
                 self.admit_existing(option.pool, node);
             }
         }
     }
 
-    /// The managed pools in which the quota that earlier jobs leave allows the task, in order of
-    /// preference. A job without GPUs uses pools with GPUs last.
+    /// The managed pools in which the task fits the quota that remains after earlier jobs, in order
+    /// of preference. A job without GPUs uses pools with GPUs last.
     fn pools(&self, request: &PlacementRequest<'_>, options: &[PoolOption<'_>]) -> Vec<PoolId> {
         let view = self.round.view;
         let is_allowed = |option: &PoolOption<'_>| {
@@ -112,7 +114,8 @@ impl Forecaster<'_> {
         });
         let has_gpus = |pool: &PoolId| {
             let managed = view.managed_pools.get(pool);
-            let first = managed.and_then(|it| it.resources(&it.settings.shapes.first()?.name));
+            let first = managed
+                .and_then(|managed| managed.resources(&managed.settings.shapes.first()?.name));
             first.is_some_and(|resources| resources.gpus > 0)
         };
         pools.sort_by_key(|pool| !request.shape.uses_gpus() && has_gpus(pool));
@@ -124,36 +127,41 @@ impl Forecaster<'_> {
         if !self.latent[&pool].iter().any(|latent| Tier::of(latent, task.job) == tier) {
             return None;
         }
-        for at in (0..task.options.len()).filter(|at| task.options[*at].pool == pool) {
-            let nodes = self.existing(task, at, tier);
-            if let Some(count) = self.fewest(task, at, &nodes) {
-                return self.commit(task, at, &nodes[..count], None);
+        for option_index in
+            (0..task.options.len()).filter(|option_index| task.options[*option_index].pool == pool)
+        {
+            let nodes = self.existing(task, option_index, tier);
+            if let Some(count) = self.fewest_needed(task, option_index, &nodes) {
+                return self.commit(task, option_index, &nodes[..count], None);
             }
         }
         None
     }
 
-    /// The latent nodes of existing machines up to a tier that suit an option, as many as may help.
-    fn existing(&self, task: Task<'_>, at: usize, last: Tier) -> Vec<NodeId> {
-        let (shape, option) = (task.request.shape, &task.options[at]);
+    /// The latent nodes of existing machines up to `last_tier` that suit an option, but no more
+    /// than the task can use.
+    fn existing(&self, task: Task<'_>, option_index: usize, last_tier: Tier) -> Vec<NodeId> {
+        let shape = task.request.shape;
+        let option = &task.options[option_index];
         let latent = &self.latent[&option.pool];
-        let tiers = Tier::ALL.into_iter().filter(|tier| *tier <= last);
+        let tiers = Tier::ALL.into_iter().filter(|tier| *tier <= last_tier);
         let nodes = tiers
-            .flat_map(|tier| latent.iter().filter(move |one| Tier::of(one, task.job) == tier))
-            .map(|one| one.node)
+            .flat_map(|tier| latent.iter().filter(move |latent| Tier::of(latent, task.job) == tier))
+            .map(|latent| latent.node)
             .filter(|node| self.round.suits(*node, task.request, option));
         // A node may suit only one of several groups.
-        let most = if shape.groups.len() == 1 { shape.nodes_min() as usize } else { usize::MAX };
-        nodes.take(most).collect()
+        let nodes_max =
+            if shape.groups.len() == 1 { shape.nodes_min() as usize } else { usize::MAX };
+        nodes.take(nodes_max).collect()
     }
 
     /// Orders machines in a pool, of an avoided offering only if no other one lets the task start.
     fn order_in(&mut self, task: Task<'_>, pool: PoolId) -> Result<Outcome, Shortfall> {
         let avoided = self.avoided(task.job, pool);
         if !avoided.is_empty() {
-            let known = self.obstacles.len();
+            let obstacles_before = self.obstacles.len();
             match self.order_except(task, pool, &avoided)? {
-                Outcome::Nothing => self.obstacles.truncate(known),
+                Outcome::Nothing => self.obstacles.truncate(obstacles_before),
                 outcome @ (Outcome::Placed(_) | Outcome::Measuring) => return Ok(outcome),
             }
         }
@@ -168,8 +176,10 @@ impl Forecaster<'_> {
         let mut avoided = managed.avoided(self.round.now_ms).to_vec();
         if managed.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided.retain(|offering| {
-                !view.machines_of(pool).any(|(_, one)| {
-                    one.gang == Some(job) && one.counts_toward_min() && one.offering == *offering
+                !view.machines_of(pool).any(|(_, machine)| {
+                    machine.gang == Some(job)
+                        && machine.counts_toward_min()
+                        && machine.offering == *offering
                 })
             });
         }
@@ -183,21 +193,24 @@ impl Forecaster<'_> {
         pool: PoolId,
         avoided: &[Offering],
     ) -> Result<Outcome, Shortfall> {
-        let (view, now_ms) = (self.round.view, self.round.now_ms);
+        let view = self.round.view;
+        let now_ms = self.round.now_ms;
         let Some(managed) = view.managed_pools.get(&pool) else { return Ok(Outcome::Nothing) };
         let outage = supply::outage(view, now_ms, task.request, pool);
         for assessed in supply::assess(view, pool, managed, task.request.shape) {
             if let Ok(shape @ Suitable { fallback: Some(_), .. }) = assessed
-                && self.zones(pool, managed, Suitable { fallback: None, ..shape }, avoided).is_ok()
+                && self
+                    .offerings_to_try(pool, managed, Suitable { fallback: None, ..shape }, avoided)
+                    .is_ok()
             {
                 continue;
             }
             let cause = match (assessed, outage.clone()) {
-                // The provider would describe it.
+                // The outage is also the reason why a shape is not described yet.
                 (Err(WaitCause::Undescribed(_, None)) | Ok(_), Some(cause)) | (Err(cause), _) => {
                     cause
                 }
-                (Ok(shape), None) => match self.zones(pool, managed, shape, avoided) {
+                (Ok(shape), None) => match self.offerings_to_try(pool, managed, shape, avoided) {
                     Err(cause) => cause,
                     Ok(offerings) if shape.is_doubtful => {
                         return self.measure(task, pool, shape, &offerings[0]);
@@ -207,7 +220,7 @@ impl Forecaster<'_> {
                         None if self.room[&pool] < task.request.shape.nodes_min() => {
                             WaitCause::AtMax
                         }
-                        // Whole machines turned out to exceed a quota, for example.
+                        // For example, exclusive nodes turned out to exceed a quota.
                         None => continue,
                     },
                 },
@@ -219,31 +232,35 @@ impl Forecaster<'_> {
 
     /// The offerings of a shape that are worth trying: the first that is not in back-off, and those
     /// in zones where the pool has machines. At least one.
-    fn zones(
+    fn offerings_to_try(
         &self,
         pool: PoolId,
         managed: &ManagedPool,
         shape: Suitable<'_>,
         avoided: &[Offering],
     ) -> Result<Vec<Offering>, WaitCause> {
-        let (view, now_ms) = (self.round.view, self.round.now_ms);
-        let all = || {
+        let view = self.round.view;
+        let now_ms = self.round.now_ms;
+        let offerings = || {
             managed
                 .settings
                 .offerings()
-                .filter(|one| *one.shape == *shape.name && one.fallback == shape.fallback)
-                .filter(|one| !avoided.contains(one))
+                .filter(|offering| {
+                    *offering.shape == *shape.name && offering.fallback == shape.fallback
+                })
+                .filter(|offering| !avoided.contains(offering))
         };
-        let mut open = all().filter(|one| managed.backoff(one, now_ms).is_none());
-        let Some(first) = open.next() else {
-            let backoffs = all().filter_map(|one| managed.backoff(&one, now_ms));
+        let mut available =
+            offerings().filter(|offering| managed.backoff(offering, now_ms).is_none());
+        let Some(first) = available.next() else {
+            let backoffs = offerings().filter_map(|offering| managed.backoff(&offering, now_ms));
             let next = backoffs.min_by_key(|backoff| backoff.until_ms).cloned();
             return Err(next.map_or(WaitCause::AtMax, WaitCause::Backoff));
         };
-        let is_in_use = |one: &Offering| {
-            view.machines_of(pool).any(|(_, machine)| machine.offering.zone == one.zone)
+        let is_in_use = |offering: &Offering| {
+            view.machines_of(pool).any(|(_, machine)| machine.offering.zone == offering.zone)
         };
-        Ok(std::iter::once(first).chain(open.filter(is_in_use)).collect())
+        Ok(std::iter::once(first).chain(available.filter(is_in_use)).collect())
     }
 
     /// Orders machines of a shape in the zone that needs the fewest.
@@ -254,28 +271,30 @@ impl Forecaster<'_> {
         shape: Suitable<'_>,
         offerings: Vec<Offering>,
     ) -> Result<Option<Gang>, Shortfall> {
-        let most = task.request.shape.nodes_min().min(self.room[&pool]) as usize;
+        let new_max = task.request.shape.nodes_min().min(self.room[&pool]) as usize;
         let mut best: Option<(usize, usize, Vec<NodeId>, &Offering)> = None;
         for offering in &offerings {
-            for (at, option) in task.options.iter().enumerate() {
-                // Only a gang that must span zones does.
+            for (option_index, option) in task.options.iter().enumerate() {
+                // Stop at one new machine, and span zones only if no single zone works.
                 let is_done =
                     best.as_ref().is_some_and(|best| best.0 <= 1 || option.zone.is_none());
                 if is_done || option.pool != pool || !shape.serves(offering, option) {
                     continue;
                 }
-                let mut nodes = self.existing(task, at, Tier::Draining);
+                let mut nodes = self.existing(task, option_index, Tier::Draining);
                 let existing = nodes.len();
-                nodes.extend(self.stock(pool, offering, most.min(ORDER_MACHINES_MAX))?);
-                let Some(count) = self.fewest(task, at, &nodes) else { continue };
+                nodes.extend(self.stock(pool, offering, new_max.min(ORDER_MACHINES_MAX))?);
+                let Some(count) = self.fewest_needed(task, option_index, &nodes) else { continue };
                 nodes.truncate(count);
-                let new = count.saturating_sub(existing);
-                if best.as_ref().is_none_or(|best| new < best.0) {
-                    best = Some((new, at, nodes, offering));
+                let new_count = count.saturating_sub(existing);
+                if best.as_ref().is_none_or(|best| new_count < best.0) {
+                    best = Some((new_count, option_index, nodes, offering));
                 }
             }
         }
-        Ok(best.and_then(|(_, at, nodes, offering)| self.commit(task, at, &nodes, Some(offering))))
+        Ok(best.and_then(|(_, option_index, nodes, offering)| {
+            self.commit(task, option_index, &nodes, Some(offering))
+        }))
     }
 
     /// Orders one machine of a shape that the task might not fit, unless one is on its way.
@@ -286,15 +305,18 @@ impl Forecaster<'_> {
         shape: Suitable<'_>,
         offering: &Offering,
     ) -> Result<Outcome, Shortfall> {
-        let is_it = |one: &Offering| *one.shape == *shape.name;
+        let has_shape = |other: &Offering| *other.shape == *shape.name;
         let view = self.round.view;
         let will_be_measured = |(id, machine): (MachineId, &Machine)| {
             machine.counts_toward_min()
-                && is_it(&machine.offering)
+                && has_shape(&machine.offering)
                 && view.managed_pools[pool].is_representative(id, machine)
         };
         let is_coming = view.machines_of(pool).any(will_be_measured)
-            || self.ordered.keys().any(|(of, one)| *of == pool && is_it(one));
+            || self
+                .ordered
+                .keys()
+                .any(|(ordered_pool, other)| *ordered_pool == pool && has_shape(other));
         if !is_coming {
             if self.room[&pool] == 0 {
                 self.obstacles.push(PoolWait { pool, cause: WaitCause::AtMax });
@@ -302,8 +324,10 @@ impl Forecaster<'_> {
             }
             let nodes = self.stock(pool, offering, 1)?;
             self.order(task, pool, offering, &nodes, None);
-            for at in (0..task.options.len()).filter(|at| task.options[*at].pool == pool) {
-                if let Some(gang) = self.try_with(task, at, &[]) {
+            for option_index in (0..task.options.len())
+                .filter(|option_index| task.options[*option_index].pool == pool)
+            {
+                if let Some(gang) = self.try_with(task, option_index, &[]) {
                     return Ok(Outcome::Placed(gang));
                 }
             }
@@ -327,15 +351,21 @@ impl Forecaster<'_> {
     }
 
     /// The length of the shortest prefix of `nodes` with which the task can be placed.
-    fn fewest(&mut self, task: Task<'_>, at: usize, nodes: &[NodeId]) -> Option<usize> {
+    fn fewest_needed(
+        &mut self,
+        task: Task<'_>,
+        option_index: usize,
+        nodes: &[NodeId],
+    ) -> Option<usize> {
         if nodes.is_empty() {
             return None;
         }
-        self.try_with(task, at, nodes)?;
-        let (mut fails, mut works) = (0, nodes.len());
+        self.try_with(task, option_index, nodes)?;
+        let mut fails = 0;
+        let mut works = nodes.len();
         while works - fails > 1 {
             let middle = fails.midpoint(works);
-            match self.try_with(task, at, &nodes[..middle]) {
+            match self.try_with(task, option_index, &nodes[..middle]) {
                 Some(_) => works = middle,
                 None => fails = middle,
             }
@@ -344,43 +374,45 @@ impl Forecaster<'_> {
     }
 
     /// The gang that the scheduler would choose if these latent nodes were open.
-    fn try_with(&mut self, task: Task<'_>, at: usize, nodes: &[NodeId]) -> Option<Gang> {
+    fn try_with(&mut self, task: Task<'_>, option_index: usize, nodes: &[NodeId]) -> Option<Gang> {
         nodes.iter().for_each(|node| self.round.set_open(*node, true));
-        let mut only = PoolOptions { options: vec![task.options[at].clone()], over_quota: None };
+        let mut only =
+            PoolOptions { options: vec![task.options[option_index].clone()], over_quota: None };
         let gang = self.round.choose(task.request, &mut only);
         nodes.iter().for_each(|node| self.round.set_open(*node, false));
-        self.over_quota.extend(only.over_quota.map(|over| (at, over)));
-        gang.map(|gang| Gang { option: at, ..gang })
+        self.over_quota.extend(only.over_quota.map(|over| (option_index, over)));
+        gang.map(|gang| Gang { option: option_index, ..gang })
     }
 
     /// Chooses the gang, and puts its latent nodes into use. The new ones are of `offering`.
     fn commit(
         &mut self,
         task: Task<'_>,
-        at: usize,
+        option_index: usize,
         nodes: &[NodeId],
         offering: Option<&Offering>,
     ) -> Option<Gang> {
-        let (gang, pool) = (self.try_with(task, at, nodes)?, task.options[at].pool);
-        let mut new = Vec::new();
+        let gang = self.try_with(task, option_index, nodes)?;
+        let pool = task.options[option_index].pool;
+        let mut new_nodes = Vec::new();
         for node in nodes {
             if self.latent[&pool].iter().all(|latent| latent.node != *node) {
-                new.push(*node);
+                new_nodes.push(*node);
             } else if gang.shares.iter().any(|share| share.node == *node) {
                 self.admit_existing(pool, *node);
             }
         }
-        if let Some(offering) = offering.filter(|_| !new.is_empty()) {
+        if let Some(offering) = offering.filter(|_| !new_nodes.is_empty()) {
             let is_gang = task.request.job_shape.nodes_min() > 1;
-            self.order(task, pool, offering, &new, is_gang.then_some(task.job));
+            self.order(task, pool, offering, &new_nodes, is_gang.then_some(task.job));
         }
         Some(gang)
     }
 
     fn admit_existing(&mut self, pool: PoolId, node: NodeId) {
-        let Some(all) = self.latent.get_mut(&pool) else { return };
-        let Some(at) = all.iter().position(|latent| latent.node == node) else { return };
-        let Latent { machine, is_draining, .. } = all.remove(at);
+        let Some(pool_latent) = self.latent.get_mut(&pool) else { return };
+        let Some(index) = pool_latent.iter().position(|latent| latent.node == node) else { return };
+        let Latent { machine, is_draining, .. } = pool_latent.remove(index);
         self.round.admit(node);
         if is_draining {
             self.forecast.keep.push(machine);
@@ -459,8 +491,9 @@ impl Round<'_> {
     fn suits(&self, id: NodeId, request: &PlacementRequest<'_>, option: &PoolOption<'_>) -> bool {
         let Some(slot) = self.cache.slots.get(id) else { return false };
         let kind = &self.ledger.kinds[slot.kind];
-        (0..option.demands.len()).any(|at| {
-            self.could_use(request, option, at, kind) && self.has_room(request, option, at, id)
+        (0..option.demands.len()).any(|group| {
+            self.could_use(request, option, group, kind)
+                && self.has_room(request, option, group, id)
         })
     }
 }

@@ -31,7 +31,7 @@ use yard_core::fit::Unfit;
 use yard_core::provision::{Backoff, BudgetKey, GangFailures, Offering, ProviderError};
 use yard_core::state::{State, Timer};
 
-/// What the waiting jobs need of the managed pools.
+/// The machines that the waiting jobs need from the managed pools.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
@@ -39,22 +39,23 @@ pub struct Forecast {
     pub orders: Vec<NewMachines>,
     /// Existing machines that waiting jobs count on.
     pub needed: BTreeSet<MachineId>,
-    /// Those of them that are draining.
+    /// The needed machines that are draining.
     pub keep: Vec<MachineId>,
-    /// What the jobs that had a turn wait for.
+    /// For each job that had a turn, why it waits.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
-    /// The job that stopped each class. Those behind it had no turn, and wait for the same.
+    /// The job at which each class stopped. Later jobs of the class had no turn, and share its
+    /// causes.
     stopped: BTreeMap<ClassKey, JobId>,
 }
 
 /// Machines of one shape in one zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewMachines {
-    /// Their pool.
+    /// The machines' pool.
     pub pool: PoolId,
-    /// Their shape and zone.
+    /// The machines' shape and zone.
     pub offering: Offering,
-    /// How many.
+    /// The number of machines.
     pub count: u32,
     /// The job whose gang needs all of them; none: each is useful alone.
     pub gang: Option<JobId>,
@@ -62,12 +63,12 @@ pub struct NewMachines {
     pub workspace: Option<WorkspaceId>,
 }
 
-/// What a job waits for in one managed pool.
+/// Why a job waits in one managed pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolWait {
     /// The pool.
     pub pool: PoolId,
-    /// What it waits for.
+    /// The cause.
     pub cause: WaitCause,
 }
 
@@ -76,7 +77,7 @@ pub struct PoolWait {
 pub enum WaitCause {
     /// Machines are on their way, or about to be ordered.
     Machines {
-        /// How many.
+        /// The number of machines.
         count: u32,
         /// When the first was ordered or rebooted, in `cluster_ms`; none: not yet.
         requested_ms: Option<u64>,
@@ -118,22 +119,22 @@ pub struct Misfit {
     pub why: Unfit,
     /// Whether a machine was measured. Otherwise the numbers are estimates.
     pub is_measured: bool,
-    /// What one machine offers; a disk of 0 is unknown.
+    /// The resources of one machine; a disk of 0 is unknown.
     pub offers: Amounts,
-    /// Its GPUs.
+    /// The number of GPUs of one machine.
     pub gpus: u32,
-    /// Their model.
+    /// The GPU model.
     pub gpu_model: Box<str>,
-    /// What the job requests per node, of the first group that does not fit.
+    /// The per-node request of the first group that does not fit.
     pub requested: Amounts,
-    /// The GPUs that it requests per node, in ten-thousandths.
+    /// That group's per-node GPU request, in ten-thousandths.
     pub requested_gpu_parts: u64,
     /// The label (`KEY=VALUE` or `KEY`) or capability that is missing; empty for other checks.
     pub missing: Box<str>,
 }
 
 impl Forecast {
-    /// What a job waits for in managed pools; empty if it needs no machine, or may not have one.
+    /// Why a job waits in managed pools; empty if it needs no machine, or may not have one.
     #[must_use]
     pub fn waits(&self, view: &State, id: JobId) -> Vec<PoolWait> {
         if let Some(waits) = self.waits.get(&id) {
@@ -172,7 +173,8 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
     if view.managed_pools.is_empty() || is_nothing_waiting(view) {
         return Forecast::default();
     }
-    let (mut cache, policy) = (Cache::default(), Policy::default());
+    let mut cache = Cache::default();
+    let policy = Policy::default();
     cache.refresh(view, now_ms);
     let mut world = World::new(view, now_ms, &cache.job_classes);
     // A round cannot add nodes to its view. So it starts without nodes for new machines, and is

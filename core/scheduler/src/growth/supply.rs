@@ -105,14 +105,14 @@ pub(crate) fn assess<'a>(
         return vec![Err(WaitCause::TooLarge(nodes))];
     }
     let shapes = managed.settings.shapes.iter().zip(&managed.shapes);
-    let judge = shapes.map(|(choice, facts)| {
+    let verdicts = shapes.map(|(choice, facts)| {
         let name = &*choice.name;
         let Some(resources) = managed.resources(name) else {
             let error = facts.described.clone().and_then(Result::err);
             return Err(WaitCause::Undescribed(name.into(), error));
         };
         let is_measured = facts.measured.is_some();
-        let node = expected_node(pool, resources, is_measured, &Wishes::of([shape]));
+        let node = expected_node(pool, resources, is_measured, &Requirements::of([shape]));
         let misfit = find_misfit(view, name, shape, &node, is_measured);
         // The newest machine may be the one that was made for this job.
         let newest = newest_node(view, pool, managed, name);
@@ -129,15 +129,18 @@ pub(crate) fn assess<'a>(
             }
         }
     });
-    let mut all: Vec<_> = judge.collect();
+    let mut assessed: Vec<_> = verdicts.collect();
     if let fallback @ Some(_) =
-        managed.settings.fallback.filter(|it| fit::capacity(shape, *it).is_ok())
+        managed.settings.fallback.filter(|capacity| fit::capacity(shape, *capacity).is_ok())
     {
-        let again: Vec<_> =
-            all.iter().flatten().map(|it| Ok(Suitable { fallback, ..*it })).collect();
-        all.extend(again);
+        let with_fallback: Vec<_> = assessed
+            .iter()
+            .flatten()
+            .map(|suitable| Ok(Suitable { fallback, ..*suitable }))
+            .collect();
+        assessed.extend(with_fallback);
     }
-    all
+    assessed
 }
 
 /// Why a pool orders nothing for a job at present, whatever the shape.
@@ -148,8 +151,9 @@ pub(crate) fn outage(
     pool: PoolId,
 ) -> Option<WaitCause> {
     let managed = view.managed_pools.get(&pool)?;
-    let is_here = |name: &&str| view.machine_named(name).is_some_and(|(_, it)| it.pool == pool);
-    if request.missed_path || request.lacking.iter().any(is_here) {
+    let is_in_pool =
+        |name: &&str| view.machine_named(name).is_some_and(|(_, machine)| machine.pool == pool);
+    if request.missed_path || request.lacking.iter().any(is_in_pool) {
         Some(WaitCause::MissingPath)
     } else if managed.is_paused(now_ms) {
         Some(WaitCause::Paused)
@@ -182,7 +186,7 @@ pub(crate) fn over_budget(view: &State, request: &PlacementRequest<'_>) -> Vec<P
         let budget = view.exhausted_budget(pool, Some(request.payers.workspace))?;
         let shapes = assess(view, pool, view.managed_pools.get(&pool)?, request.shape);
         let is_suitable =
-            shapes.iter().any(|one| !one.as_ref().is_err_and(WaitCause::is_permanent));
+            shapes.iter().any(|assessed| !assessed.as_ref().is_err_and(WaitCause::is_permanent));
         is_suitable.then_some(PoolWait { pool, cause: WaitCause::OverBudget(budget) })
     };
     request.pools(view).into_iter().filter_map(wait).collect()
@@ -205,7 +209,9 @@ pub(crate) fn could_grow(
     let Some(managed) = view.managed_pools.get(&option.pool) else { return false };
     let is_available = |shape: Suitable<'_>| {
         let mut offerings = managed.settings.offerings();
-        offerings.any(|one| shape.serves(&one, option) && managed.backoff(&one, now_ms).is_none())
+        offerings.any(|offering| {
+            shape.serves(&offering, option) && managed.backoff(&offering, now_ms).is_none()
+        })
     };
     outage(view, now_ms, request, option.pool).is_none()
         && assess(view, option.pool, managed, request.shape).into_iter().flatten().any(is_available)
@@ -214,22 +220,22 @@ pub(crate) fn could_grow(
 /// The labels and capabilities that jobs ask for. A shape that is not measured is assumed to have
 /// them.
 #[derive(Debug, Default)]
-pub(crate) struct Wishes {
+pub(crate) struct Requirements {
     labels: BTreeSet<(String, String)>,
     capabilities: BTreeSet<Box<str>>,
 }
 
-impl Wishes {
-    pub(crate) fn of<'a>(shapes: impl IntoIterator<Item = &'a Shape>) -> Wishes {
-        let mut wishes = Wishes::default();
+impl Requirements {
+    pub(crate) fn of<'a>(shapes: impl IntoIterator<Item = &'a Shape>) -> Requirements {
+        let mut requirements = Requirements::default();
         for shape in shapes {
-            wishes.labels.extend(shape.place.labels.iter().cloned());
+            requirements.labels.extend(shape.place.labels.iter().cloned());
             // Any value will do, as long as all nodes of the gang have it.
             let within = shape.place.within.as_deref();
-            wishes.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
-            wishes.capabilities.extend(shape.place.needs.iter().flatten().cloned());
+            requirements.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
+            requirements.capabilities.extend(shape.place.needs.iter().flatten().cloned());
         }
-        wishes
+        requirements
     }
 }
 
@@ -238,9 +244,9 @@ pub(crate) fn expected_node(
     pool: PoolId,
     resources: &Resources,
     is_measured: bool,
-    wishes: &Wishes,
+    requirements: &Requirements,
 ) -> Node {
-    let facts = expected_inventory(resources, is_measured, wishes);
+    let facts = expected_inventory(resources, is_measured, requirements);
     Node {
         name: "".into(),
         pool,
@@ -274,20 +280,25 @@ pub(crate) fn expected_node(
     }
 }
 
-fn expected_inventory(resources: &Resources, is_measured: bool, wishes: &Wishes) -> Inventory {
-    let (mut amounts, mut labels) = (resources.amounts, resources.labels.clone());
+fn expected_inventory(
+    resources: &Resources,
+    is_measured: bool,
+    requirements: &Requirements,
+) -> Inventory {
+    let mut amounts = resources.amounts;
+    let mut labels = resources.labels.clone();
     if !is_measured {
         if amounts.disk_bytes == 0 {
             amounts.disk_bytes = UNKNOWN_DISK_BYTES;
         }
-        let is_open = |key: &String| resources.labels.iter().all(|(known, _)| known != key);
-        labels.extend(wishes.labels.iter().filter(|(key, _)| is_open(key)).cloned());
+        let is_unknown = |key: &String| resources.labels.iter().all(|(known, _)| known != key);
+        labels.extend(requirements.labels.iter().filter(|(key, _)| is_unknown(key)).cloned());
         labels.sort_unstable();
     }
     let capability = |name: &str| Capability { name: name.into(), found: "".into(), lacks: None };
     let capabilities = match &resources.capabilities {
         Some(known) => known.iter().map(|name| capability(name)).collect(),
-        None => wishes.capabilities.iter().map(|name| capability(name)).collect(),
+        None => requirements.capabilities.iter().map(|name| capability(name)).collect(),
     };
     Inventory {
         boot: BootId::from_u128(0),
@@ -312,15 +323,16 @@ fn newest_node<'a>(
     managed: &ManagedPool,
     shape: &str,
 ) -> Option<&'a Node> {
-    let of_shape = view
-        .machines_of(pool)
-        .filter(|(id, one)| *one.offering.shape == *shape && managed.is_representative(*id, one));
-    let ready = of_shape.filter(|(_, one)| one.ready_ms.is_some() && one.counts_toward_min());
-    view.nodes.get(ready.filter_map(|(_, one)| one.node).last()?)
+    let of_shape = view.machines_of(pool).filter(|(id, machine)| {
+        *machine.offering.shape == *shape && managed.is_representative(*id, machine)
+    });
+    let ready =
+        of_shape.filter(|(_, machine)| machine.ready_ms.is_some() && machine.counts_toward_min());
+    view.nodes.get(ready.filter_map(|(_, machine)| machine.node).last()?)
 }
 
 /// Whether the next machine of the same shape and image would fail a check too. A node that is
-/// excluded by name, or has lost a GPU, says nothing about others.
+/// excluded by name, or has lost a GPU, is no evidence about others.
 fn affects_new_machines(why: Unfit) -> bool {
     matches!(why, Unfit::Label | Unfit::Incapable | Unfit::Lacks)
         || (Unfit::CpusEver..=Unfit::DiskEver).contains(&why)
@@ -338,7 +350,8 @@ fn find_misfit(
         let fits = fit::allowed(shape, &[], node).and_then(|()| fit::ever(&demand, None, node));
         Some((fits.err()?, demand))
     })?;
-    let (facts, place) = (&node.facts, &shape.place);
+    let facts = &node.facts;
+    let place = &shape.place;
     let missing = if why == Unfit::Label {
         let label = place.labels.iter().find(|label| !facts.labels.contains(label));
         let within = || place.within.as_deref().map(Box::from);

@@ -30,9 +30,9 @@ pub(super) struct Forecaster<'a> {
     pub(super) room: BTreeMap<PoolId, u32>,
     /// The nodes in use that are on their way, with their machines; none: not ordered yet.
     pub(super) arriving: BTreeMap<NodeId, Option<MachineId>>,
-    /// Those of them that the job whose turn it is waits for.
+    /// The arriving nodes that the current job waits for.
     pub(super) awaited: BTreeSet<NodeId>,
-    /// Why the pools order no more for that job.
+    /// Why the pools order no more machines for the current job.
     pub(super) obstacles: Vec<PoolWait>,
     /// The options of the current task in which whole machines would exceed a quota.
     pub(super) over_quota: BTreeMap<usize, OverQuota>,
@@ -84,7 +84,12 @@ impl<'a> Forecaster<'a> {
         for id in attempts {
             self.replace_spares(id)?;
         }
-        let reserved = view.sharing.reservations.iter().flat_map(|(_, one)| &one.nodes).copied();
+        let reserved = view
+            .sharing
+            .reservations
+            .iter()
+            .flat_map(|(_, reservation)| &reservation.nodes)
+            .copied();
         let nodes = self.round.ledger.nodes().map(|(id, _)| id).chain(reserved);
         let existing = nodes.filter(|node| self.arriving.get(node) != Some(&None));
         self.forecast.needed.extend(existing.filter_map(|node| view.nodes[node].machine));
@@ -96,31 +101,33 @@ impl<'a> Forecaster<'a> {
         let id = turn.job;
         self.round.choose_alternative(id);
         let shape = self.round.next_shape(id);
-        let (view, job) = (self.round.view, &self.round.view.jobs[id]);
+        let view = self.round.view;
+        let job = &self.round.view.jobs[id];
         // Nodes that the job only avoids count as usable, so a failing job orders no machine.
         let request =
             PlacementRequest::of(view, job, &shape, self.round.now_ms).with_needs(view, job);
-        let most = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
-        let waiting = self.round.backlog(id).waiting().min(most);
-        let mut left = waiting;
+        let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
+        let waiting = self.round.backlog(id).waiting().min(tasks_max);
+        let mut unplaced = waiting;
         let mut options = self.round.options(&request);
-        while left > 0 {
+        while unplaced > 0 {
             let Some(gang) = self.place(id, &request, &mut options)? else { break };
-            left -= 1;
-            left -= self.fill(&request, &options.options[gang.option], gang, left);
+            unplaced -= 1;
+            unplaced -= self.fill(&request, &options.options[gang.option], gang, unplaced);
         }
-        self.round.progress.entry(id).or_default().held += waiting - left;
-        if left == 0 {
+        self.round.progress.entry(id).or_default().held += waiting - unplaced;
+        if unplaced == 0 {
             return Ok(true);
         }
         self.admit_arriving(&request, &options);
-        let before = self.round.ledger.holds.len();
-        let stop = self.round.hold_after_no_fit(id, left, &turn.class, &request, &options);
-        let has_claimed = self.round.ledger.holds[before..].iter().any(|it| !it.shares.is_empty());
+        let holds_before = self.round.ledger.holds.len();
+        let stop = self.round.hold_after_no_fit(id, unplaced, &turn.class, &request, &options);
+        let has_claimed =
+            self.round.ledger.holds[holds_before..].iter().any(|hold| !hold.shares.is_empty());
         if has_claimed && job.plan.is_gang() {
             self.reserve_room(id);
         }
-        // Paths are specific to a job. Anything else that stopped it stops the next one too.
+        // Missing paths are specific to a job. Any other cause stops the next job of its class too.
         let is_specific = request.missed_path || !request.lacking.is_empty();
         Ok(is_specific || has_claimed && stop == StopReason::NoRoom)
     }
@@ -142,10 +149,11 @@ impl<'a> Forecaster<'a> {
             let nodes = gang.shares.iter().map(|share| share.node);
             self.awaited.extend(nodes.filter(|node| self.arriving.contains_key(node)));
         }
-        // As `choose` would once the machines exist, so that the task claims the same quota.
+        // Drop the options that `choose` would drop once the machines exist, so that the task
+        // claims the same quota.
         let over_quota = std::mem::take(&mut self.over_quota);
-        for (at, over) in over_quota.into_iter().rev().filter(|_| gang.is_none()) {
-            options.options.remove(at);
+        for (option_index, over) in over_quota.into_iter().rev().filter(|_| gang.is_none()) {
+            options.options.remove(option_index);
             options.over_quota.get_or_insert(over);
         }
         Ok(gang)
@@ -158,18 +166,19 @@ impl<'a> Forecaster<'a> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         gang: Gang,
-        most: u32,
+        tasks_max: u32,
     ) -> u32 {
         let ([demand], [share]) = (&option.demands[..], &gang.shares[..]) else { return 0 };
-        let is_small = !demand.exclusive && demand.gpus.count == GpuCount::None;
+        let is_shared_cpu_task = !demand.exclusive && demand.gpus.count == GpuCount::None;
         let used =
             self.round.ledger.get(share.node).filter(|_| !self.round.ledger.is_held(share.node));
-        let Some(used) = used.filter(|_| is_small && request.shape.is_single_node()) else {
+        let Some(used) = used.filter(|_| is_shared_cpu_task && request.shape.is_single_node())
+        else {
             return 0;
         };
         let holding = |tasks: u32| {
-            let (Amounts { cpu_milli, memory_bytes, disk_bytes }, tasks) =
-                (demand.amounts, u64::from(tasks));
+            let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
+            let tasks = u64::from(tasks);
             let amounts = Amounts {
                 cpu_milli: cpu_milli * tasks,
                 memory_bytes: memory_bytes * tasks,
@@ -177,7 +186,7 @@ impl<'a> Forecaster<'a> {
             };
             Holding { amounts, tasks, ..Holding::default() }
         };
-        let mut tasks = places_in(&used.room.amounts, 0, demand).min(most);
+        let mut tasks = places_in(&used.room.amounts, 0, demand).min(tasks_max);
         tasks = tasks.min(used.slots_left as u32);
         let quota = &self.round.quota_used_or_claimed;
         while tasks > 0 && quota.excess(&request.payers, &holding(tasks)).is_some() {
@@ -191,7 +200,7 @@ impl<'a> Forecaster<'a> {
         tasks
     }
 
-    /// A gang that a pool's maximum stops keeps the rest of that maximum. A machine for a job
+    /// Reserves the rest of a pool's maximum for a gang that it blocks. A machine for a job
     /// behind it would be claimed by the gang, and stay idle.
     fn reserve_room(&mut self, job: JobId) {
         let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job);
@@ -206,7 +215,8 @@ impl<'a> Forecaster<'a> {
 
     /// Finds the nodes that a repair lacks next to its surviving nodes, or else a whole new gang.
     fn replace_lost_nodes(&mut self, task: TaskId) -> Result<bool, Shortfall> {
-        let (view, now_ms) = (self.round.view, self.round.now_ms);
+        let view = self.round.view;
+        let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
         let is_due = job.tasks.get(task.index).is_some_and(|status| {
             !matches!(status.phase, Phase::Backoff(at_ms) if at_ms > now_ms + RETRY_CLAIM_MS)
@@ -230,15 +240,15 @@ impl<'a> Forecaster<'a> {
             }
         };
         let mut options = self.round.options(&request(&missing));
-        options.options.retain(|option| home.is(option));
-        let mut found = !shortage.surviving.is_empty()
+        options.options.retain(|option| home.matches(option));
+        let mut is_placed = !shortage.surviving.is_empty()
             && self.place(task.job, &request(&missing), &mut options)?.is_some();
-        if !found {
+        if !is_placed {
             let mut options = self.round.options(&request(&whole));
-            found = self.place(task.job, &request(&whole), &mut options)?.is_some();
+            is_placed = self.place(task.job, &request(&whole), &mut options)?.is_some();
         }
         self.swap_quotas(quotas);
-        Ok(found)
+        Ok(is_placed)
     }
 
     fn swap_quotas(&mut self, mut quotas: [Holdings; 2]) -> [Holdings; 2] {
@@ -250,7 +260,8 @@ impl<'a> Forecaster<'a> {
     /// Finds the spares that a running attempt has used up. Nothing is ordered for the growth of an
     /// elastic job: the machines would be idle until a checkpoint that may never come.
     fn replace_spares(&mut self, id: AllocationId) -> Result<(), Shortfall> {
-        let (view, now_ms) = (self.round.view, self.round.now_ms);
+        let view = self.round.view;
+        let now_ms = self.round.now_ms;
         let allocation = &view.allocations[id];
         let job = &view.jobs[allocation.job];
         let sizing = job.plan.sizing();
@@ -260,7 +271,7 @@ impl<'a> Forecaster<'a> {
             return Ok(());
         }
         let groups = (0u8..).take(job.plan.shape.groups.len());
-        let shape = resized(&job.plan.shape, groups.map(|at| u32::from(at == sizing.group)));
+        let shape = resized(&job.plan.shape, groups.map(|group| u32::from(group == sizing.group)));
         let own = allocation.shares.iter().map(|share| share.node);
         let avoided = own.chain(allocation.spares().iter().map(|spare| spare.node)).collect();
         let usual = PlacementRequest::new(view, job, now_ms).with_needs(view, job);
@@ -274,35 +285,37 @@ impl<'a> Forecaster<'a> {
         Ok(())
     }
 
-    /// Records what the job whose turn it was waits for.
+    /// Records the wait causes of the job whose turn has just finished.
     fn end_turn(&mut self, job: JobId) {
         let view = self.round.view;
         let mut by_pool: BTreeMap<PoolId, Vec<Option<MachineId>>> = BTreeMap::new();
         for node in std::mem::take(&mut self.awaited) {
             by_pool.entry(view.nodes[node].pool).or_default().push(self.arriving[&node]);
         }
-        let mut found = Vec::new();
+        let mut new_waits = Vec::new();
         for (pool, ids) in by_pool {
             let machines = || ids.iter().flatten().filter_map(|id| view.machines.get(id));
             let cause = WaitCause::Machines {
                 count: supply::count(ids.iter()),
-                requested_ms: machines().map(|one| one.rebooted_ms.unwrap_or(one.ordered_ms)).min(),
-                retrying: machines().find_map(|one| one.retrying.clone()),
+                requested_ms: machines()
+                    .map(|machine| machine.rebooted_ms.unwrap_or(machine.ordered_ms))
+                    .min(),
+                retrying: machines().find_map(|machine| machine.retrying.clone()),
             };
-            found.push(PoolWait { pool, cause });
+            new_waits.push(PoolWait { pool, cause });
             let managed = view.managed_pools.get(&pool);
-            let managed =
-                managed.filter(|_| machines().any(|m| m.phase == MachinePhase::Requested));
+            let managed = managed
+                .filter(|_| machines().any(|machine| machine.phase == MachinePhase::Requested));
             let cause = managed.and_then(|managed| supply::missing_provider(view, managed));
-            found.extend(cause.map(|cause| PoolWait { pool, cause }));
+            new_waits.extend(cause.map(|cause| PoolWait { pool, cause }));
         }
         for (pool, _) in view.managed_pools.iter() {
             let failures = view.waiting_failed_gangs(*pool).filter(|gang| gang.job == job);
             let causes = failures.map(|gang| WaitCause::FailedOrders(gang.clone()));
             self.obstacles.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
         }
-        found.append(&mut self.obstacles);
-        for wait in found {
+        new_waits.append(&mut self.obstacles);
+        for wait in new_waits {
             let waits = self.forecast.waits.entry(job).or_default();
             if !waits.contains(&wait) {
                 waits.push(wait);
@@ -311,7 +324,7 @@ impl<'a> Forecaster<'a> {
     }
 }
 
-/// A shape with exactly so many nodes in each group.
+/// A copy of `shape` whose groups have exactly the given node counts.
 fn resized(shape: &Shape, nodes: impl Iterator<Item = u32>) -> Shape {
     let mut shape = shape.clone();
     for (group, nodes) in shape.groups.iter_mut().zip(nodes) {

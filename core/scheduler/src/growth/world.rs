@@ -3,7 +3,7 @@
 //! It has a **latent** node for each machine that may come. A forecast uses such a node only once a
 //! task has found no room without it.
 
-use super::supply::{Wishes, expected_node};
+use super::supply::{Requirements, expected_node};
 use crate::job_classes::JobClasses;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, TokenId};
@@ -26,7 +26,7 @@ pub(super) struct World {
     pub(super) stock: BTreeMap<(PoolId, Offering), Vec<NodeId>>,
     /// How many machines each pool may order.
     pub(super) room: BTreeMap<PoolId, u32>,
-    wishes: Wishes,
+    requirements: Requirements,
 }
 
 /// The node of an existing machine that takes no jobs now.
@@ -45,7 +45,7 @@ pub(super) struct Latent {
 pub(super) struct Shortfall {
     pub(super) pool: PoolId,
     pub(super) offering: Offering,
-    /// How many it needs in all, so far.
+    /// The total number of nodes needed so far.
     pub(super) nodes: usize,
 }
 
@@ -58,7 +58,7 @@ impl World {
             latent: BTreeMap::new(),
             stock: BTreeMap::new(),
             room: view.managed_pools.iter().map(|(id, _)| (*id, view.order_room(*id))).collect(),
-            wishes: Wishes::of(jobs.flat_map(|id| view.jobs[id].plan.alternatives())),
+            requirements: Requirements::of(jobs.flat_map(|id| view.jobs[id].plan.alternatives())),
         };
         for (id, node) in view.nodes.iter() {
             let is_away = node.state == NodeState::Suspect || node.is_away(now_ms);
@@ -70,12 +70,13 @@ impl World {
             let offerings: Vec<Offering> = managed.settings.offerings().collect();
             let mut latent = Vec::new();
             for (id, machine) in view.machines_of(*pool) {
-                let position = || offerings.iter().position(|one| *one == machine.offering);
-                let found = world.add_machine(view, now_ms, managed, id, machine);
-                latent.extend(found.map(|found| (position(), found)));
+                let position =
+                    || offerings.iter().position(|offering| *offering == machine.offering);
+                let added = world.add_machine(view, now_ms, managed, id, machine);
+                latent.extend(added.map(|added| (position(), added)));
             }
             latent.sort_by_key(|(position, _)| *position);
-            world.latent.insert(*pool, latent.into_iter().map(|(_, found)| found).collect());
+            world.latent.insert(*pool, latent.into_iter().map(|(_, added)| added).collect());
         }
         world
     }
@@ -132,8 +133,9 @@ impl World {
         let expected = self.expected(machine.pool, managed, &machine.offering.shape)?;
         let copy = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
-            let (name, drain, notice) =
-                (node.name.clone(), node.drain.clone(), node.notice.clone());
+            let name = node.name.clone();
+            let drain = node.drain.clone();
+            let notice = node.notice.clone();
             *copy = Node { name, drain, notice, machine: Some(id), ..expected };
         } else {
             copy.facts.make_mut().capabilities.clone_from(&expected.facts.capabilities);
@@ -144,7 +146,7 @@ impl World {
 
     fn expected(&self, pool: PoolId, managed: &ManagedPool, shape: &str) -> Option<Node> {
         let is_measured = managed.shapes.get(managed.shape_position(shape)?)?.measured.is_some();
-        Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.wishes))
+        Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.requirements))
     }
 
     fn push(&mut self, node: Node) -> NodeId {
@@ -154,8 +156,8 @@ impl World {
     }
 }
 
-/// A node that is briefly unreachable is back, and the processes of finished attempts are gone.
-/// Both take less time than a boot.
+/// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped. Both
+/// take less time than a boot.
 fn settle(node: &mut Node) {
     (node.state, node.maintenance_until_ms) = (NodeState::Up, 0);
     let leftovers = std::mem::take(&mut node.leftovers);

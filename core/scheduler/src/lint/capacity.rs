@@ -1,5 +1,5 @@
-//! Whether a task follows its queue's capacity order. Only tasks of one node that no quota limits
-//! are judged, since a quota may allow one pool and not another.
+//! Checks that a task follows its queue's capacity order. Only single-node tasks without a quota
+//! are checked, since a quota may allow one pool and not another.
 
 use super::{Linter, Rule};
 use crate::placement_request::capacity_rank;
@@ -7,9 +7,10 @@ use yard_core::command::Placement;
 use yard_core::state::{Job, State};
 
 impl Linter<'_> {
-    /// Checks a placement before it takes anything.
+    /// Must run before the placement's resources are subtracted.
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
-        let (view, shape) = (self.view, self.shape(job));
+        let view = self.view;
+        let shape = self.shape(job);
         let keys = State::payers(job).keys();
         let has_quota = keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some());
         let is_plain = shape.is_single_node() && job.failures.is_none() && !has_quota;
@@ -27,7 +28,7 @@ impl Linter<'_> {
             view.nodes.iter().find(|(id, node)| {
                 self.could_fit(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *id)
-                    && lacking.iter().all(|(lacks, _)| lacks != id)
+                    && lacking.iter().all(|(lacking_id, _)| lacking_id != id)
             })
         });
         if let Some((id, _)) = skipped {

@@ -1,4 +1,4 @@
-//! Whether placements respect the holds before them, and use the room that those leave.
+//! Checks that placements respect earlier holds, and use the resources that those leave free.
 
 use super::{Linter, Rule};
 use crate::timeline::releases_of;
@@ -14,9 +14,10 @@ use yard_core::state::{Job, State};
 impl Linter<'_> {
     /// Whether priorities and submission alone decide the order, and each job has one shape.
     pub(super) fn has_fixed_order(&self, jobs: &[JobId]) -> bool {
-        let (view, sharing) = (self.view, &self.view.sharing);
-        let is_plain = |it: &QueuePolicy| {
-            *it == QueuePolicy { backfill_depth: it.backfill_depth, ..QueuePolicy::DEFAULT }
+        let view = self.view;
+        let sharing = &self.view.sharing;
+        let is_plain = |policy: &QueuePolicy| {
+            *policy == QueuePolicy { backfill_depth: policy.backfill_depth, ..QueuePolicy::DEFAULT }
         };
         let has_one_shape = |job: &Job| {
             let has_run = job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
@@ -31,10 +32,11 @@ impl Linter<'_> {
 
     /// Checks a plan whose order depends on policies. The simulator checks that order.
     pub(super) fn check_in_plan_order(&mut self, planned: &Planned, pending: &[JobId]) {
-        let (view, placements) = (self.view, &planned.plan.placements);
+        let view = self.view;
+        let placements = &planned.plan.placements;
         let mut placed: BTreeMap<JobId, (usize, BTreeSet<TaskIndex>)> = BTreeMap::new();
-        for (at, placement) in placements.iter().enumerate() {
-            self.activate(|hold| hold.placements_before == at);
+        for (position, placement) in placements.iter().enumerate() {
+            self.activate(|hold| hold.placements_before == position);
             if !pending.contains(&placement.job) {
                 self.report(placement.job, Rule::NotPending);
                 continue;
@@ -47,12 +49,18 @@ impl Linter<'_> {
         for id in pending.iter().filter(|id| planned.complete && !placed.contains_key(id)) {
             self.check_no_room(*id, &view.jobs[*id]);
         }
-        planned.plan.more_nodes.iter().flatten().for_each(|more| self.check_more_nodes(more));
+        planned
+            .plan
+            .more_nodes
+            .iter()
+            .flatten()
+            .for_each(|more_nodes| self.check_more_nodes(more_nodes));
     }
 
-    /// Checks that a job which only nodes can stop does not fit what the round has left.
+    /// Checks that a job which only a lack of nodes can block does not fit the remaining resources.
     fn check_no_room(&mut self, id: JobId, job: &Job) {
-        let (view, shape) = (self.view, self.shape(job));
+        let view = self.view;
+        let shape = self.shape(job);
         let keys = State::payers(job).keys();
         let is_plain = shape.groups.len() == 1
             && job.tasks.counts().of(TaskState::Queued) > 0
@@ -86,7 +94,7 @@ impl Linter<'_> {
         self.now_ms.saturating_add(job.plan.span_ms().unwrap_or(u64::MAX))
     }
 
-    /// The least that a node has free at the start of any hold during an attempt of a job.
+    /// A node's minimum free resources over the starts of all holds during an attempt of `job`.
     pub(super) fn unheld(&self, job: &Job, id: NodeId) -> FreeResources {
         let node = &self.view.nodes[id];
         let super::NodeRoom { free: mut least, placed, .. } = self.room(id, node);

@@ -1,7 +1,7 @@
-//! Whether a job that stays behind has to, and what it keeps from those behind it.
+//! Checks that a job which is not placed has to wait, and what it withholds from later jobs.
 //!
-//! A gang of several groups is judged only where enough nodes suit every one of its groups, since
-//! to decide the general case means to search.
+//! A gang of several groups is checked only where enough nodes suit every one of its groups, since
+//! the general case needs a search.
 
 use super::{Claimant, Linter, Rule};
 use crate::HoldKind;
@@ -26,8 +26,7 @@ pub(super) struct Domain<'a> {
 }
 
 impl<'a> Linter<'a> {
-    /// Checks that nothing that is left would do for a job, and that it keeps what its tasks
-    /// need.
+    /// Checks that a job does not fit the remaining resources, and holds the nodes that it needs.
     pub(super) fn check_waiting(&mut self, id: JobId, job: &Job) {
         let shape = self.shape(job);
         let wanted: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
@@ -36,19 +35,18 @@ impl<'a> Linter<'a> {
         let is_ahead =
             |keeper| self.is_before(keeper, id) || self.view.repairs_of(keeper).next().is_some();
         if keys.iter().filter_map(keeper).any(is_ahead) {
-            // How much that leaves to those behind, the plan does not say.
+            // The plan does not say how much of the quota remains for later jobs.
             return;
         }
         self.check_quota_claim(id, job);
-        let own =
-            self.claims.holds.iter().filter(|it| it.job == id && it.kind == HoldKind::Waiting);
+        let holds = self.claims.holds.iter();
+        let own = holds.filter(|hold| hold.job == id && hold.kind == HoldKind::Waiting);
         let kept: usize = own.map(|hold| hold.shares.len()).sum();
         let depth = self.view.queues[job.queue].set.policy().backfill_depth as usize;
         let mut quota_needed = Vec::new();
         for domain in self.domains(shape) {
-            let groups = 0..shape.groups.len();
-            let demands: Vec<_> =
-                groups.map(|group| self.demand(shape, group, domain.pool)).collect();
+            let demand_of = |group| self.demand(shape, group, domain.pool);
+            let demands: Vec<_> = (0..shape.groups.len()).map(demand_of).collect();
             let excess = |holding: &Holding| self.holdings.excess(&State::payers(job), holding);
             let least = self.least(shape, &demands);
             if excess(&least).is_some() {
@@ -56,34 +54,33 @@ impl<'a> Linter<'a> {
             }
             quota_needed.push(least);
             let suits = |id: &NodeId| {
-                demands
-                    .iter()
-                    .all(|demand| self.could_fit(job, demand, &domain, &self.view.nodes[*id]))
+                let node = &self.view.nodes[*id];
+                demands.iter().all(|demand| self.could_fit(job, demand, &domain, node))
             };
-            let left = self.view.nodes.iter().map(|(node, _)| node);
-            // It waits for another machine than the one where its tasks fail.
+            let usable = self.view.nodes.iter().map(|(node, _)| node);
+            // The job does not use the node on which its tasks keep failing.
             let bad_node = job.bad_node(self.now_ms);
-            let left = left.filter(|node| Some(*node) != bad_node);
+            let usable = usable.filter(|node| Some(*node) != bad_node);
             let lacking = self.view.lacking(job);
-            let left = left.filter(|node| !lacking.iter().any(|(id, _)| id == node));
-            let left: Vec<NodeId> = left.filter(suits).collect();
-            // Which whole machines it gets decides whether a limit is passed.
-            if left.len() < wanted
-                || shape.exclusive && excess(&self.largest(shape, &demands, &left)).is_some()
+            let usable = usable.filter(|node| !lacking.iter().any(|(id, _)| id == node));
+            let usable: Vec<NodeId> = usable.filter(suits).collect();
+            // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
+            if usable.len() < wanted
+                || shape.exclusive && excess(&self.largest(shape, &demands, &usable)).is_some()
             {
                 continue;
             }
-            let can = |node: &&NodeId| {
+            let has_room = |node: &&NodeId| {
                 demands.iter().all(|demand| self.fits_now(job, demand, &domain, **node))
             };
-            let free: Vec<NodeId> = left.iter().filter(can).copied().collect();
+            let free: Vec<NodeId> = usable.iter().filter(has_room).copied().collect();
             if free.len() >= wanted && excess(&self.largest(shape, &demands, &free)).is_none() {
                 self.report(id, Rule::PassedOver);
             }
-            // Nodes that take nothing are not lost to those behind it.
+            // Later jobs cannot take nodes that accept no tasks, so those need no hold.
             let open = |node: &NodeId| self.open(*node, &self.view.nodes[*node], job).is_ok();
             let unheld: Vec<_> =
-                left.into_iter().filter(|it| self.held_by(*it).is_none()).collect();
+                usable.into_iter().filter(|node| self.held_by(*node).is_none()).collect();
             if kept == 0
                 && self.holds.len() < depth
                 && unheld.len() >= wanted
@@ -101,7 +98,7 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks, once everything is placed, that who keeps nodes may still start there.
+    /// Checks, after all placements, that each job which holds nodes still has the quota to start.
     pub(super) fn check_claimants(&mut self) {
         for Claimant { job: id, quota_needed } in std::mem::take(&mut self.claimants) {
             let payers = State::payers(&self.view.jobs[id]);
@@ -113,37 +110,44 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that nothing behind a job takes tasks or GPUs of a limit that alone stops it.
+    /// Checks that no later job uses the task or GPU quota that is this job's only obstacle.
     fn check_quota_claim(&mut self, id: JobId, job: &Job) {
-        let (shape, payers) = (self.shape(job), State::payers(job));
+        let shape = self.shape(job);
+        let payers = State::payers(job);
         let [group] = &shape.groups[..] else { return };
         let mut stops = Vec::new();
         for domain in self.domains(shape) {
             let demands = [self.demand(shape, 0, domain.pool)];
             let least = self.least(shape, &demands);
-            let could =
+            let is_capable =
                 |(_, node): &(NodeId, &Node)| self.could_fit(job, &demands[0], &domain, node);
-            let enough = self.view.nodes.iter().filter(could).count() >= group.nodes_min as usize;
+            let enough =
+                self.view.nodes.iter().filter(is_capable).count() >= group.nodes_min as usize;
             if enough && self.holdings.emptied().excess(&payers, &least).is_none() {
                 let key = self.holdings.to_keep(&payers, &least).last().copied();
                 stops.push(key.zip(self.holdings.excess(&payers, &least)));
             }
         }
         let Some(Some((key, excess))) = stops.first().copied() else { return };
-        let of_key =
-            payers.keys().iter().any(|(of, scope, _)| (*of, *scope) == (key, excess.scope));
-        let alone = stops.iter().all(|stop| stop.is_some_and(|(_, other)| other == excess));
-        if shape.exclusive || !alone || !of_key {
+        let is_key_exceeded = payers
+            .keys()
+            .iter()
+            .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
+        let is_only_obstacle =
+            stops.iter().all(|stop| stop.is_some_and(|(_, other)| other == excess));
+        if shape.exclusive || !is_only_obstacle || !is_key_exceeded {
             return;
         }
         let takes = |placement: &&Placement| {
-            let pays = State::payers(&self.view.jobs[placement.job]).keys();
+            let payer_keys = State::payers(&self.view.jobs[placement.job]).keys();
             let takes = match excess.what {
                 "tasks" => true,
                 "gpus" => placement.shares.iter().any(|share| share.gpus.total_parts() > 0),
                 _ => false,
             };
-            takes && self.is_before(id, placement.job) && pays.iter().any(|(of, ..)| *of == key)
+            takes
+                && self.is_before(id, placement.job)
+                && payer_keys.iter().any(|(other_key, ..)| *other_key == key)
         };
         let takers: Vec<_> = self.placements.iter().filter(takes).map(|taker| taker.job).collect();
         for taker in takers {
@@ -154,7 +158,8 @@ impl<'a> Linter<'a> {
     pub(super) fn domains(&self, shape: &Shape) -> Vec<Domain<'a>> {
         let nodes = || self.view.nodes.iter().map(|(_, node)| node);
         let pools: BTreeSet<PoolId> = nodes().map(|node| node.pool).collect();
-        let models = nodes().flat_map(|node| node.healthy().map(|(_, d)| d.model.as_str()));
+        let models =
+            nodes().flat_map(|node| node.healthy().map(|(_, device)| device.model.as_str()));
         let mut models: BTreeSet<Option<&str>> = models.map(Some).collect();
         if shape.groups.iter().all(|group| group.gpus.count == GpuCount::None) {
             if !shape.exclusive {
@@ -188,7 +193,7 @@ impl<'a> Linter<'a> {
         domains
     }
 
-    /// Whether a node could take a share, if others ended.
+    /// Whether a node could take a share if other jobs finished.
     pub(super) fn could_fit(
         &self,
         job: &Job,
@@ -198,23 +203,23 @@ impl<'a> Linter<'a> {
     ) -> bool {
         let shape = self.shape(job);
         let pools = &self.view.queues[job.queue].set.pools;
-        let here = shape
+        let is_in_domain = shape
             .place
             .within
             .as_ref()
             .is_none_or(|level| fit::label_of(node, level) == domain.value);
-        let all = GpuGrant::whole(node.healthy().map(|(position, _)| position).collect());
-        let whole = !demand.exclusive || fit::model_of(node, &all) == domain.model;
-        let lasting = node.drain_ms().is_none_or(|drain_ms| {
+        let all_gpus = GpuGrant::whole(node.healthy().map(|(position, _)| position).collect());
+        let has_model = !demand.exclusive || fit::model_of(node, &all_gpus) == domain.model;
+        let ends_before_drain = node.drain_ms().is_none_or(|drain_ms| {
             let ends_ms =
                 job.plan.time_limit_ms.map(|limit_ms| self.now_ms.saturating_add(limit_ms));
             ends_ms.is_some_and(|ends_ms| ends_ms <= drain_ms)
         });
         node.pool == domain.pool
             && domain.zone.as_ref().is_none_or(|zone| *zone == zone_of(self.view, node))
-            && here
-            && whole
-            && lasting
+            && is_in_domain
+            && has_model
+            && ends_before_drain
             && is_schedulable_soon(node, self.now_ms)
             && self.view.allows(shape, pools, node).is_ok()
             && fit::ever(demand, domain.model, node).is_ok()
@@ -247,7 +252,7 @@ impl<'a> Linter<'a> {
             && gpus
     }
 
-    /// What the smallest gang holds at least.
+    /// The minimum quota usage of the smallest gang.
     fn least(&self, shape: &Shape, demands: &[Demand<'_>]) -> Holding {
         let mut holding = Holding { tasks: 1, ..Holding::default() };
         for (group, demand) in shape.groups.iter().zip(demands) {
@@ -260,7 +265,7 @@ impl<'a> Linter<'a> {
         holding
     }
 
-    /// What the smallest gang holds at most: whole machines, if it asks for those.
+    /// The maximum quota usage of the smallest gang: all of `nodes`, if it is exclusive.
     fn largest(&self, shape: &Shape, demands: &[Demand<'_>], nodes: &[NodeId]) -> Holding {
         if !shape.exclusive {
             return self.least(shape, demands);

@@ -11,7 +11,7 @@ use yard_core::fit::FreeResources;
 use yard_core::state::Node;
 
 impl Round<'_> {
-    /// Whether a task could start in a pool if others finished.
+    /// Whether a task could start in a pool if other jobs finished.
     pub(crate) fn could_start(
         &self,
         request: &PlacementRequest<'_>,
@@ -20,7 +20,7 @@ impl Round<'_> {
         self.domains(request, option).next().is_some()
     }
 
-    /// The domains of a pool where a task could start if others finished.
+    /// The domains of a pool where a task could start if other jobs finished.
     pub(crate) fn domains<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
@@ -48,10 +48,10 @@ impl Round<'_> {
         let kinds = self.ledger.kinds.iter().enumerate();
         kinds
             .filter(move |(_, kind)| self.could_use(request, option, group, kind))
-            .map(|(at, _)| at)
+            .map(|(index, _)| index)
     }
 
-    /// Whether a task could start in a managed pool once others have ended and the pool has grown.
+    /// Whether a task could start in a managed pool once other jobs finish and the pool grows.
     pub(crate) fn could_grow(
         &self,
         request: &PlacementRequest<'_>,
@@ -67,7 +67,8 @@ impl Round<'_> {
     pub(crate) fn machines_to_come(&self, pool: PoolId) -> usize {
         let max = self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
         let machines = self.view.machines_of(pool).map(|(_, machine)| machine);
-        let staying = machines.filter(|one| one.counts_toward_min() && one.ready_ms.is_some());
+        let staying =
+            machines.filter(|machine| machine.counts_toward_min() && machine.ready_ms.is_some());
         let kinds = self.ledger.kinds.iter().filter(|kind| kind.pool == pool);
         let members: usize = kinds.map(|kind| kind.members.len()).sum();
         (max as usize).saturating_sub(staying.count().max(members))
@@ -78,28 +79,34 @@ impl Round<'_> {
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
-        at: usize,
+        group: usize,
     ) -> impl Iterator<Item = (NodeId, &'r Node)> {
-        let kinds =
-            self.ledger.kinds.iter().filter(move |kind| self.could_use(request, option, at, kind));
+        let kinds = self
+            .ledger
+            .kinds
+            .iter()
+            .filter(move |kind| self.could_use(request, option, group, kind));
         kinds
             .flat_map(|kind| kind.members.iter())
             .map(|(id, ())| (*id, &self.view.nodes[*id]))
-            .filter(move |(_, node)| request.allows(node) && self.is_big_enough(option, at, node))
+            .filter(move |(_, node)| {
+                request.allows(node) && self.is_big_enough(option, group, node)
+            })
     }
 
     pub(crate) fn could_use(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        at: usize,
+        group: usize,
         kind: &NodeKind,
     ) -> bool {
-        request.may_use(kind, option) && kind.has_gpus(&option.demands[at], option.model.as_deref())
+        request.may_use(kind, option)
+            && kind.has_gpus(&option.demands[group], option.model.as_deref())
     }
 
-    pub(crate) fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
-        option.demands[at].amounts.fits(&node.facts.amounts)
+    pub(crate) fn is_big_enough(&self, option: &PoolOption<'_>, group: usize, node: &Node) -> bool {
+        option.demands[group].amounts.fits(&node.facts.amounts)
     }
 
     /// Whether the smallest gang fits some of the nodes of a domain, were they all empty.
@@ -109,16 +116,16 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         domain: Option<&str>,
     ) -> bool {
-        // By id: the order of kinds depends on what the cache has seen.
+        // Sort by id, since the order of kinds depends on the cache's history.
         let members =
-            (0..option.demands.len()).flat_map(|at| self.capable_nodes(request, option, at));
+            (0..option.demands.len()).flat_map(|group| self.capable_nodes(request, option, group));
         let members =
             members.filter(|(_, node)| request.domain_of(node) == domain).map(|(id, _)| id);
         let nodes: Vec<NodeId> = members.collect::<BTreeSet<_>>().into_iter().collect();
         self.smallest_gang_on(request, option, &nodes).is_some()
     }
 
-    /// The nodes that the smallest gang would use, were they all empty: the first that will do.
+    /// The first of `nodes` that suffice for the smallest gang, if they were all empty.
     fn smallest_gang_on(
         &self,
         request: &PlacementRequest<'_>,
@@ -126,12 +133,12 @@ impl Round<'_> {
         nodes: &[NodeId],
     ) -> Option<Vec<NodeId>> {
         let mut rooms: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
-        for at in &request.group_order {
-            let wanted = request.shape.groups[*at].nodes_min as usize;
+        for group in &request.group_order {
+            let wanted = request.shape.groups[*group].nodes_min as usize;
             let members: BTreeSet<NodeId> =
-                self.capable_nodes(request, option, *at).map(|(id, _)| id).collect();
+                self.capable_nodes(request, option, *group).map(|(id, _)| id).collect();
             let mut group_nodes = BTreeSet::new();
-            // Nodes that no group uses yet first: a share there takes nothing from the others.
+            // Try unused nodes first: a share there takes nothing from other groups.
             for shared in [false, true] {
                 for id in nodes.iter().filter(|id| members.contains(id)) {
                     if group_nodes.len() == wanted {
@@ -144,10 +151,12 @@ impl Round<'_> {
                     let room =
                         rooms.get(id).cloned().unwrap_or_else(|| FreeResources::when_empty(node));
                     let offer = NodeOffer { node, room: Some(&room) };
-                    let Some(grant) = offer.take_at(option, *at) else { continue };
-                    let mut left = offer.room();
-                    left.take(&option.demands[*at], node, &grant).expect("the offer was checked");
-                    rooms.insert(*id, left);
+                    let Some(grant) = offer.take_at(option, *group) else { continue };
+                    let mut remaining = offer.room();
+                    remaining
+                        .take(&option.demands[*group], node, &grant)
+                        .expect("the offer was checked");
+                    rooms.insert(*id, remaining);
                     group_nodes.insert(*id);
                 }
             }

@@ -40,15 +40,23 @@ impl<'a> Round<'a> {
     }
 
     /// The first moment from this one on at which no reservation keeps a task from a node.
-    fn past_reservations(&self, request: &PlacementRequest<'_>, id: NodeId, at: Moment) -> Moment {
-        let Some(slot) = self.cache.slots.get(id).filter(|_| self.is_scheduled(at)) else {
-            return at;
+    fn past_reservations(
+        &self,
+        request: &PlacementRequest<'_>,
+        id: NodeId,
+        moment: Moment,
+    ) -> Moment {
+        let Some(slot) = self.cache.slots.get(id).filter(|_| self.is_scheduled(moment)) else {
+            return moment;
         };
-        let (workspace, start_ms) = (request.payers.workspace, at.at_ms.max(request.now_ms));
+        let workspace = request.payers.workspace;
+        let start_ms = moment.at_ms.max(request.now_ms);
         let mut windows = self.ledger.kinds[slot.kind].reserved.iter();
         windows
             .find(|window| window.excludes(workspace, start_ms, request.clearance_ms))
-            .map_or(at, |window| self.past_reservations(request, id, Moment::at(window.until_ms)))
+            .map_or(moment, |window| {
+                self.past_reservations(request, id, Moment::at(window.until_ms))
+            })
     }
 
     fn earliest_from(
@@ -60,13 +68,17 @@ impl<'a> Round<'a> {
     ) -> Option<Slot> {
         let mut rejected = Vec::new();
         loop {
-            let (mut moment, mut domain, mut tried) = (Moment::NOW, None, Vec::new());
+            let mut moment = Moment::NOW;
+            let mut domain = None;
+            let mut tried = Vec::new();
             let mut groups = request.group_order.iter().copied();
-            let is_whole = groups.all(|group| {
+            let is_complete = groups.all(|group| {
                 if request.shape.groups[group].nodes_min == 0 {
                     return true;
                 }
-                let is_allowed = |it| domain.map_or(!rejected.contains(&it), |only| only == it);
+                let is_allowed = |candidate| {
+                    domain.map_or(!rejected.contains(&candidate), |only| only == candidate)
+                };
                 let Some(slot) = self.earliest_group(request, option, group, floor, is_allowed)
                 else {
                     return false;
@@ -80,7 +92,7 @@ impl<'a> Round<'a> {
                 true
             });
             tried.iter().filter_map(|(id, _)| *id).for_each(|id| drop(self.ledger.roll_back(id)));
-            if is_whole {
+            if is_complete {
                 let shares = tried.into_iter().flat_map(|(_, shares)| shares).collect();
                 return Some(Slot { moment, shares });
             }
@@ -88,7 +100,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether a moment is a time in the future that time limits vouch for.
+    /// Whether a moment is a known time in the future, as opposed to now or unknown.
     pub(crate) fn is_scheduled(&self, moment: Moment) -> bool {
         self.now_ms < moment.at_ms && moment.at_ms < UNKNOWN_MS
     }
@@ -101,12 +113,13 @@ impl<'a> Round<'a> {
         floor: Moment,
         is_allowed: impl Fn(Option<&'a str>) -> bool,
     ) -> Option<Slot> {
-        let (view, wanted) = (self.view, request.shape.groups[group].nodes_min as usize);
+        let view = self.view;
+        let wanted = request.shape.groups[group].nodes_min as usize;
         let domain_of = |id: NodeId| request.domain_of(&view.nodes[id]);
         let mut by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
-        let all = self.by_moment_from(request, option, group, floor);
-        let mut all = all.filter(|it| is_allowed(domain_of(it.1)));
-        let (moment, last) = all.find(|(moment, id)| {
+        let by_moment = self.by_moment_from(request, option, group, floor);
+        let mut by_moment = by_moment.filter(|candidate| is_allowed(domain_of(candidate.1)));
+        let (moment, last) = by_moment.find(|(moment, id)| {
             let nodes = by_domain.entry(domain_of(*id)).or_default();
             nodes.push((*moment, *id));
             nodes.len() == wanted
@@ -115,8 +128,8 @@ impl<'a> Round<'a> {
         let is_scheduled = self.is_scheduled(moment);
         if is_scheduled {
             // Nodes that are free just in time replace earlier ones, which others can then use.
-            let early = nodes.partition_point(|(at, _)| *at < moment);
-            let ties = all.take_while(|(at, _)| *at == moment);
+            let early = nodes.partition_point(|(free_at, _)| *free_at < moment);
+            let ties = by_moment.take_while(|(free_at, _)| *free_at == moment);
             nodes.extend(ties.filter(|(_, id)| domain_of(*id) == domain_of(last)).take(early));
         }
         let shares = nodes[nodes.len() - wanted..].iter().map(|(own, id)| {
@@ -148,31 +161,32 @@ impl<'a> Round<'a> {
         let mut kinds: Vec<_> = self.kinds_for(request, option, group).map(bounds).collect();
         let need = MinimumFree::of(&option.demands[group]);
         // Each node with its moment, or with a lower bound, which is cheaper.
-        let mut found: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
+        let mut heap: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
         std::iter::from_fn(move || {
             loop {
                 let heads = kinds.iter_mut().enumerate();
-                let next = heads.filter_map(|(at, (_, nodes))| Some((*nodes.peek()?, at))).min();
-                let next = next.filter(|(bound, _)| found.peek().is_none_or(|it| *bound < it.0.0));
-                if let Some(((bound, id), at)) = next {
-                    kinds[at].1.next();
+                let next =
+                    heads.filter_map(|(index, (_, nodes))| Some((*nodes.peek()?, index))).min();
+                let next = next.filter(|(bound, _)| heap.peek().is_none_or(|top| *bound < top.0.0));
+                if let Some(((bound, id), index)) = next {
+                    kinds[index].1.next();
                     self.spend(1);
                     // A forecast withdraws the nodes of machines that it has not ordered.
-                    if self.ledger.kinds[kinds[at].0].members.contains(&id) {
-                        found.push(Reverse((
+                    if self.ledger.kinds[kinds[index].0].members.contains(&id) {
+                        heap.push(Reverse((
                             (bound.max(self.ledger.released_by(id, need)), id),
                             false,
                         )));
                     }
                     continue;
                 }
-                let Reverse(((moment, id), is_exact)) = found.pop()?;
+                let Reverse(((moment, id), is_exact)) = heap.pop()?;
                 if is_exact {
                     return Some((moment, id));
                 }
                 let exact = self.fits_from(request, option, group, id, moment.max(floor));
                 let exact = exact.map(|moment| self.past_reservations(request, id, moment));
-                found.extend(exact.map(|moment| Reverse(((moment, id), true))));
+                heap.extend(exact.map(|moment| Reverse(((moment, id), true))));
             }
         })
     }
@@ -197,8 +211,8 @@ impl<'a> Round<'a> {
         let moment = if fits(bound) {
             bound
         } else {
-            let all = self.ledger.moments(id);
-            *all.get(all.partition_point(|moment| *moment <= bound || !fits(*moment)))?
+            let moments = self.ledger.moments(id);
+            *moments.get(moments.partition_point(|moment| *moment <= bound || !fits(*moment)))?
         };
         let may_drain_first = moment > Moment::NOW && node.drain_ms().is_some();
         Some(if takes_tasks(node, self.now_ms) && !may_drain_first { moment } else { Moment::LAST })
@@ -214,9 +228,11 @@ impl<'a> Round<'a> {
         room: &FreeResources,
         is_scheduled: bool,
     ) -> Option<HeldShare> {
-        let (node, demand) = (&self.view.nodes[id], &option.demands[group]);
+        let node = &self.view.nodes[id];
+        let demand = &option.demands[group];
         let now = NodeOffer { node, room: self.ledger.room_until(id, u64::MAX) };
-        let is_preferred = |at: usize| (now.parts(at) < room.parts[at]) == is_scheduled;
+        let is_preferred =
+            |position: usize| (now.parts(position) < room.parts[position]) == is_scheduled;
         let later = NodeOffer { node, room: Some(room) };
         let gpus = later.take_preferring(demand, option.model.as_deref(), is_preferred)?;
         Some(HeldShare { node: id, group: group as u8, amounts: demand.amounts_on(node), gpus })

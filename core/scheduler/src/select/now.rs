@@ -19,11 +19,11 @@ use yard_core::state::{Holding, Node};
 
 /// A gang that has all of its nodes.
 pub(crate) struct Gang {
-    /// The place of its pool in the list of pools.
+    /// The index of the gang's option in the list of options.
     pub(crate) option: usize,
     /// Group by group; within a group in rank order.
     pub(crate) shares: Vec<ShareChoice>,
-    /// What it holds.
+    /// The gang's quota usage.
     pub(crate) holding: Holding,
 }
 
@@ -31,10 +31,10 @@ pub(crate) struct Gang {
 struct PartialGang {
     /// The shares of each group, as they were found.
     groups: Vec<Vec<(NodeId, GpuGrant)>>,
-    /// What is left on nodes that groups of the gang share.
+    /// The remaining resources of nodes that groups of the gang share.
     rooms: BTreeMap<NodeId, FreeResources>,
     holding: Holding,
-    /// The GPU parts that it leaves without CPUs or memory.
+    /// The GPU parts that the gang leaves without CPUs or memory.
     stranded: u64,
 }
 
@@ -45,14 +45,14 @@ struct Level<'l> {
     value: &'l str,
 }
 
-/// What is looked for.
+/// The parameters of a search for nodes.
 #[derive(Clone, Copy)]
 struct Search<'s> {
     request: &'s PlacementRequest<'s>,
     option: &'s PoolOption<'s>,
-    /// None: the nodes may lie anywhere.
+    /// None: the nodes may be in any domain.
     level: Option<Level<'s>>,
-    /// Whether nodes count that save copying.
+    /// Whether nodes that save copying are preferred.
     prefers_locality: bool,
     /// The only nodes to try, in order; none: all, best fit first.
     nodes: Option<&'s DomainNodes>,
@@ -88,15 +88,16 @@ impl PartialGang {
 }
 
 impl<'a> Round<'a> {
-    /// The nodes of one more task in the first pool that has room for it. Pools whose machines
-    /// turn out to pass a limit are left out of the list.
+    /// Chooses the nodes of one more task in the first pool that has room for it. Removes the
+    /// options whose nodes turn out to exceed a quota.
     pub(crate) fn choose(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &mut PoolOptions<'_>,
     ) -> Option<Gang> {
-        let (mut at, mut best) = (0, None::<(usize, PartialGang)>);
-        while let Some(option) = options.options.get(at) {
+        let mut option_index = 0;
+        let mut best = None::<(usize, PartialGang)>;
+        while let Some(option) = options.options.get(option_index) {
             // Another GPU model of the same pool is tried only to strand fewer GPUs.
             if best.as_ref().is_some_and(|(first, best)| {
                 !packing::is_better(0, best.stranded)
@@ -106,30 +107,30 @@ impl<'a> Round<'a> {
                 break;
             }
             if let Some(draft) = self.choose_at(request, option) {
-                // Whole machines may be more than was asked for, so limits are only certain now.
+                // Exclusive nodes may be larger than the request, so check the quota again.
                 if let Some(excess) =
                     self.quota_used_or_claimed.excess(&request.payers, &draft.holding)
                 {
                     options
                         .over_quota
                         .get_or_insert(OverQuota { excess, requested: draft.holding });
-                    options.options.remove(at);
+                    options.options.remove(option_index);
                     continue;
                 }
                 if best
                     .as_ref()
-                    .is_none_or(|(_, it)| packing::is_better(draft.stranded, it.stranded))
+                    .is_none_or(|(_, best)| packing::is_better(draft.stranded, best.stranded))
                 {
-                    best = Some((at, draft));
+                    best = Some((option_index, draft));
                 }
             }
-            at += 1;
+            option_index += 1;
         }
-        best.map(|(at, draft)| draft.finish(at, &self.cache.topology))
+        best.map(|(option_index, draft)| draft.finish(option_index, &self.cache.topology))
     }
 
-    /// What saves copying must not make the gang wait, or be smaller: then it goes where it fits
-    /// best.
+    /// Chooses a gang within one option. Locality must not delay or shrink the gang; if it would,
+    /// the gang gets the best fit instead.
     fn choose_at(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -139,50 +140,51 @@ impl<'a> Round<'a> {
         if request.savings.is_empty() {
             return self.choose_by(usual);
         }
-        let near = self.choose_by(Search { prefers_locality: true, ..usual });
+        let local = self.choose_by(Search { prefers_locality: true, ..usual });
         let is_within_quota = |draft: &PartialGang| {
             self.quota_used_or_claimed.excess(&request.payers, &draft.holding).is_none()
         };
-        let most: u32 = request.shape.groups.iter().map(|group| group.nodes_max).sum();
+        let nodes_max: u32 = request.shape.groups.iter().map(|group| group.nodes_max).sum();
         let size = |draft: &Option<PartialGang>| draft.as_ref().map_or(0, PartialGang::nodes);
-        let near = near.filter(is_within_quota);
-        if size(&near) >= most as usize {
-            return near;
+        let local = local.filter(is_within_quota);
+        if size(&local) >= nodes_max as usize {
+            return local;
         }
         let usual = self.choose_by(usual);
-        if near.is_some() && size(&near) >= size(&usual) { near } else { usual }
+        if local.is_some() && size(&local) >= size(&usual) { local } else { usual }
     }
 
     /// Finds any gang, and then one that is as large and closer together.
     fn choose_by(&mut self, search: Search<'_>) -> Option<PartialGang> {
-        let (request, view) = (search.request, self.view);
+        let request = search.request;
+        let view = self.view;
         let place = &request.shape.place;
-        let mut found = match &place.within {
+        let mut gang = match &place.within {
             Some(label) => self.choose_within(search, label),
             None => self.draft(search),
         }?;
-        if found.nodes() < 2 {
-            return Some(found);
+        if gang.nodes() < 2 {
+            return Some(gang);
         }
         let levels = &view.sharing.settings.topology;
         let custom =
-            place.prefer.as_deref().filter(|it| levels.iter().all(|level| **level != **it));
+            place.prefer.as_deref().filter(|label| levels.iter().all(|level| **level != **label));
         let close = custom.and_then(|label| self.choose_within(search, label));
-        if let Some(close) = close.filter(|close| self.may_replace(request, &found, close)) {
+        if let Some(close) = close.filter(|close| self.may_replace(request, &gang, close)) {
             return Some(close);
         }
-        let hardest = found.groups[request.group_order[0]].len();
+        let hardest = gang.groups[request.group_order[0]].len();
         let mut domains = self.tightest_domains(request, search.option, hardest);
-        let ids: Vec<NodeId> = found.ids().collect();
+        let ids: Vec<NodeId> = gang.ids().collect();
         while let Some((domain, nodes)) = domains.next(self, &ids) {
             let level = Some(Level { label: &levels[domain.level], value: &domain.name });
             let close = self.draft(Search { level, nodes: Some(&nodes), ..search });
-            if let Some(close) = close.filter(|close| self.may_replace(request, &found, close)) {
-                found = close;
+            if let Some(close) = close.filter(|close| self.may_replace(request, &gang, close)) {
+                gang = close;
                 break;
             }
         }
-        Some(found)
+        Some(gang)
     }
 
     /// Whether a closer gang gives up nothing: size, surviving or reserved nodes, or constraints.
@@ -204,14 +206,16 @@ impl<'a> Round<'a> {
             && self.quota_used_or_claimed.excess(&request.payers, &new.holding).is_none()
     }
 
-    /// The nodes of a gang that share a value of a level: where an elastic gang is largest, then
-    /// where a repair has most left, then where the fewest nodes are left over.
+    /// Chooses nodes that share a value of `label`. Prefers the value where an elastic gang is
+    /// largest, then where a repair has the most surviving nodes, then where the fewest nodes
+    /// remain.
     fn choose_within(&mut self, search: Search<'_>, label: &str) -> Option<PartialGang> {
         let Search { request, option, .. } = search;
         let hardest = *request.group_order.first()?;
         let group = &request.shape.groups[hardest];
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-        let (view, mut steps) = (self.view, 0);
+        let view = self.view;
+        let mut steps = 0;
         for id in self.candidates(request, option, hardest) {
             steps += 1;
             let node = &view.nodes[id];
@@ -227,12 +231,12 @@ impl<'a> Round<'a> {
         self.spend(steps);
         let enough = counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
         let mut values: Vec<_> = enough.collect();
-        let left = |value: &str| {
-            let first = request.preferred.iter().map(|(id, _)| &view.nodes[*id]);
-            first.filter(|node| fit::label_of(node, label) == Some(value)).count()
+        let preferred_count = |value: &str| {
+            let preferred = request.preferred.iter().map(|(id, _)| &view.nodes[*id]);
+            preferred.filter(|node| fit::label_of(node, label) == Some(value)).count()
         };
         values.sort_by_cached_key(|(value, count)| {
-            (Reverse(*count.min(&group.nodes_max)), Reverse(left(value)), *count, *value)
+            (Reverse(*count.min(&group.nodes_max)), Reverse(preferred_count(value)), *count, *value)
         });
         for (value, _) in values {
             let level = Some(Level { label, value });
@@ -243,79 +247,82 @@ impl<'a> Round<'a> {
         None
     }
 
-    /// The nodes of a gang; of an elastic one as many as there are.
+    /// Chooses the nodes of a gang. An elastic gang gets as many as are available.
     fn draft(&mut self, search: Search<'_>) -> Option<PartialGang> {
         let Search { request, .. } = search;
         let groups = &request.shape.groups;
         let mut draft = PartialGang::new(groups.len(), request.tasks);
-        for at in &request.group_order {
-            self.extend(&mut draft, search, *at, groups[*at].nodes_min);
-            if draft.groups[*at].len() < groups[*at].nodes_min as usize {
+        for group in &request.group_order {
+            self.extend(&mut draft, search, *group, groups[*group].nodes_min);
+            if draft.groups[*group].len() < groups[*group].nodes_min as usize {
                 return None;
             }
         }
-        for at in &request.group_order {
-            if groups[*at].nodes_max > groups[*at].nodes_min {
-                self.extend(&mut draft, search, *at, groups[*at].nodes_max);
+        for group in &request.group_order {
+            if groups[*group].nodes_max > groups[*group].nodes_min {
+                self.extend(&mut draft, search, *group, groups[*group].nodes_max);
             }
         }
         (draft.nodes() > 0).then_some(draft)
     }
 
-    /// Gives a group more nodes, up to a number of them.
-    fn extend(&mut self, draft: &mut PartialGang, search: Search<'_>, at: usize, upto: u32) {
+    /// Adds nodes to the group at `index` until it has `size` of them.
+    fn extend(&mut self, draft: &mut PartialGang, search: Search<'_>, index: usize, size: u32) {
         let Search { request, option, prefers_locality, .. } = search;
-        let (demand, nodes_min) = (&option.demands[at], request.shape.groups[at].nodes_min);
-        let shared = request.shape.groups.len() > 1;
+        let demand = &option.demands[index];
+        let nodes_min = request.shape.groups[index].nodes_min;
+        let has_groups = request.shape.groups.len() > 1;
         let mut steps = 0;
-        // No node comes twice in one go.
-        let mut chosen: BTreeSet<NodeId> = draft.groups[at].iter().map(|(id, _)| *id).collect();
-        let first = request.preferred.iter().filter(|(id, group)| {
-            usize::from(*group) == at && self.is_candidate(*id, request, option, at)
+        // The group must not get a node twice.
+        let mut chosen: BTreeSet<NodeId> = draft.groups[index].iter().map(|(id, _)| *id).collect();
+        let preferred = request.preferred.iter().filter(|(id, group)| {
+            usize::from(*group) == index && self.is_candidate(*id, request, option, index)
         });
         let listed = search.nodes.into_iter().flat_map(DomainNodes::iter);
-        let listed = listed.filter(|id| self.is_candidate(*id, request, option, at));
-        let all = search.nodes.is_none().then(|| self.candidates(request, option, at));
+        let listed = listed.filter(|id| self.is_candidate(*id, request, option, index));
+        let by_best_fit = search.nodes.is_none().then(|| self.candidates(request, option, index));
         let mut candidates =
-            first.map(|(id, _)| *id).chain(listed).chain(all.into_iter().flatten());
-        // The best fit, where a nearer one was taken before it.
+            preferred.map(|(id, _)| *id).chain(listed).chain(by_best_fit.into_iter().flatten());
+        // The best fit, if a node with better locality was taken in its place.
         let mut skipped_best_fit = None;
-        while draft.groups[at].len() < upto as usize && draft.nodes() < GANG_NODES_MAX as usize {
-            let share_on = |id: NodeId| match chosen.contains(&id) {
-                true => None,
-                false => self.share_on(id, draft, search, at),
+        while draft.groups[index].len() < size as usize && draft.nodes() < GANG_NODES_MAX as usize {
+            let share_on = |id: NodeId| {
+                if chosen.contains(&id) { None } else { self.share_on(id, draft, search, index) }
             };
             let fits = candidates.by_ref().inspect(|_| steps += 1);
             let fits =
                 fits.filter_map(|node| Some(Fit { node, gpus: share_on(node)?, stranded: 0 }));
             let next = || self.least_stranding(request, demand, fits);
-            let Some(usual) = skipped_best_fit.take().or_else(next) else { break };
-            let near = |id| share_on(id).filter(|_| self.is_candidate(id, request, option, at));
-            let better_locality = || self.better_locality(request, usual.node, draft.nodes(), near);
-            let better_locality = if prefers_locality && !request.is_preferred(usual.node) {
+            let Some(best_fit) = skipped_best_fit.take().or_else(next) else { break };
+            let local_grant =
+                |id| share_on(id).filter(|_| self.is_candidate(id, request, option, index));
+            let better_locality =
+                || self.better_locality(request, best_fit.node, draft.nodes(), local_grant);
+            let better_locality = if prefers_locality && !request.is_preferred(best_fit.node) {
                 better_locality()
             } else {
                 None
             };
-            skipped_best_fit = better_locality.is_some().then_some(usual);
-            let (id, grant) = better_locality.unwrap_or((usual.node, usual.gpus));
-            draft.stranded = if prefers_locality { 0 } else { usual.stranded };
+            skipped_best_fit = better_locality.is_some().then_some(best_fit);
+            let (id, grant) = better_locality.unwrap_or((best_fit.node, best_fit.gpus));
+            draft.stranded = if prefers_locality { 0 } else { best_fit.stranded };
             let node = &self.view.nodes[id];
             let mut holding = draft.holding;
             let sum = holding.amounts.checked_add(&demand.amounts_on(node));
             holding.amounts = sum.expect("what fits the nodes can be added up");
             holding.gpu_parts += grant.total_parts();
-            let optional = draft.groups[at].len() >= nodes_min as usize;
-            if optional && self.quota_used_or_claimed.excess(&request.payers, &holding).is_some() {
+            let is_optional = draft.groups[index].len() >= nodes_min as usize;
+            if is_optional && self.quota_used_or_claimed.excess(&request.payers, &holding).is_some()
+            {
                 break;
             }
-            if shared {
+            if has_groups {
                 let mut room = self.offer(request, id, node, draft.rooms.get(&id)).room();
                 room.take(demand, node, &grant).expect("the offer was checked");
                 draft.rooms.insert(id, room);
             }
             draft.holding = holding;
-            draft.groups[at].push((id, grant));
+            draft.groups[index].push((id, grant));
             if prefers_locality || !request.preferred.is_empty() {
                 chosen.insert(id);
             }
@@ -324,23 +331,23 @@ impl<'a> Round<'a> {
         self.spend(steps);
     }
 
-    /// What a node gives to a share of a group, beside what the gang has there already; none: it
-    /// does not suit the gang, or is full.
+    /// The GPUs that a node grants to a share of a group, in addition to the gang's other shares
+    /// there; none if the node is unsuitable or full.
     fn share_on(
         &self,
         id: NodeId,
         draft: &PartialGang,
         search: Search<'_>,
-        at: usize,
+        group: usize,
     ) -> Option<GpuGrant> {
         let Search { request, option, level, .. } = search;
         let node = &self.view.nodes[id];
         let elsewhere =
             level.is_some_and(|level| fit::label_of(node, level.label) != Some(level.value));
-        if elsewhere || request.excludes(id, at) || request.avoids(id) || !request.allows(node) {
+        if elsewhere || request.excludes(id, group) || request.avoids(id) || !request.allows(node) {
             return None;
         }
-        self.offer(request, id, node, draft.rooms.get(&id)).take_at(option, at)
+        self.offer(request, id, node, draft.rooms.get(&id)).take_at(option, group)
     }
 
     /// The open nodes that may have room for a share of a group. Those that are reserved for the
@@ -349,12 +356,14 @@ impl<'a> Round<'a> {
         &'r self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        at: usize,
+        group: usize,
     ) -> impl Iterator<Item = NodeId> + use<'r, 'a> {
-        let (demand, ledger, end_ms) = (&option.demands[at], &self.ledger, request.release_ms);
+        let demand = &option.demands[group];
+        let ledger = &self.ledger;
+        let end_ms = request.release_ms;
         let need = MinimumFree::of(demand);
         let (own, others): (Vec<usize>, Vec<usize>) = self
-            .kinds_for(request, option, at)
+            .kinds_for(request, option, group)
             .partition(|kind| request.has_reserved(&ledger.kinds[*kind]));
         let gaps = own.iter().chain(&others).flat_map(|kind| ledger.gaps(*kind, end_ms));
         let mut gaps: BinaryHeap<_> = gaps.filter(|free| need.fits(free)).map(Reverse).collect();
@@ -372,27 +381,28 @@ impl<'a> Round<'a> {
         node: NodeId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        at: usize,
+        group: usize,
     ) -> bool {
         let Some((kind, _)) = self.ledger.free_on(node) else { return false };
-        self.could_use(request, option, at, &self.ledger.kinds[kind]) && self.ledger.is_open(node)
+        self.could_use(request, option, group, &self.ledger.kinds[kind])
+            && self.ledger.is_open(node)
     }
 
-    /// Whether a node that it could use has room for a share of a group now.
+    /// Whether an allowed node has room for a share of a group now.
     pub(crate) fn has_room(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        at: usize,
+        group: usize,
         id: NodeId,
     ) -> bool {
         let node = &self.view.nodes[id];
         takes_tasks(node, self.now_ms)
             && request.allows(node)
-            && self.offer(request, id, node, None).take_at(option, at).is_some()
+            && self.offer(request, id, node, None).take_at(option, group).is_some()
     }
 
-    /// What a node has to offer; `room`: what is left of it, if a gang took of it already.
+    /// A node's available resources. `room` overrides them if the gang already uses the node.
     pub(crate) fn offer<'r>(
         &'r self,
         request: &PlacementRequest<'_>,
@@ -406,17 +416,17 @@ impl<'a> Round<'a> {
 }
 
 impl NodeOffer<'_> {
-    /// Whether a share of a group fits in a pool, and the GPUs that it gets.
+    /// The GPUs that a share of a group gets; none if it does not fit.
     pub(crate) fn take_at(&self, option: &PoolOption<'_>, group: usize) -> Option<GpuGrant> {
         self.take(&option.demands[group], option.model.as_deref())
     }
 
-    /// How many shares of a group fit in a pool, about.
+    /// Approximately how many shares of a group fit.
     pub(crate) fn places_at(&self, option: &PoolOption<'_>, group: usize) -> u32 {
         self.places(&option.demands[group], option.model.as_deref())
     }
 
-    /// What is free.
+    /// The free resources.
     pub(crate) fn room(&self) -> FreeResources {
         self.room.cloned().unwrap_or_else(|| FreeResources::of(self.node))
     }

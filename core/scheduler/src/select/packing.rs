@@ -21,13 +21,14 @@ pub(super) struct Fit {
     pub(super) stranded: u64,
 }
 
-/// Whether the difference is more than rounding.
+/// Whether `stranded` is less than `than` by more than a rounding error.
 pub(super) fn is_better(stranded: u64, than: u64) -> bool {
     stranded + u64::from(GPU_PARTS) / 100 < than
 }
 
 impl Round<'_> {
-    /// The best of the next fits for a single-node task, and the very next one for a gang.
+    /// For a single-node task, the one of the next fits that strands least. For a gang, the next
+    /// fit.
     pub(super) fn least_stranding(
         &self,
         request: &PlacementRequest<'_>,
@@ -57,15 +58,15 @@ impl Round<'_> {
         let (kind, free) = self.ledger.free_on(id).filter(|(_, free)| free.gpu_parts > 0)?;
         let node = &self.view.nodes[id];
         let all_parts = self.ledger.kinds[kind].gpus.len() as u64 * u64::from(GPU_PARTS);
-        let served = |left: u64, all: u64| left.saturating_mul(all_parts) / all.max(1);
-        let stranded = |gpu_parts: u64, left: Amounts| {
-            let by_cpus = served(left.cpu_milli, node.facts.amounts.cpu_milli);
-            let by_memory = served(left.memory_bytes, node.facts.amounts.memory_bytes);
+        let served = |unused: u64, total: u64| unused.saturating_mul(all_parts) / total.max(1);
+        let stranded = |gpu_parts: u64, unused: Amounts| {
+            let by_cpus = served(unused.cpu_milli, node.facts.amounts.cpu_milli);
+            let by_memory = served(unused.memory_bytes, node.facts.amounts.memory_bytes);
             gpu_parts.saturating_sub(by_cpus.min(by_memory))
         };
-        let left = self.ledger.get(id).map_or_else(|| node.free(), |entry| entry.room.amounts);
+        let unused = self.ledger.get(id).map_or_else(|| node.free(), |entry| entry.room.amounts);
         let after =
-            stranded(free.gpu_parts - demand.gpus.parts(), left.checked_sub(&demand.amounts)?);
-        after.checked_sub(stranded(free.gpu_parts, left))
+            stranded(free.gpu_parts - demand.gpus.parts(), unused.checked_sub(&demand.amounts)?);
+        after.checked_sub(stranded(free.gpu_parts, unused))
     }
 }

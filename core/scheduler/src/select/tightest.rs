@@ -34,13 +34,13 @@ pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
 
 impl DomainNodes {
     pub(super) fn iter(&self) -> impl Iterator<Item = NodeId> {
-        let mut left = self.0.clone();
-        std::iter::from_fn(move || left.pop().map(|Reverse((_, free))| free.node))
+        let mut heap = self.0.clone();
+        std::iter::from_fn(move || heap.pop().map(|Reverse((_, free))| free.node))
     }
 }
 
 impl<'a> Round<'a> {
-    /// `nodes`: how many the gang's hardest group needs.
+    /// Ranks the domains that may fit a gang whose hardest group needs `nodes` nodes.
     pub(super) fn tightest_domains(
         &self,
         request: &PlacementRequest<'_>,
@@ -49,7 +49,8 @@ impl<'a> Round<'a> {
     ) -> Tightest<'a> {
         let hardest = request.group_order[0];
         let need = MinimumFree::of(&option.demands[hardest]);
-        let kinds = self.kinds_for(request, option, hardest).fold(0, |all, it| all | kind_bit(it));
+        let kinds =
+            self.kinds_for(request, option, hardest).fold(0, |bits, kind| bits | kind_bit(kind));
         let ranked =
             self.cache.topology.domains.iter().enumerate().filter_map(|(position, domain)| {
                 let (gpu_parts, cpu_milli) = self.ledger.taken[position];
@@ -59,7 +60,8 @@ impl<'a> Round<'a> {
                     && domain.members.len() >= nodes
                     && gpu_parts >= need.gpu_parts * nodes as u64
                     && cpu_milli >= need.cpu_milli.saturating_mul(nodes as u64);
-                let (level, name) = (domain.level, &*domain.name);
+                let level = domain.level;
+                let name = &*domain.name;
                 may_fit.then_some(Reverse(Ranked { level, gpu_parts, cpu_milli, name, position }))
             });
         Tightest { ranked: ranked.collect(), need, nodes, has_groups: option.demands.len() > 1 }
@@ -67,25 +69,29 @@ impl<'a> Round<'a> {
 }
 
 impl<'a> Tightest<'a> {
-    /// The next domain, with its nodes in an order that spans few domains of the levels below.
-    /// None if there is no better one than the nodes that were `found` without topology.
+    /// The next domain, with its nodes in an order that spans few domains of the levels below. None
+    /// if no domain improves on `current`, the nodes that were chosen without regard to topology.
     pub(super) fn next(
         &mut self,
         round: &Round<'a>,
-        found: &[NodeId],
+        current: &[NodeId],
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
             let domain = &topology.domains[self.ranked.pop()?.0.position];
             let is_lowest = || {
-                topology.domains.iter().all(|it| it.level >= domain.level || it.members.is_empty())
+                topology
+                    .domains
+                    .iter()
+                    .all(|other| other.level >= domain.level || other.members.is_empty())
             };
-            if found.iter().all(|id| domain.members.contains(id)) && is_lowest() {
+            if current.iter().all(|id| domain.members.contains(id)) && is_lowest() {
                 return None;
             }
             let members = domain.members.iter().filter_map(|id| Some(round.ledger.free_on(*id)?.1));
             let members = members.filter(|free| self.has_groups || self.need.fits(free));
-            let part = |id| topology.domains_of(id)[..domain.level].iter().rev().find_map(|it| *it);
+            let part =
+                |id| topology.domains_of(id)[..domain.level].iter().rev().find_map(|index| *index);
             let members: Vec<_> = members.map(|free| (part(free.node), free)).collect();
             let runs = || members.chunk_by(|a, b| a.0 == b.0);
             let mut sizes: BTreeMap<Option<usize>, usize> = BTreeMap::new();
@@ -98,7 +104,7 @@ impl<'a> Tightest<'a> {
             }
             let mut parts: Vec<_> = sizes.into_iter().collect();
             parts.sort_by_key(|(part, size)| {
-                (Reverse(*size), part.map(|at| &topology.domains[at].name))
+                (Reverse(*size), part.map(|index| &topology.domains[index].name))
             });
             let ranks: BTreeMap<_, usize> = parts.iter().map(|(part, _)| *part).zip(0..).collect();
             let mut nodes = Vec::with_capacity(members.len());

@@ -1,5 +1,5 @@
-//! Where a task would fit without some attempts: those that lose the least work, and of which
-//! every one is needed.
+//! Victim selection: the attempts to preempt so that a task fits. They lose the least work, and
+//! every one of them is necessary.
 //!
 //! The exact problem is weighted set cover. This search prices a sample of nodes, takes the
 //! cheapest, and then spares each victim that the task can do without, most expensive first.
@@ -44,8 +44,9 @@ struct Taken {
 }
 
 impl Taken {
-    /// What they hold together with one more, without the smallest of its kind. The workspace must
-    /// still borrow without that much, or its smallest victim would reclaim the guarantee.
+    /// The victims' total with `next` added, less the smallest victim of the same kind. The
+    /// workspace must still borrow without that much, or its smallest victim would reclaim the
+    /// guarantee.
     fn all_but_smallest(&self, next: &Holding) -> Holding {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller = self
@@ -56,13 +57,13 @@ impl Taken {
 }
 
 /// A set of victims that is being tried.
-struct Trial<'t> {
+struct VictimSearch<'t> {
     round: &'t Round<'t>,
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
     rights: Rights,
     victims: BTreeSet<AllocationId>,
-    /// What the victims of each workspace hold.
+    /// The resources that each workspace's victims hold.
     taken: BTreeMap<WorkspaceId, Taken>,
     domain: Option<&'t str>,
     /// For each group, the nodes of `domain` that would have room for it.
@@ -77,7 +78,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         rights: Rights,
     ) -> Option<Clearing> {
-        let trial = |domain| Trial {
+        let search = |domain| VictimSearch {
             round: self,
             request,
             option,
@@ -87,31 +88,35 @@ impl Round<'_> {
             domain,
             fitting: vec![BTreeSet::new(); option.demands.len()],
         };
-        let domains = trial(None).quotes().into_iter();
-        let found = domains.filter_map(|(domain, quotes)| trial(domain).clear(quotes));
-        found.min_by_key(|clearing| clearing.loss)
+        let domains = search(None).quotes().into_iter();
+        let clearings = domains.filter_map(|(domain, quotes)| search(domain).clear(quotes));
+        clearings.min_by_key(|clearing| clearing.loss)
     }
 }
 
-impl<'t> Trial<'t> {
+impl<'t> VictimSearch<'t> {
     fn wanted(&self, group: usize) -> usize {
         self.request.shape.groups[group].nodes_min as usize
     }
 
-    /// Prices nodes, those with the most recent checkpoints first, until there is a choice.
+    /// Prices nodes, those with the most recent checkpoints first, until the sample is large
+    /// enough.
     fn quotes(&mut self) -> BTreeMap<Option<&'t str>, Vec<Quote>> {
-        let Trial { round, request, option, rights, .. } = *self;
-        let (view, mut all) = (round.view, BTreeMap::<_, Vec<Quote>>::new());
+        let VictimSearch { round, request, option, rights, .. } = *self;
+        let view = round.view;
+        let mut by_domain = BTreeMap::<_, Vec<Quote>>::new();
         for group in 0..option.demands.len() {
             let wanted = self.wanted(group);
             let victims = round.evictions.victims.iter().copied().chain(round.exposed(rights));
             let nodes = round.candidates(request, option, group);
             let nodes = nodes.chain(round.cache.timelines.stopping.iter().copied());
-            let (mut seen, mut counts) = (BTreeSet::new(), BTreeMap::new());
-            let (mut found, mut is_enough) = (0, false);
+            let mut seen = BTreeSet::new();
+            let mut counts = BTreeMap::new();
+            let mut quote_count = 0;
+            let mut is_enough = false;
             for node in nodes.chain(victims.flat_map(|id| view.allocations[id].nodes())) {
                 let priced = &round.evictions.nodes_priced;
-                if is_enough && found >= wanted + VICTIM_SAMPLE_NODES
+                if is_enough && quote_count >= wanted + VICTIM_SAMPLE_NODES
                     || priced.get() >= VICTIM_NODES_MAX
                 {
                     break;
@@ -123,12 +128,13 @@ impl<'t> Trial<'t> {
                 round.spend(1);
                 let Some((loss, _)) = self.cheapest_on(node, group) else { continue };
                 let domain = request.domain_of(&view.nodes[node]);
-                all.entry(domain).or_default().push(Quote { loss, node, group });
-                found += 1;
-                is_enough |= *counts.entry(domain).and_modify(|it| *it += 1).or_insert(1) >= wanted;
+                by_domain.entry(domain).or_default().push(Quote { loss, node, group });
+                quote_count += 1;
+                is_enough |=
+                    *counts.entry(domain).and_modify(|count| *count += 1).or_insert(1) >= wanted;
             }
         }
-        all
+        by_domain
     }
 
     fn clear(mut self, mut quotes: Vec<Quote>) -> Option<Clearing> {
@@ -137,18 +143,19 @@ impl<'t> Trial<'t> {
         for &Quote { loss, node, group } in &quotes {
             if loss == 0 || self.fitting[group].len() < self.wanted(group) {
                 let (_, victims) = self.cheapest_on(node, group).unwrap_or_default();
-                victims.iter().for_each(|id| self.set(*id, true));
+                victims.iter().for_each(|id| self.set_victim(*id, true));
                 self.recheck(
                     victims.iter().flat_map(|id| view.allocations[*id].nodes()).chain([node]),
                 );
             }
         }
         // Groups that have chosen the same nodes may not fit them together.
-        let mut more = quotes.iter().take(if self.fitting.len() > 1 { quotes.len() } else { 0 });
+        let mut extra_quotes =
+            quotes.iter().take(if self.fitting.len() > 1 { quotes.len() } else { 0 });
         while self.assemble().is_none() {
-            for id in self.running_on(more.next()?.node) {
+            for id in self.running_on(extra_quotes.next()?.node) {
                 if self.may_take(id) {
-                    self.set(id, true);
+                    self.set_victim(id, true);
                     self.recheck(view.allocations[id].nodes());
                 }
             }
@@ -157,20 +164,22 @@ impl<'t> Trial<'t> {
         chosen.sort_by_cached_key(|id| Reverse(self.loss(*id)));
         for id in chosen.into_iter().filter(|_| !mutant!("victims_not_spared")) {
             for is_victim in [false, true] {
-                self.set(id, is_victim);
+                self.set_victim(id, is_victim);
                 self.recheck(view.allocations[id].nodes());
                 if is_victim || self.assemble().is_some() {
                     break;
                 }
             }
         }
-        let (shares, loss) = (self.assemble()?, self.victims.iter().map(|id| self.loss(*id)).sum());
+        let shares = self.assemble()?;
+        let loss = self.victims.iter().map(|id| self.loss(*id)).sum();
         Some(Clearing { victims: self.victims.into_iter().collect(), shares, loss })
     }
 
     /// The further victims that make room on one node, and this node's part of their loss.
     fn cheapest_on(&mut self, node: NodeId, group: usize) -> Option<(u128, Vec<AllocationId>)> {
-        let (view, wanted) = (self.round.view, self.wanted(group));
+        let view = self.round.view;
+        let wanted = self.wanted(group);
         let part = |id: AllocationId| {
             self.loss(id) / view.allocations[id].shares.len().min(wanted) as u128
         };
@@ -184,7 +193,7 @@ impl<'t> Trial<'t> {
         [by_loss].into_iter().chain(other).filter_map(|order| self.try_on(node, group, order)).min()
     }
 
-    /// Takes victims in order until the share fits, spares what it can, and rolls back.
+    /// Takes victims in order until the share fits, spares the unnecessary ones, and rolls back.
     fn try_on(
         &mut self,
         node: NodeId,
@@ -195,20 +204,22 @@ impl<'t> Trial<'t> {
         order.retain(|(_, id)| {
             let is_taken = !fits && self.may_take(*id);
             if is_taken {
-                self.set(*id, true);
+                self.set_victim(*id, true);
                 fits = self.fits(node, group);
             }
             is_taken
         });
         order.sort_unstable_by_key(|victim| Reverse(*victim));
         order.retain(|(_, id)| {
-            self.set(*id, false);
+            self.set_victim(*id, false);
             let is_needed = fits && !self.fits(node, group);
-            self.set(*id, is_needed);
+            self.set_victim(*id, is_needed);
             is_needed
         });
-        order.iter().for_each(|(_, id)| self.set(*id, false));
-        fits.then(|| (order.iter().map(|it| it.0).sum(), order.iter().map(|it| it.1).collect()))
+        order.iter().for_each(|(_, id)| self.set_victim(*id, false));
+        fits.then(|| {
+            (order.iter().map(|(loss, _)| *loss).sum(), order.iter().map(|(_, id)| *id).collect())
+        })
     }
 
     fn running_on(&self, node: NodeId) -> Vec<AllocationId> {
@@ -217,7 +228,8 @@ impl<'t> Trial<'t> {
     }
 
     fn loss(&self, id: AllocationId) -> u128 {
-        let (allocation, now_ms) = (&self.round.view.allocations[id], self.round.now_ms);
+        let allocation = &self.round.view.allocations[id];
+        let now_ms = self.round.now_ms;
         let since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
         match self.round.policy.victims {
             VictimChoice::LeastLostWork => {
@@ -228,12 +240,13 @@ impl<'t> Trial<'t> {
     }
 
     fn may_take(&self, id: AllocationId) -> bool {
-        let (round, allocation) = (self.round, &self.round.view.allocations[id]);
+        let round = self.round;
+        let allocation = &self.round.view.allocations[id];
         let victim = round.view.jobs[allocation.job].standing();
         let taken = self
             .taken
             .get(&victim.workspace)
-            .map(|it| it.all_but_smallest(&allocation.holding()))
+            .map(|taken| taken.all_but_smallest(&allocation.holding()))
             .unwrap_or_default();
         !self.victims.contains(&id)
             && !round.evictions.victims.contains(&id)
@@ -241,8 +254,9 @@ impl<'t> Trial<'t> {
             && round.may_preempt(self.rights, victim, &taken)
     }
 
-    fn set(&mut self, id: AllocationId, is_victim: bool) {
-        let (view, allocation) = (self.round.view, &self.round.view.allocations[id]);
+    fn set_victim(&mut self, id: AllocationId, is_victim: bool) {
+        let view = self.round.view;
+        let allocation = &self.round.view.allocations[id];
         let taken = self.taken.entry(view.jobs[allocation.job].workspace).or_default();
         let holding = allocation.holding();
         let key = (holding.gpu_parts, holding.amounts.cpu_milli, id);
@@ -267,7 +281,8 @@ impl<'t> Trial<'t> {
     }
 
     fn fits(&self, id: NodeId, group: usize) -> bool {
-        let (node, room) = (&self.round.view.nodes[id], self.room(id));
+        let node = &self.round.view.nodes[id];
+        let room = self.room(id);
         NodeOffer { node, room: Some(&room) }.take_at(self.option, group).is_some()
     }
 
@@ -277,10 +292,11 @@ impl<'t> Trial<'t> {
                 let fits = self.is_usable(node, group)
                     && self.request.domain_of(&self.round.view.nodes[node]) == self.domain
                     && self.fits(node, group);
-                match fits {
-                    true => self.fitting[group].insert(node),
-                    false => self.fitting[group].remove(&node),
-                };
+                if fits {
+                    self.fitting[group].insert(node);
+                } else {
+                    self.fitting[group].remove(&node);
+                }
             }
         }
     }
@@ -290,16 +306,17 @@ impl<'t> Trial<'t> {
         if (0..self.fitting.len()).any(|group| self.fitting[group].len() < self.wanted(group)) {
             return None;
         }
-        let (mut shares, mut rooms) = (Vec::new(), BTreeMap::new());
+        let mut shares = Vec::new();
+        let mut rooms = BTreeMap::new();
         for &group in &self.request.group_order {
             let expected = shares.len() + self.wanted(group);
-            let found = self.fitting[group].iter().filter_map(|node| {
+            let group_shares = self.fitting[group].iter().filter_map(|node| {
                 let room = rooms.entry(*node).or_insert_with(|| self.room(*node));
                 let share = self.round.held_share(self.option, group, *node, room, false)?;
                 room.subtract(&share.amounts, &share.gpus);
                 Some(share)
             });
-            shares.extend(found.take(self.wanted(group)));
+            shares.extend(group_shares.take(self.wanted(group)));
             if shares.len() < expected {
                 return None;
             }
