@@ -1,10 +1,9 @@
-//! How long a round of the scheduler takes. Prints `name value unit` lines, each the best of some
-//! runs: what else goes on on a machine only adds to the time.
+//! Measures the duration of scheduling rounds. Prints `name value unit` lines, each the best of
+//! several runs, since other load on the machine can only add to the time.
 //!
-//! Questions, each at 10,000 nodes and 100,000 pending jobs: what does a round cost with an empty
-//! cache, when it fills the plan, when everything waits, and when nothing closes early? What does
-//! a round after one event cost: a job submitted, a job ended, a node drained? What if no two jobs
-//! are alike?
+//! All cases have 10,000 nodes and 100,000 pending jobs or tasks. They measure a round with an
+//! empty cache: when it fills the plan, when all jobs wait, when quotas block all jobs, and when no
+//! two jobs are alike. They also measure a round after one event: a submission, an exit or a drain.
 
 // A benchmark measures time, which the scheduler itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
@@ -60,13 +59,13 @@ fn round(lab: &Lab, cache: &mut Cache) -> Planned {
     plan(cache, &lab.state, lab.now_ms, &Policy::default(), Budget::UNLIMITED)
 }
 
-/// Rounds with an empty cache.
+/// Measures rounds with an empty cache.
 fn measure_cold(name: &str, lab: &Lab) {
     let times = (0..RUNS).map(|_| timed(|| round(lab, &mut Cache::default())).1);
     print(name, times.collect());
 }
 
-/// Rounds with a warm cache, each after one event. What is planned is committed, untimed.
+/// Measures rounds with a warm cache, each after one event. Committing the plan is not timed.
 fn measure_warm(
     name: &str,
     lab: &mut Lab,
@@ -90,7 +89,7 @@ fn commit(lab: &mut Lab, planned: Planned) {
     }
 }
 
-/// Machines of three kinds in racks of 32: eight H100, four A100, no GPU.
+/// Nodes of three kinds: with eight H100, four A100, or no GPU.
 fn cluster() -> Lab {
     let mut lab = Lab::new();
     lab.audit = false;
@@ -116,7 +115,7 @@ fn users(lab: &mut Lab, count: u32) -> Vec<PrincipalId> {
     ids
 }
 
-/// One of ten shapes: from a part of a GPU to gangs of 16 whole machines.
+/// One of ten shapes, from a fraction of a GPU to a gang of 16 whole nodes.
 fn job(kind: u32) -> JobPlan {
     let mut plan = single();
     let group = &mut plan.shape.groups[0];
@@ -138,7 +137,8 @@ fn job(kind: u32) -> JobPlan {
 }
 
 fn submit_as(lab: &mut Lab, owner: PrincipalId, plan: JobPlan) {
-    let (submit, request) = (lab.submission(plan), lab.request());
+    let submit = lab.submission(plan);
+    let request = lab.request();
     let command = Command::Job(JobCommand::Submit(Box::new(submit)));
     let reply = lab.apply(Actor::User(owner), Some(request), command).reply;
     assert!(reply.is_ok(), "{reply:?}");
@@ -172,9 +172,10 @@ fn fill(lab: &mut Lab) {
     }
 }
 
-/// Ends the first allocation that is still there: its node is free again.
+/// Finishes the first remaining allocation, which frees its node.
 fn end_one(lab: &mut Lab) {
-    let first = lab.state.allocations.iter().next().map(|(id, it)| (id, it.shares[0].node));
+    let first =
+        lab.state.allocations.iter().next().map(|(id, allocation)| (id, allocation.shares[0].node));
     let (id, node) = first.expect("something runs");
     lab.run_to_end(node, id, yard_common::ExitCause::Exited(0));
 }
@@ -188,7 +189,7 @@ fn fills_the_plan() {
     measure_cold("plan_fill_cold", &lab);
 }
 
-/// Every machine is taken; what waits claims them all.
+/// Every node is busy, so all pending jobs wait. With `unlike`, their time limits all differ.
 fn everything_waits(unlike: bool) {
     let prefix = if unlike { "plan_unlike" } else { "plan_busy" };
     let mut lab = cluster();
@@ -202,7 +203,7 @@ fn everything_waits(unlike: bool) {
     }
     measure_cold(&format!("{prefix}_cold"), &lab);
     let mut cache = Cache::default();
-    let name = |what: &str| format!("{prefix}_after_{what}");
+    let name = |event: &str| format!("{prefix}_after_{event}");
     measure_warm(&name("submit"), &mut lab, &mut cache, |lab, run| {
         lab.submit(job(run as u32));
     });
@@ -220,7 +221,7 @@ fn everything_waits(unlike: bool) {
     }
 }
 
-/// All owners have reached their limits, so nothing is ever claimed and every line is looked at.
+/// All owners have reached their quotas, so no node is held and every job class is examined.
 fn limits_hold_all_back() {
     let mut lab = cluster();
     let owners = users(&mut lab, 20);
@@ -237,7 +238,7 @@ fn limits_hold_all_back() {
     });
 }
 
-/// One array of a hundred thousand tasks, dealt out to an empty cluster and as places come free.
+/// One array of a hundred thousand tasks, placed on an empty cluster and then as nodes become free.
 fn big_array() {
     let mut lab = cluster();
     lab.submit(array(JOBS));
@@ -247,8 +248,10 @@ fn big_array() {
     commit(&mut lab, planned);
     measure_warm("plan_array_after_end", &mut lab, &mut cache, |lab, _| {
         let first = lab.state.allocations.iter().next();
-        let (id, it) = first.map(|(id, it)| (id, it.clone())).expect("something runs");
-        let (node, chain) = (it.shares[0].node, it.chain.clone());
+        let (id, allocation) =
+            first.map(|(id, allocation)| (id, allocation.clone())).expect("something runs");
+        let node = allocation.shares[0].node;
+        let chain = allocation.chain.clone();
         lab.report(node, id, ReportKind::Started(chain.clone()));
         let exit = |link: &yard_core::agent::ChainLink| yard_core::agent::Exit {
             link: *link,

@@ -15,14 +15,17 @@ const EVENTS: u32 = 51;
 
 pub(crate) fn measure() {
     let mut lab = cluster();
-    let (owners, mut cache) = (users(&mut lab, 100), Cache::default());
+    let owners = users(&mut lab, 100);
+    let mut cache = Cache::default();
     let submit = |lab: &mut Lab, nth: u32, priority| {
         // Each user has 10 of the shapes.
-        let (user, kind) = (nth / 10 % 100, nth % 10);
+        let user = nth / 10 % 100;
+        let kind = nth % 10;
         let plan = JobPlan { priority, ..job(kind, user / 5) };
         let submit =
             Submit { workspace: WorkspaceId(1 + user % WORKSPACES), ..lab.submission(plan) };
-        let (actor, request) = (Actor::User(owners[user as usize]), lab.request());
+        let actor = Actor::User(owners[user as usize]);
+        let request = lab.request();
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
         assert!(lab.apply(actor, Some(request), command).reply.is_ok());
     };
@@ -109,7 +112,10 @@ fn settle(lab: &mut Lab, cache: &mut Cache) {
         }
         let preemptions = planned.plan.preemptions().to_vec();
         commit(lab, planned);
-        preemptions.into_iter().flat_map(|it| it.victims).for_each(|id| end(lab, id));
+        preemptions
+            .into_iter()
+            .flat_map(|preemption| preemption.victims)
+            .for_each(|id| end(lab, id));
     }
 }
 

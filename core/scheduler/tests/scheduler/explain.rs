@@ -8,7 +8,7 @@ use yard_core::command::{Command, JobCommand, NodeCommand};
 use yard_core::job::{Dependencies, JobPlan};
 use yard_scheduler::{Change, Constraint, Explanation, Policy, explain};
 
-/// Why the first task of an array waits that waits index by index for another one.
+/// Explains the first task of an array that has a per-index dependency on another array.
 fn explained(change: impl FnOnce(&mut JobPlan), held: bool) -> Explanation {
     let mut lab = Lab::new();
     let first = lab.submit(array(2));
@@ -19,30 +19,33 @@ fn explained(change: impl FnOnce(&mut JobPlan), held: bool) -> Explanation {
     if held {
         lab.job(JobCommand::Hold { job, reason: "lunch".into() });
     }
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0);
-    let found = found.expect("the task exists");
-    assert!(found.constraints.contains(&Constraint::Dependency(vec![first])), "{found:?}");
-    found
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0);
+    let explanation = explanation.expect("the task exists");
+    assert!(
+        explanation.constraints.contains(&Constraint::Dependency(vec![first])),
+        "{explanation:?}"
+    );
+    explanation
 }
 
 #[test]
-fn a_task_that_waits_for_another_index_by_index() {
+fn a_per_index_dependency_is_the_pending_reason() {
     assert_eq!(explained(|_| (), false).reason(), Some(PendingReason::Dependency));
 }
 
 #[test]
-fn a_dependency_comes_before_a_time() {
+fn a_dependency_is_listed_before_a_start_time() {
     let late = 1_800_000_000_000 + 3_600_000;
-    let found = explained(|plan| plan.not_before_wall_ms = Some(late), false);
-    assert_eq!(found.reason(), Some(PendingReason::Dependency));
-    assert!(matches!(found.constraints[1], Constraint::NotBefore(_)), "{found:?}");
+    let explanation = explained(|plan| plan.not_before_wall_ms = Some(late), false);
+    assert_eq!(explanation.reason(), Some(PendingReason::Dependency));
+    assert!(matches!(explanation.constraints[1], Constraint::NotBefore(_)), "{explanation:?}");
 }
 
 #[test]
-fn a_release_alone_does_not_start_what_waits_for_another() {
-    let found = explained(|_| (), true);
-    assert_eq!(found.reason(), Some(PendingReason::Held));
-    assert!(!found.changes.contains(&Change::Release), "{found:?}");
+fn a_release_is_not_suggested_while_a_dependency_is_pending() {
+    let explanation = explained(|_| (), true);
+    assert_eq!(explanation.reason(), Some(PendingReason::Held));
+    assert!(!explanation.changes.contains(&Change::Release), "{explanation:?}");
 }
 
 #[test]
@@ -50,8 +53,8 @@ fn a_release_is_named_only_if_the_task_would_start_then() {
     let mut lab = Lab::new();
     let job = lab.submit(JobPlan { hold: true, ..single() });
     let changes = |lab: &Lab| {
-        let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0);
-        found.expect("the task exists").changes
+        let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0);
+        explanation.expect("the task exists").changes
     };
     assert_eq!(changes(&lab), [], "there is no machine");
     lab.join("n0", 8, &[]);
@@ -71,23 +74,26 @@ fn a_job_that_waits_for_a_cordoned_node_names_it() {
         lab.cancel(job, None);
     }
     let job = lab.submit(gang(2, 1));
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
     let cordoned = Constraint::Cordoned(vec![bad]);
-    assert!(found.constraints.contains(&cordoned), "{found:?}");
+    assert!(explanation.constraints.contains(&cordoned), "{explanation:?}");
     lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(bad)));
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    assert_eq!(found.reason(), None, "{found:?}");
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    assert_eq!(explanation.reason(), None, "{explanation:?}");
 }
 
 #[test]
-fn a_job_that_asks_for_gpus_learns_that_no_node_has_any() {
+fn a_gpu_job_is_explained_by_a_cluster_without_gpus() {
     let mut lab = Lab::new();
     lab.join("n0", 8, &[]);
     let job = lab.submit(with_gpus(1));
     let lacks_gpus = |lab: &Lab| {
-        let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-        let lacks = |one: &Constraint| matches!(one, Constraint::Nodes(all) if all[0].lacks_gpus());
-        found.constraints.iter().any(lacks)
+        let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+        let lacks = |constraint: &Constraint| {
+            let Constraint::Nodes(groups) = constraint else { return false };
+            groups[0].lacks_gpus()
+        };
+        explanation.constraints.iter().any(lacks)
     };
     assert!(lacks_gpus(&lab));
     lab.join("n1", 1, &["a100"]);

@@ -1,4 +1,4 @@
-//! The linter for plans can fail: each rule is broken once.
+//! Tests that the plan linter detects a violation of each rule.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -9,7 +9,7 @@ use yard_core::job::{Array, JobPlan};
 use yard_core::locality::{Kept, LocalityKey, LocalityKeys};
 use yard_scheduler::{Budget, Cache, HeldShare, Hold, HoldKind, Planned, Policy, Rule, lint, plan};
 
-/// Three machines with room for all: two gangs, a job with GPUs, a small one behind them.
+/// Three nodes with room for all four jobs: two gangs, a job with GPUs, and a small job last.
 fn lab() -> Lab {
     let mut lab = Lab::new();
     for name in ["a", "b", "c"] {
@@ -27,60 +27,60 @@ fn planned(lab: &Lab) -> Planned {
     plan(&mut cache, &lab.state, lab.now_ms, &Policy::default(), Budget::UNLIMITED)
 }
 
-/// What the linter says about a plan after a change.
-fn broken(lab: &Lab, change: impl FnOnce(&mut Plan)) -> Vec<Rule> {
+/// The rules that the next plan breaks after `change` is applied to it.
+fn broken_rules(lab: &Lab, change: impl FnOnce(&mut Plan)) -> Vec<Rule> {
     let mut planned = planned(lab);
     change(&mut planned.plan);
-    let found = lint(&lab.state, lab.now_ms, &Policy::default(), &planned);
-    found.into_iter().map(|violation| violation.rule).collect()
+    let violations = lint(&lab.state, lab.now_ms, &Policy::default(), &planned);
+    violations.into_iter().map(|violation| violation.rule).collect()
 }
 
 #[test]
 fn a_sound_plan_breaks_no_rule() {
     let lab = lab();
     assert_eq!(planned(&lab).plan.placements.len(), 4);
-    assert_eq!(broken(&lab, |_| {}), []);
+    assert_eq!(broken_rules(&lab, |_| {}), []);
 }
 
 #[test]
 fn half_a_gang_is_noticed() {
     let half = |plan: &mut Plan| plan.placements[0].shares.truncate(1);
-    assert!(broken(&lab(), half).contains(&Rule::Group(0)));
+    assert!(broken_rules(&lab(), half).contains(&Rule::Group(0)));
     let twice = |plan: &mut Plan| plan.placements[0].shares[1] = plan.placements[0].shares[0];
-    assert!(broken(&lab(), twice).contains(&Rule::Group(0)));
+    assert!(broken_rules(&lab(), twice).contains(&Rule::Group(0)));
 }
 
 #[test]
-fn what_does_not_fit_is_noticed() {
+fn a_share_that_does_not_fit_is_noticed() {
     let taken = |plan: &mut Plan| plan.placements[1].shares[0].gpus = devices([0]);
     let unfit = |rule: &Rule| matches!(rule, Rule::Unfit(_, Unfit::Gpus));
-    assert!(broken(&lab(), taken).iter().any(unfit));
+    assert!(broken_rules(&lab(), taken).iter().any(unfit));
 }
 
 #[test]
 fn a_task_that_is_placed_twice_is_noticed() {
     let twice = |plan: &mut Plan| plan.placements.push(plan.placements[3].clone());
-    assert!(broken(&lab(), twice).contains(&Rule::Task(0)));
+    assert!(broken_rules(&lab(), twice).contains(&Rule::Task(0)));
 }
 
 #[test]
-fn the_order_is_noticed() {
-    assert!(broken(&lab(), |plan| plan.placements.swap(0, 3)).contains(&Rule::OutOfOrder));
+fn a_wrong_order_is_noticed() {
+    assert!(broken_rules(&lab(), |plan| plan.placements.swap(0, 3)).contains(&Rule::OutOfOrder));
 }
 
 #[test]
 fn a_job_that_is_left_out_is_noticed() {
-    let rules = broken(&lab(), |plan| drop(plan.placements.remove(2)));
+    let rules = broken_rules(&lab(), |plan| drop(plan.placements.remove(2)));
     assert!(rules.contains(&Rule::PassedOver), "it would have fitted");
-    assert!(rules.contains(&Rule::Keeps(0)), "and what it needs is kept for nobody");
+    assert!(rules.contains(&Rule::Keeps(0)), "and it holds no nodes");
 }
 
 #[test]
-fn a_node_that_is_kept_for_another_is_noticed() {
+fn overtaking_a_hold_is_noticed() {
     let lab = lab();
     let mut planned = planned(&lab);
     let ShareChoice { node, group, gpus } = planned.plan.placements[3].shares[0];
-    let found = |planned: &Planned| lint(&lab.state, lab.now_ms, &Policy::default(), planned);
+    let violations = |planned: &Planned| lint(&lab.state, lab.now_ms, &Policy::default(), planned);
     let shares =
         vec![HeldShare { node, group, amounts: lab.state.nodes[node].facts.amounts, gpus }];
     planned.claims.holds = vec![Hold {
@@ -92,16 +92,16 @@ fn a_node_that_is_kept_for_another_is_noticed() {
         placements_before: 3,
     }];
     let overtakes = Rule::Overtakes(node, JobId(2));
-    assert!(found(&planned).iter().any(|violation| violation.rule == overtakes));
-    // Behind the last job nobody is overtaken.
+    assert!(violations(&planned).iter().any(|violation| violation.rule == overtakes));
+    // The last job's hold constrains no placement.
     planned.claims.holds[0].job = JobId(3);
-    assert!(found(&planned).is_empty());
+    assert!(violations(&planned).is_empty());
 }
 
 #[test]
 fn a_job_that_is_not_pending_is_noticed() {
     let unknown = |plan: &mut Plan| plan.placements[3].job = JobId(99);
-    assert!(broken(&lab(), unknown).contains(&Rule::NotPending));
+    assert!(broken_rules(&lab(), unknown).contains(&Rule::NotPending));
 }
 
 #[test]
@@ -117,55 +117,60 @@ fn throttles_limits_and_chains_are_noticed() {
         next.tasks = vec![TaskRange::one(9)];
         plan.placements.push(next);
     };
-    assert!(broken(&lab, again).contains(&Rule::Throttle(0)));
+    assert!(broken_rules(&lab, again).contains(&Rule::Throttle(0)));
     let empty = |plan: &mut Plan| plan.placements[0].tasks.clear();
-    assert!(broken(&lab, empty).contains(&Rule::Chain));
+    assert!(broken_rules(&lab, empty).contains(&Rule::Chain));
     let policy = Policy { chain_max: 1, ..Policy::default() };
-    // One has ended, in no time.
+    // One task has finished instantly, so the planner builds long chains.
     let first = lab.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
     lab.run_to_end(NodeId(0), first, ExitCause::Exited(0));
     let long = planned(&lab);
-    let found = lint(&lab.state, lab.now_ms, &policy, &long);
-    assert_eq!(found.first().map(|violation| &violation.rule), Some(&Rule::Chain));
+    let violations = lint(&lab.state, lab.now_ms, &policy, &long);
+    assert_eq!(violations.first().map(|violation| &violation.rule), Some(&Rule::Chain));
 }
 
 #[test]
-fn long_tasks_that_are_dealt_ahead_are_noticed() {
+fn a_chain_of_long_tasks_is_noticed() {
     let mut lab = Lab::new();
     lab.join("a", 8, &[]);
     lab.submit(array(100));
     let two = |plan: &mut Plan| plan.placements[7].tasks = vec![TaskRange { first: 7, len: 2 }];
-    assert!(broken(&lab, two).contains(&Rule::Chain), "nobody knows yet how long they take");
+    assert!(broken_rules(&lab, two).contains(&Rule::Chain), "the task duration is not known yet");
     let first = lab.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
     lab.start(NodeId(0), first, 1);
     lab.wait(2_000);
     lab.exit(NodeId(0), first, ExitCause::Exited(0));
     let two = |plan: &mut Plan| plan.placements[6].tasks = vec![TaskRange { first: 7, len: 2 }];
-    assert!(broken(&lab, two).contains(&Rule::Chain));
+    assert!(broken_rules(&lab, two).contains(&Rule::Chain));
 }
 
 #[test]
-fn a_copy_that_a_machine_in_use_has_is_noticed() {
+fn an_avoidable_copy_is_noticed() {
     let mut lab = Lab::new();
     for name in ["a", "b"] {
         let node = lab.join(name, 8, &[]);
         let busy = lab.submit(single());
         lab.place(busy, TaskRange::one(0), &[node]);
     }
-    let (key, bytes) = (LocalityKey(7), 100 << 30);
+    let key = LocalityKey(7);
+    let bytes = 100 << 30;
     let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
     lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
     let mut policy = Policy::default();
     policy.locality.tell(NodeId(1), vec![Kept { key, bytes }]);
-    let found = |planned: &Planned| lint(&lab.state, lab.now_ms, &policy, planned);
-    let rules: Vec<Rule> = found(&planned(&lab)).into_iter().map(|one| one.rule).collect();
+    let violations = |planned: &Planned| lint(&lab.state, lab.now_ms, &policy, planned);
+    let rules: Vec<Rule> =
+        violations(&planned(&lab)).into_iter().map(|violation| violation.rule).collect();
     assert_eq!(rules, [Rule::Copies(NodeId(1))]);
     let budget = Budget::UNLIMITED;
-    assert_eq!(found(&plan(&mut Cache::default(), &lab.state, lab.now_ms, &policy, budget)), []);
+    assert_eq!(
+        violations(&plan(&mut Cache::default(), &lab.state, lab.now_ms, &policy, budget)),
+        []
+    );
 }
 
 #[test]
-fn machines_that_lie_apart_are_noticed() {
+fn a_gang_with_two_gpu_models_is_noticed() {
     let mut lab = Lab::new();
     lab.join("a", 8, &["h100"]);
     lab.join("b", 8, &["a100"]);
@@ -179,11 +184,11 @@ fn machines_that_lie_apart_are_noticed() {
         other.node = NodeId(1 - other.node.0);
         shares.push(other);
     };
-    assert!(broken(&lab, both).contains(&Rule::Apart));
+    assert!(broken_rules(&lab, both).contains(&Rule::Apart));
 }
 
 #[test]
-fn a_share_of_a_limit_that_is_lost_is_noticed() {
+fn taking_the_quota_of_a_waiting_job_is_noticed() {
     let mut lab = Lab::new();
     lab.join("a", 8, &["h100", "h100"]);
     lab.join("b", 8, &["h100"]);
@@ -192,12 +197,12 @@ fn a_share_of_a_limit_that_is_lost_is_noticed() {
     let limit = HolderLimit { gpu_parts: Some(20_000), ..HolderLimit::default() };
     let set = Holder::SetLimit(LimitScope::Queue(lab.queue), Some(limit));
     lab.ok(lab.user(), Command::Holder(set));
-    // It needs the node that is in use, and all that the limit allows.
+    // This job needs the busy node, and the whole quota.
     lab.submit(with_gpus(2));
     let small = lab.submit(with_gpus(1));
-    assert_eq!(broken(&lab, |_| {}), []);
+    assert_eq!(broken_rules(&lab, |_| {}), []);
     let shares = vec![ShareChoice { node: NodeId(1), group: 0, gpus: devices([0]) }];
     let placement = Placement { job: small, tasks: vec![TaskRange::one(0)], shares };
     let lost = |rule: &Rule| matches!(rule, Rule::LosesLimit(_));
-    assert!(broken(&lab, |plan| plan.placements.push(placement)).iter().any(lost));
+    assert!(broken_rules(&lab, |plan| plan.placements.push(placement)).iter().any(lost));
 }

@@ -1,21 +1,21 @@
-//! What it saves that jobs go where their data lies, and whom it costs something: a day of a small
-//! cluster, once with what its nodes tell and once without.
+//! Measures the savings and the cost of data locality: simulates a day of a small cluster, with and
+//! without cache reports from its nodes.
 
 use crate::scenario::Script;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId};
 
 const NODES: u32 = 8;
-/// What a node keeps, in GiB.
-const KEPT_GIB: u64 = 800;
-/// What a node copies in a minute, at a Gbit/s.
-const GIB_A_MINUTE: u64 = 7;
+/// The capacity of a node's cache, in GiB.
+const CACHE_GIB: u64 = 800;
+/// The GiB that a node copies per minute, at 1 Gbit/s.
+const GIB_PER_MINUTE: u64 = 7;
 const MINUTES: u64 = 16 * 60;
 
-/// The same numbers for both days.
-struct Chance(u64);
+/// A seeded random generator, so that both runs get the same workload.
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -23,19 +23,19 @@ impl Chance {
     }
 }
 
-/// What a day came to.
+/// The totals of a simulated day.
 #[derive(Debug, Default)]
 struct Day {
     copied_gib: u64,
-    /// Minutes that jobs for whole machines waited, all together, and that all others did.
+    /// The total waiting minutes of whole-node jobs, and of all other jobs.
     waited: [u64; 2],
     jobs: [u64; 2],
 }
 
 struct Cluster {
     script: Script,
-    tells: bool,
-    /// What each node keeps, with what was used longest ago first.
+    reports_caches: bool,
+    /// Each node's cache, least recently used first.
     kept: BTreeMap<NodeId, Vec<(String, u64)>>,
     /// When each allocation ends.
     ends: BTreeSet<(u64, AllocationId)>,
@@ -44,33 +44,39 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(tells: bool) -> Cluster {
+    fn new(reports_caches: bool) -> Cluster {
         let mut script = Script::new();
         script.lab.audit = false;
         for node in 0..NODES {
             script.run(&format!("join n{node} cpus=64 gpus=h100:8"));
         }
-        let (kept, ends, next) = (BTreeMap::new(), BTreeSet::new(), AllocationId(0));
-        Cluster { script, tells, kept, ends, next, day: Day::default() }
+        let kept = BTreeMap::new();
+        let ends = BTreeSet::new();
+        let next = AllocationId(0);
+        Cluster { script, reports_caches, kept, ends, next, day: Day::default() }
     }
 
-    /// Starts what can start. Names of jobs say what they read, and for how long they run.
+    /// Commits the next plan. Job names are `DATASET-GIB-SUBMITTED_MINUTE-MINUTES`.
     fn start(&mut self, minute: u64) {
         self.script.run("commit");
         let state = &self.script.lab.state;
         let new = state.allocations.iter_from(self.next);
-        let new: Vec<_> = new.map(|(id, it)| (id, it.job, it.shares[0].node)).collect();
+        let new: Vec<_> =
+            new.map(|(id, allocation)| (id, allocation.job, allocation.shares[0].node)).collect();
         for (id, job, node) in new {
             self.next = AllocationId(id.0 + 1);
             let name = self.script.lab.state.jobs[job].plan.name.to_string();
             let words: Vec<&str> = name.split('-').collect();
-            let number = |at: usize| words[at].parse::<u64>().expect("a number");
-            let (thing, gib, submitted, takes) = (words[0], number(1), number(2), number(3));
+            let number = |index: usize| words[index].parse::<u64>().expect("a number");
+            let dataset = words[0];
+            let gib = number(1);
+            let submitted = number(2);
+            let duration = number(3);
             let is_small = usize::from(gib > 0);
             self.day.waited[is_small] += minute - submitted;
             self.day.jobs[is_small] += 1;
-            let copied = if gib > 0 { self.copy(node, thing, gib) } else { 0 };
-            self.ends.insert((minute + takes + copied / GIB_A_MINUTE, id));
+            let copied = if gib > 0 { self.copy(node, dataset, gib) } else { 0 };
+            self.ends.insert((minute + duration + copied / GIB_PER_MINUTE, id));
         }
     }
 
@@ -79,28 +85,30 @@ impl Cluster {
         let state = &self.script.lab.state;
         for (key, ()) in state.pending.iter() {
             let name = &state.jobs[key.job].plan.name;
-            let number = |at| name.split('-').nth(at).and_then(|word| word.parse::<u64>().ok());
-            let (gib, submitted) = (number(1).expect("a size"), number(2).expect("a time"));
+            let number =
+                |index| name.split('-').nth(index).and_then(|word| word.parse::<u64>().ok());
+            let gib = number(1).expect("a size");
+            let submitted = number(2).expect("a time");
             let is_small = usize::from(gib > 0);
             self.day.waited[is_small] += MINUTES - submitted;
             self.day.jobs[is_small] += 1;
         }
     }
 
-    /// A node copies what it has not.
-    fn copy(&mut self, node: NodeId, thing: &str, gib: u64) -> u64 {
+    /// Copies a dataset to a node unless it is cached there. Returns the GiB copied.
+    fn copy(&mut self, node: NodeId, dataset: &str, gib: u64) -> u64 {
         let kept = self.kept.entry(node).or_default();
-        let before = kept.iter().position(|(name, _)| name == thing);
-        before.map(|at| kept.remove(at));
-        kept.push((thing.into(), gib));
-        while kept.iter().map(|(_, gib)| gib).sum::<u64>() > KEPT_GIB {
+        let before = kept.iter().position(|(name, _)| name == dataset);
+        before.map(|index| kept.remove(index));
+        kept.push((dataset.into(), gib));
+        while kept.iter().map(|(_, gib)| gib).sum::<u64>() > CACHE_GIB {
             kept.remove(0);
         }
-        if self.tells {
-            let things: String =
+        if self.reports_caches {
+            let datasets: String =
                 kept.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
             let name = self.script.lab.state.nodes[node].name.to_string();
-            self.script.run(&format!("keep {name}{things}"));
+            self.script.run(&format!("keep {name}{datasets}"));
         }
         let copied = if before.is_some() { 0 } else { gib };
         self.day.copied_gib += copied;
@@ -108,26 +116,31 @@ impl Cluster {
     }
 }
 
-/// Sets of 20 to 240 GiB, some of which many read, and now and then a job for a whole machine.
-fn day(tells: bool, seed: u64) -> Day {
-    let (mut cluster, mut chance) = (Cluster::new(tells), Chance(seed));
+/// Simulates a day with datasets of 20 to 240 GiB, some popular, and occasional whole-node jobs.
+fn day(reports_caches: bool, seed: u64) -> Day {
+    let mut cluster = Cluster::new(reports_caches);
+    let mut rng = Rng(seed);
     let mut next = 0;
     for minute in 0..MINUTES {
-        while let Some(end) = cluster.ends.first().copied().filter(|(at, _)| *at <= minute) {
+        while let Some(end) =
+            cluster.ends.first().copied().filter(|(end_minute, _)| *end_minute <= minute)
+        {
             cluster.ends.remove(&end);
             cluster.script.run(&format!("end {}", end.1));
         }
         while next <= minute {
-            next += chance.below(11);
-            let (takes, is_whole) = (20 + chance.below(100), chance.below(8) == 0);
-            let set = chance.below(12).min(chance.below(12));
+            next += rng.below(11);
+            let duration = 20 + rng.below(100);
+            let is_whole = rng.below(8) == 0;
+            let set = rng.below(12).min(rng.below(12));
             let gib = 20 * (1 + set);
-            let gpus = 1 + chance.below(3);
-            cluster.script.run(&match is_whole {
-                true => format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * takes),
-                false => format!(
-                    "submit set{set}-{gib}-{minute}-{takes} gpus={gpus} cpus=4 reads=set{set}"
-                ),
+            let gpus = 1 + rng.below(3);
+            cluster.script.run(&if is_whole {
+                format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * duration)
+            } else {
+                format!(
+                    "submit set{set}-{gib}-{minute}-{duration} gpus={gpus} cpus=4 reads=set{set}"
+                )
             });
         }
         cluster.start(minute);
@@ -138,10 +151,17 @@ fn day(tells: bool, seed: u64) -> Day {
 
 /// One different placement changes the rest of a day, so this compares the sums of several.
 #[test]
-fn a_day_copies_less_and_whole_machines_are_no_rarer() {
-    let [near, blind] = [true, false].map(|tells| [0, 1, 2].map(|seed| day(tells, seed)));
+fn locality_saves_copying_without_delaying_whole_node_jobs() {
+    let [with_locality, without_locality] =
+        [true, false].map(|reports_caches| [0, 1, 2].map(|seed| day(reports_caches, seed)));
     let copied = |days: &[Day]| days.iter().map(|day| day.copied_gib).sum::<u64>();
-    assert!(copied(&near) * 100 < copied(&blind) * 85, "{near:?} {blind:?}");
+    assert!(
+        copied(&with_locality) * 100 < copied(&without_locality) * 85,
+        "{with_locality:?} {without_locality:?}"
+    );
     let waited = |days: &[Day]| days.iter().map(|day| day.waited[0] / day.jobs[0]).sum::<u64>();
-    assert!(waited(&near) <= waited(&blind) + 3, "{near:?} {blind:?}");
+    assert!(
+        waited(&with_locality) <= waited(&without_locality) + 3,
+        "{with_locality:?} {without_locality:?}"
+    );
 }

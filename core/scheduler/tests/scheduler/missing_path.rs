@@ -1,5 +1,5 @@
-//! What is missing on one node and there on others is that node's fault; what nobody has is the
-//! user's, who hears of it soon.
+//! A missing path is the node's fault if other nodes have it. If no node has it, it is the user's
+//! fault, and the job fails quickly.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -32,9 +32,10 @@ fn state(lab: &Lab, job: JobId) -> String {
     lab.states(job).trim_start_matches("0:").to_string()
 }
 
-/// Commits what the scheduler plans now: what started, and on which node.
+/// Commits the next plan, and returns the new allocations with their first nodes.
 fn schedule(lab: &mut Lab) -> Vec<(AllocationId, NodeId)> {
-    let (mut cache, policy) = (Cache::default(), Policy::default());
+    let mut cache = Cache::default();
+    let policy = Policy::default();
     let planned = plan(&mut cache, &lab.state, lab.now_ms, &policy, Budget::UNLIMITED);
     assert_eq!(lint(&lab.state, lab.now_ms, &policy, &planned), []);
     let before = lab.state.allocations.next_id();
@@ -43,15 +44,16 @@ fn schedule(lab: &mut Lab) -> Vec<(AllocationId, NodeId)> {
     new.map(|(id, allocation)| (id, allocation.shares[0].node)).collect()
 }
 
-/// A node looks for what it is to look for. `lacks`: the paths from which on it has nothing.
-fn look(lab: &mut Lab, node: NodeId, lacks: &[&str]) {
-    let found = |path: &str| {
+/// Reports the results of a node's path checks. `lacks` lists the directories that it lacks.
+fn check_paths(lab: &mut Lab, node: NodeId, lacks: &[&str]) {
+    let lack_of = |path: &str| {
         let lacks = lacks.iter().map(|from| Lack::of(from));
         lacks.into_iter().find(|lack| lack.covers(path))
     };
     let looks = lab.state.looks(node).into_iter();
-    let looked: Vec<PathResult> =
-        looks.map(|look| PathResult { lack: found(&look.path), look, since_wall_ms: 0 }).collect();
+    let looked: Vec<PathResult> = looks
+        .map(|look| PathResult { lack: lack_of(&look.path), look, since_wall_ms: 0 })
+        .collect();
     let looked = Some(looked).filter(|looked| !looked.is_empty());
     let inventory =
         yard_core::command::Inventory { looked, ..(*lab.state.nodes[node].facts).clone() };
@@ -59,8 +61,8 @@ fn look(lab: &mut Lab, node: NodeId, lacks: &[&str]) {
 }
 
 fn why(lab: &Lab, job: JobId) -> String {
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    let lists = found.constraints.into_iter().filter_map(|one| match one {
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    let lists = explanation.constraints.into_iter().filter_map(|constraint| match constraint {
         yard_scheduler::Constraint::Lacking(nodes) => Some(nodes),
         _ => None,
     });
@@ -69,7 +71,7 @@ fn why(lab: &Lab, job: JobId) -> String {
 }
 
 #[test]
-fn what_one_node_lacks_runs_elsewhere_and_costs_no_try() {
+fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
     let mut lab = Lab::new();
     let [bad, busy, other] = ["n1", "n2", "n3"].map(|name| lab.join(name, 1, &[]));
     for node in [busy, other] {
@@ -81,18 +83,18 @@ fn what_one_node_lacks_runs_elsewhere_and_costs_no_try() {
     assert_eq!(node, bad);
     lab.run_to_end(bad, allocation, NO_DIRECTORY);
     assert_eq!(state(&lab, job), "Backoff", "others are asked, full as they are");
-    look(&mut lab, bad, &["/share"]);
+    check_paths(&mut lab, bad, &["/share"]);
     assert_eq!(state(&lab, job), "Backoff");
-    look(&mut lab, busy, &[]);
+    check_paths(&mut lab, busy, &[]);
     assert_eq!(state(&lab, job), "Queued", "one has it");
     let status = lab.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((status.tries.user, status.tries.infra), (0, 0));
 
-    // Nothing that lies on the share goes there, whosever it is; all else does.
+    // No user's job that needs the share runs on that node; other jobs do.
     let next = lab.submit(in_directory("/share/bob"));
     assert_eq!(schedule(&mut lab), []);
-    let told = why(&lab, next);
-    assert!(told.contains("n1: /share is not there"), "{told}");
+    let explained = why(&lab, next);
+    assert!(explained.contains("n1: /share is not there"), "{explained}");
     let local = lab.submit(in_directory("/tmp"));
     let [(allocation, node)] = schedule(&mut lab)[..] else { panic!("it starts") };
     assert_eq!(node, bad);
@@ -101,17 +103,17 @@ fn what_one_node_lacks_runs_elsewhere_and_costs_no_try() {
     assert_eq!(lab.state.lacks_of(bad).count(), 1);
     assert!(!lab.state.nodes[bad].cordoned);
 
-    // It is mounted.
-    look(&mut lab, bad, &[]);
+    // The share is mounted again.
+    check_paths(&mut lab, bad, &[]);
     let [(allocation, node)] = schedule(&mut lab)[..] else { panic!("it starts") };
     assert_eq!((node, lab.state.allocations[allocation].job), (bad, job));
     assert!(lab.state.missing.is_empty() && lab.state.looks(busy).is_empty());
 }
 
 #[test]
-fn what_nobody_has_is_told_at_once_and_asked_of_few() {
+fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..9).map(|at| lab.join(&format!("n{at}"), 1, &[])).collect();
+    let nodes: Vec<_> = (0..9).map(|index| lab.join(&format!("n{index}"), 1, &[])).collect();
     let job = lab.submit(in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut lab)[..] else { panic!("it starts") };
     lab.run_to_end(node, allocation, NO_DIRECTORY);
@@ -119,24 +121,24 @@ fn what_nobody_has_is_told_at_once_and_asked_of_few() {
         nodes.iter().copied().filter(|id| !lab.state.looks(*id).is_empty()).collect();
     assert_eq!(asked.len(), 3, "it and two others");
     for id in asked {
-        look(&mut lab, id, &["/share/tpyo"]);
+        check_paths(&mut lab, id, &["/share/tpyo"]);
     }
     assert_eq!(state(&lab, job), "Failed", "without a second attempt");
     assert_eq!(lab.state.jobs[job].tasks.get(0).unwrap().attempt, AttemptNumber(1));
-    // The next one is told by what is known.
+    // The next job fails immediately, from the recorded results.
     let again = lab.submit(in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut lab)[..] else { panic!("it starts") };
     lab.run_to_end(node, allocation, NO_DIRECTORY);
     assert_eq!(state(&lab, again), "Failed");
     assert!(nodes.iter().all(|id| lab.state.lacks_of(*id).next().is_none()));
-    // It is forgotten with time.
+    // The record expires.
     lab.wait(MISSING_MS);
     assert!(lab.state.missing.is_empty());
 }
 
-/// Of several inputs, others are asked for the one that was missing.
+/// Of several inputs, other nodes check only the missing one.
 #[test]
-fn a_job_goes_where_its_inputs_are() {
+fn a_job_moves_to_a_node_that_has_its_inputs() {
     let mut lab = Lab::new();
     let [bad, good] = ["n1", "n2"].map(|name| lab.join(name, 1, &[]));
     let inputs = Some(["/tmp/a", "", "/sets/b"].map(Into::into).into());
@@ -147,13 +149,13 @@ fn a_job_goes_where_its_inputs_are() {
     lab.run_to_end(bad, allocation, ExitCause::InputMissing(2));
     let asked: Vec<_> = lab.state.looks(good).into_iter().map(|look| look.path).collect();
     assert_eq!(asked, ["/sets/b".into()]);
-    look(&mut lab, good, &[]);
+    check_paths(&mut lab, good, &[]);
     assert_eq!(state(&lab, job), "Queued");
     let [(_, node)] = schedule(&mut lab)[..] else { panic!("it starts again") };
     assert_eq!(node, good);
 }
 
-/// A job misses a directory on a node.
+/// Runs a job that fails on `node` because its directory is missing.
 fn miss(lab: &mut Lab, node: NodeId, path: &str) -> JobId {
     let job = lab.submit(in_directory(path));
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
@@ -162,13 +164,13 @@ fn miss(lab: &mut Lab, node: NodeId, path: &str) -> JobId {
 }
 
 #[test]
-fn what_no_job_missed_for_a_day_is_forgotten() {
+fn a_missing_path_record_expires_after_a_day() {
     let mut lab = Lab::new();
     let [a, b] = ["a", "b"].map(|name| lab.join(name, 4, &[]));
     for path in ["/tmp/run1", "/tmp/run2"] {
         miss(&mut lab, a, path);
-        look(&mut lab, a, &["/tmp/run1", "/tmp/run2"]);
-        look(&mut lab, b, &[]);
+        check_paths(&mut lab, a, &["/tmp/run1", "/tmp/run2"]);
+        check_paths(&mut lab, b, &[]);
     }
     assert_eq!(&*lab.state.looks(a)[0].path, "/tmp/run2", "the latest first");
     lab.wait(MISSING_KEPT_MS - 1);
@@ -178,13 +180,13 @@ fn what_no_job_missed_for_a_day_is_forgotten() {
 }
 
 #[test]
-fn who_never_tells_what_it_lacks_is_tried_again() {
+fn a_node_that_never_reports_its_path_check_is_retried() {
     let mut lab = Lab::new();
     let [earlier, a, b] = ["earlier", "a", "b"].map(|name| lab.join(name, 4, &[]));
     miss(&mut lab, earlier, "/share");
     let job = miss(&mut lab, a, "/share");
-    look(&mut lab, a, &["/share"]);
-    look(&mut lab, b, &[]);
+    check_paths(&mut lab, a, &["/share"]);
+    check_paths(&mut lab, b, &[]);
     let lacking = |lab: &Lab| -> Vec<NodeId> {
         lab.state.lacking(&lab.state.jobs[job]).into_iter().map(|(id, _)| id).collect()
     };
@@ -194,7 +196,7 @@ fn who_never_tells_what_it_lacks_is_tried_again() {
 }
 
 #[test]
-fn a_gang_hears_that_its_directory_is_on_one_node_alone() {
+fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
     let mut lab = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| lab.join(name, 4, &[]));
     let needs = in_directory("/home/ann/run").needs;
@@ -207,15 +209,15 @@ fn a_gang_hears_that_its_directory_is_on_one_node_alone() {
         for share in shares {
             lab.reap(share.node, allocation);
         }
-        look(&mut lab, nodes[0], &[]);
-        look(&mut lab, nodes[1], &["/home/ann"]);
-        look(&mut lab, nodes[2], &["/home/ann"]);
+        check_paths(&mut lab, nodes[0], &[]);
+        check_paths(&mut lab, nodes[1], &["/home/ann"]);
+        check_paths(&mut lab, nodes[2], &["/home/ann"]);
     }
     assert!(lab.state.jobs[job].tasks.get(0).unwrap().attempt <= AttemptNumber(2));
 }
 
 #[test]
-fn the_only_node_has_the_last_word() {
+fn a_path_missing_on_the_only_node_fails_the_job() {
     let mut lab = Lab::new();
     let node = lab.join("n1", 4, &[]);
     let job = lab.submit(in_directory("/share/tpyo"));
@@ -225,7 +227,7 @@ fn the_only_node_has_the_last_word() {
 }
 
 #[test]
-fn who_does_not_answer_is_not_waited_for() {
+fn an_unanswered_path_check_times_out() {
     let mut lab = Lab::new();
     let [a, _silent] = ["a", "b"].map(|name| lab.join(name, 4, &[]));
     let job = lab.submit(in_directory("/share/tpyo"));
@@ -239,7 +241,7 @@ fn who_does_not_answer_is_not_waited_for() {
 }
 
 #[test]
-fn who_may_try_again_after_a_mistake_does() {
+fn a_path_missing_everywhere_uses_a_user_retry() {
     let mut lab = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| lab.join(name, 4, &[]));
     let mut plan = in_directory("/share/tpyo");
@@ -248,15 +250,15 @@ fn who_may_try_again_after_a_mistake_does() {
     let allocation = lab.place(job, TaskRange::one(0), &[nodes[0]]);
     lab.run_to_end(nodes[0], allocation, NO_DIRECTORY);
     for id in nodes {
-        look(&mut lab, id, &["/share/tpyo"]);
+        check_paths(&mut lab, id, &["/share/tpyo"]);
     }
     let status = lab.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((state(&lab, job).as_str(), status.tries.user), ("Backoff", 1));
-    assert_eq!(status.tries.elsewhere, None, "nobody is told that it was the node");
+    assert_eq!(status.tries.elsewhere, None, "the node is not blamed");
 }
 
 #[test]
-fn a_program_that_is_there_and_does_not_start_is_given_up() {
+fn an_existing_program_that_never_starts_fails_the_job() {
     let mut lab = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| lab.join(name, 4, &[]));
     let job = lab.submit(in_directory("/share"));
@@ -266,7 +268,7 @@ fn a_program_that_is_there_and_does_not_start_is_given_up() {
         lab.run_to_end(node, allocation, NO_PROGRAM);
         attempts += 1;
         for id in nodes {
-            look(&mut lab, id, &[]);
+            check_paths(&mut lab, id, &[]);
         }
     }
     assert_eq!(attempts, ELSEWHERE_MAX + 1);
@@ -287,7 +289,7 @@ fn an_earlier_level_decides_as_before() {
 }
 
 #[test]
-fn an_earlier_level_keeps_what_a_task_had_spent_when_it_ends() {
+fn an_earlier_level_keeps_the_retry_counts_of_a_finished_task() {
     let mut lab = Lab::at_level(feature::NODE_FAULTS);
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
@@ -303,7 +305,7 @@ fn an_earlier_level_keeps_what_a_task_had_spent_when_it_ends() {
 }
 
 #[test]
-fn a_node_takes_work_once_it_has_what_its_pool_needs() {
+fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
     let mut lab = Lab::new();
     let [a, b] = ["a", "b"].map(|name| lab.join(name, 1, &[]));
     let pool = lab.pool;
@@ -314,17 +316,17 @@ fn a_node_takes_work_once_it_has_what_its_pool_needs() {
     let refused = lab.refused(lab.user(), set(&["share"]));
     assert!(refused.to_string().contains("not a normalized absolute path"), "{refused}");
     lab.ok(lab.user(), set(&["/share"]));
-    assert!(lab.state.nodes[a].unwell, "until it has looked");
-    look(&mut lab, a, &["/share"]);
-    look(&mut lab, b, &[]);
+    assert!(lab.state.nodes[a].unwell, "until it has checked the path");
+    check_paths(&mut lab, a, &["/share"]);
+    check_paths(&mut lab, b, &[]);
     assert_eq!([a, b].map(|id| lab.state.nodes[id].unwell), [true, false]);
     lab.submit(single());
     lab.submit(single());
     let started: Vec<_> = schedule(&mut lab).into_iter().map(|(_, node)| node).collect();
     assert_eq!(started, [b]);
-    look(&mut lab, a, &[]);
+    check_paths(&mut lab, a, &[]);
     assert_eq!(schedule(&mut lab).len(), 1);
-    // An earlier client, which knows nothing of it, describes the pool.
+    // An older client, which does not know `needs`, changes the pool's description.
     let described = PoolChange { description: "x".into(), ..PoolChange::default() };
     lab.ok(lab.user(), Command::Holder(Holder::SetPool(pool, described)));
     assert_eq!(lab.state.looks(a).len(), 1);

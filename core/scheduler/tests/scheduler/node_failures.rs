@@ -1,4 +1,4 @@
-//! Machines on which attempts fail: the next attempt goes elsewhere, and nobody else is hurt.
+//! Nodes on which attempts fail: the next attempt runs elsewhere, and other jobs are not harmed.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -13,13 +13,13 @@ use yard_scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
 
 const FAILED: ExitCause = ExitCause::Exited(1);
 
-/// A job whose tasks are tried again at once.
-fn tried(mut plan: JobPlan) -> JobPlan {
+/// Makes a job retry its tasks immediately.
+fn with_retries(mut plan: JobPlan) -> JobPlan {
     (plan.retry.user, plan.retry.backoff_min_ms) = (100, 0);
     plan
 }
 
-/// Commits what the scheduler plans now: what started, and on which node.
+/// Commits the next plan, and returns the new allocations with their first nodes.
 fn schedule(lab: &mut Lab) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
     let planned = plan(&mut cache, &lab.state, lab.now_ms, &Policy::default(), Budget::UNLIMITED);
@@ -29,7 +29,7 @@ fn schedule(lab: &mut Lab) -> Vec<(AllocationId, NodeId)> {
     new.map(|(id, allocation)| (id, allocation.shares[0].node)).collect()
 }
 
-/// The one thing that starts now fails. Returns where.
+/// Starts exactly one attempt, fails it, and returns its node.
 fn fail(lab: &mut Lab) -> NodeId {
     let started = schedule(lab);
     let [(allocation, node)] = started[..] else { panic!("not one start: {started:?}") };
@@ -38,10 +38,10 @@ fn fail(lab: &mut Lab) -> NodeId {
 }
 
 #[test]
-fn a_task_that_failed_goes_to_each_other_machine_before_it_comes_back() {
+fn a_failing_task_tries_every_node_before_reusing_one() {
     let mut lab = Lab::new();
-    let mut nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
-    lab.submit(tried(single()));
+    let mut nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
+    lab.submit(with_retries(single()));
     let mut tried: Vec<_> = (0..4).map(|_| fail(&mut lab)).collect();
     tried.sort_unstable();
     nodes.sort_unstable();
@@ -50,23 +50,23 @@ fn a_task_that_failed_goes_to_each_other_machine_before_it_comes_back() {
 }
 
 #[test]
-fn a_bad_machine_is_better_than_none() {
+fn an_avoided_node_is_used_if_no_other_is_free() {
     let mut lab = Lab::new();
     let bad = lab.join("bad", 1, &[]);
     let busy = lab.join("busy", 1, &[]);
-    let job = lab.submit(tried(single()));
+    let job = lab.submit(with_retries(single()));
     let other = lab.submit(single());
     lab.place(other, TaskRange::one(0), &[busy]);
     assert_eq!((fail(&mut lab), fail(&mut lab)), (bad, bad));
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    assert_eq!(found.reason(), None, "it starts at once: {found:?}");
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    assert_eq!(explanation.reason(), None, "it starts immediately: {explanation:?}");
 }
 
 #[test]
-fn a_gang_leaves_the_machine_of_the_rank_that_failed_first() {
+fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..3).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
-    let job = lab.submit(tried(gang(2, 4)));
+    let nodes: Vec<_> = (0..3).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
+    let job = lab.submit(with_retries(gang(2, 4)));
     let (allocation, _) = schedule(&mut lab)[0];
     for node in &nodes[..2] {
         lab.report(*node, allocation, yard_core::agent::ReportKind::Ready);
@@ -84,27 +84,27 @@ fn a_gang_leaves_the_machine_of_the_rank_that_failed_first() {
 }
 
 #[test]
-fn why_says_which_machine_a_task_avoids() {
+fn the_explanation_names_the_avoided_node() {
     let mut lab = Lab::new();
     let node = lab.join("n3", 1, &[]);
-    let mut plan = tried(single());
+    let mut plan = with_retries(single());
     plan.retry.backoff_min_ms = 10_000;
     let job = lab.submit(plan);
     fail(&mut lab);
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    let explanation = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
     let avoided = Avoided { node, attempt: Some(AttemptNumber(1)), is_bad: false };
     let avoids = Constraint::Avoids(vec![avoided]);
-    assert_eq!(found.constraints.last(), Some(&avoids), "{found:?}");
+    assert_eq!(explanation.constraints.last(), Some(&avoids), "{explanation:?}");
 }
 
 #[test]
-fn a_million_failures_are_a_few_machines() {
+fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..12).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
+    let nodes: Vec<_> = (0..12).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
     let job = lab.submit(array(1_000_000));
-    for at in 0..100 {
-        let node = nodes[at as usize % nodes.len()];
-        let allocation = lab.place(job, TaskRange::one(at), &[node]);
+    for index in 0..100 {
+        let node = nodes[index as usize % nodes.len()];
+        let allocation = lab.place(job, TaskRange::one(index), &[node]);
         lab.run_to_end(node, allocation, FAILED);
     }
     let known = |lab: &Lab| {
@@ -112,7 +112,7 @@ fn a_million_failures_are_a_few_machines() {
         failures.all().iter().map(|failure| failure.node).collect::<Vec<_>>()
     };
     assert_eq!(known(&lab).len(), FAILED_NODES_MAX);
-    // What does well again is one like any other.
+    // Succeeding on a node clears its failure record.
     let node = nodes[3];
     assert!(known(&lab).contains(&node));
     let allocation = lab.place(job, TaskRange::one(100), &[node]);
@@ -121,7 +121,7 @@ fn a_million_failures_are_a_few_machines() {
 }
 
 #[test]
-fn nothing_is_held_against_machines_for_an_order_or_an_outage() {
+fn a_requeue_or_an_expired_lease_blames_no_node() {
     for cause in [ExitCause::Requeued, ExitCause::Lost(LostReason::LeaseExpired)] {
         let mut lab = Lab::new();
         let node = lab.join("n0", 1, &[]);
@@ -133,7 +133,7 @@ fn nothing_is_held_against_machines_for_an_order_or_an_outage() {
 }
 
 #[test]
-fn a_full_disk_takes_no_machine_out_that_says_so_itself() {
+fn a_full_disk_cordons_no_node_once_nodes_report_disk_pressure() {
     for level in [1, 2] {
         let mut lab = Lab::at_level(FeatureLevel(level));
         let node = lab.join("n0", 4, &[]);
@@ -151,9 +151,9 @@ fn a_full_disk_takes_no_machine_out_that_says_so_itself() {
     }
 }
 
-/// Such as a quota, or a disk for jobs alone: the node looks well, and everything fails there.
+/// With a disk quota or a separate job disk, the node seems healthy while every job fails there.
 #[test]
-fn a_full_disk_that_a_node_does_not_see_takes_it_out() {
+fn an_unreported_full_disk_cordons_the_node() {
     for is_seen in [true, false] {
         let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
         let node = lab.join("n0", 8, &[]);
@@ -162,7 +162,8 @@ fn a_full_disk_that_a_node_does_not_see_takes_it_out() {
         let allocations: Vec<_> = jobs.iter().map(place).collect();
         if is_seen {
             let kind = ConditionKind::DiskPressure;
-            let (why, until_boot) = (String::new(), false);
+            let why = String::new();
+            let until_boot = false;
             let condition = Condition { kind, device: None, since_wall_ms: 1, why, until_boot };
             let node = &mut lab.state.nodes[node];
             let mut facts = Inventory::clone(&node.facts);
@@ -177,8 +178,8 @@ fn a_full_disk_that_a_node_does_not_see_takes_it_out() {
     }
 }
 
-/// Runs an array on all nodes of a cluster, one task each at a time, until it has ended. What runs
-/// on `bad` fails, and is done before anything else. Returns the number of failures.
+/// Runs an array to completion, one task per node at a time. Tasks on `bad` fail, and exit before
+/// all others. Returns the number of failed tasks.
 fn run_array(lab: &mut Lab, job: JobId, bad: NodeId) -> u32 {
     let mut running = Vec::new();
     while lab.state.jobs[job].ended.is_none() {
@@ -198,17 +199,17 @@ fn run_array(lab: &mut Lab, job: JobId, bad: NodeId) -> u32 {
 }
 
 #[test]
-fn an_array_loses_few_tasks_to_a_machine_on_which_all_of_them_fail() {
+fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 1, &[])).collect();
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 1, &[])).collect();
     let job = lab.submit(array(100));
     assert!(run_array(&mut lab, job, nodes[2]) <= 4);
     assert!(!lab.state.nodes[nodes[2]].cordoned, "one job is no evidence");
 }
 
 /// A job fails on one node and then succeeds on another.
-fn fails_on(lab: &mut Lab, by: Actor, bad: NodeId, good: NodeId, cause: ExitCause) {
-    let job = lab.submit_as(by, tried(single()));
+fn fails_on(lab: &mut Lab, actor: Actor, bad: NodeId, good: NodeId, cause: ExitCause) {
+    let job = lab.submit_as(actor, with_retries(single()));
     for (node, cause) in [(bad, cause), (good, ExitCause::Exited(0))] {
         let allocation = lab.place(job, TaskRange::one(0), &[node]);
         lab.run_to_end(node, allocation, cause);
@@ -222,11 +223,12 @@ fn users(lab: &mut Lab) -> [Actor; 2] {
 }
 
 #[test]
-fn what_fails_here_and_succeeds_elsewhere_for_two_users_takes_the_machine_out() {
+fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
     for cause in [FAILED, ExitCause::Signaled(11), ExitCause::PrepareFailed(PrepareStep::Mount)] {
         let mut lab = Lab::new();
         let [ann, bob] = users(&mut lab);
-        let (bad, good) = (lab.join("bad", 4, &[]), lab.join("good", 4, &[]));
+        let bad = lab.join("bad", 4, &[]);
+        let good = lab.join("good", 4, &[]);
         fails_on(&mut lab, ann, bad, good, cause);
         fails_on(&mut lab, ann, bad, good, cause);
         assert!(!lab.state.nodes[bad].cordoned, "one user alone: {cause}");
@@ -238,9 +240,10 @@ fn what_fails_here_and_succeeds_elsewhere_for_two_users_takes_the_machine_out() 
 }
 
 #[test]
-fn the_only_user_of_a_cluster_is_believed_for_two_jobs() {
+fn two_jobs_of_the_only_user_suffice_to_cordon_a_node() {
     let mut lab = Lab::new();
-    let (bad, good) = (lab.join("bad", 4, &[]), lab.join("good", 4, &[]));
+    let bad = lab.join("bad", 4, &[]);
+    let good = lab.join("good", 4, &[]);
     let user = lab.user();
     fails_on(&mut lab, user, bad, good, FAILED);
     assert!(!lab.state.nodes[bad].cordoned);
@@ -249,14 +252,14 @@ fn the_only_user_of_a_cluster_is_believed_for_two_jobs() {
 }
 
 #[test]
-fn jobs_that_fail_everywhere_blame_no_machine() {
+fn jobs_that_fail_everywhere_blame_no_node() {
     let mut lab = Lab::new();
-    let by = users(&mut lab);
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
-    for at in 0..20 {
-        let mut plan = tried(single());
+    let actors = users(&mut lab);
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
+    for index in 0..20 {
+        let mut plan = with_retries(single());
         plan.retry.user = 5;
-        let job = lab.submit_as(by[at % 2], plan);
+        let job = lab.submit_as(actors[index % 2], plan);
         while lab.state.jobs[job].ended.is_none() {
             fail(&mut lab);
         }
@@ -265,27 +268,27 @@ fn jobs_that_fail_everywhere_blame_no_machine() {
 }
 
 #[test]
-fn a_share_that_hung_for_a_moment_takes_no_machine_out() {
+fn a_brief_file_share_outage_cordons_no_node() {
     let mut lab = Lab::new();
-    let by = users(&mut lab);
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
-    let jobs = (0..8).map(|at| lab.submit_as(by[at / 4], tried(single())));
+    let actors = users(&mut lab);
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
+    let jobs = (0..8).map(|index| lab.submit_as(actors[index / 4], with_retries(single())));
     let jobs: Vec<_> = jobs.collect();
-    let run = |lab: &mut Lab, at: usize, job: JobId, cause| {
-        let node = nodes[at % 4];
+    let run = |lab: &mut Lab, index: usize, job: JobId, cause| {
+        let node = nodes[index % 4];
         assert_eq!(lab.state.nodes[node].cordon, None);
         let allocation = lab.place(job, TaskRange::one(0), &[node]);
         lab.run_to_end(node, allocation, cause);
     };
-    jobs.iter().enumerate().for_each(|(at, job)| run(&mut lab, at, *job, FAILED));
-    // Nobody has succeeded on the last of them yet when its jobs do well elsewhere.
-    for at in [3, 7, 0, 4, 1, 5, 2, 6] {
-        run(&mut lab, at + 1, jobs[at], ExitCause::Exited(0));
+    jobs.iter().enumerate().for_each(|(index, job)| run(&mut lab, index, *job, FAILED));
+    // No job has succeeded on the last node yet when its jobs succeed elsewhere.
+    for index in [3, 7, 0, 4, 1, 5, 2, 6] {
+        run(&mut lab, index + 1, jobs[index], ExitCause::Exited(0));
     }
     assert!(nodes.iter().all(|node| !lab.state.nodes[*node].cordoned));
 }
 
-/// A node falls silent while something runs there, and comes back.
+/// Loses a node while it runs a job, and brings it back.
 fn lose_one(lab: &mut Lab, node: NodeId) {
     let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
@@ -297,21 +300,21 @@ fn lose_one(lab: &mut Lab, node: NodeId) {
 }
 
 #[test]
-fn a_node_that_is_lost_again_and_again_is_taken_out() {
+fn a_repeatedly_lost_node_is_cordoned() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
     (0..NODE_LOSSES_MAX).for_each(|_| lose_one(&mut lab, nodes[0]));
     let cordon = lab.state.nodes[nodes[0]].cordon.clone().expect("it is cordoned");
     assert_eq!(&*cordon.reason, "lost 3 times within 10 minutes, with what ran here");
     lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(nodes[0])));
     lose_one(&mut lab, nodes[0]);
-    assert!(!lab.state.nodes[nodes[0]].cordoned, "it begins anew");
+    assert!(!lab.state.nodes[nodes[0]].cordoned, "the count starts again");
 }
 
 #[test]
-fn a_network_that_fails_takes_no_node_out() {
+fn a_network_failure_cordons_no_node() {
     let mut lab = Lab::new();
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..2 * NODE_LOSSES_MAX {
         nodes.iter().for_each(|node| lose_one(&mut lab, *node));
     }
@@ -323,15 +326,17 @@ fn a_network_that_fails_takes_no_node_out() {
 }
 
 #[test]
-fn an_outage_of_the_coordinators_counts_against_no_machine() {
+fn a_coordinator_outage_blames_no_node() {
     let mut lab = Lab::new();
-    let by = users(&mut lab);
-    let nodes: Vec<_> = (0..4).map(|at| lab.join(&format!("n{at}"), 4, &[])).collect();
+    let actors = users(&mut lab);
+    let nodes: Vec<_> = (0..4).map(|index| lab.join(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..5 {
-        let jobs = (0..8).map(|at| lab.submit_as(by[at % 2], tried(single())));
+        let jobs = (0..8).map(|index| lab.submit_as(actors[index % 2], with_retries(single())));
         let jobs: Vec<_> = jobs.collect();
         let held: Vec<_> = { jobs.iter().enumerate() }
-            .map(|(at, job)| (nodes[at % 4], lab.place(*job, TaskRange::one(0), &[nodes[at % 4]])))
+            .map(|(index, job)| {
+                (nodes[index % 4], lab.place(*job, TaskRange::one(0), &[nodes[index % 4]]))
+            })
             .collect();
         held.iter().for_each(|(node, allocation)| lab.start(*node, *allocation, 1));
         lab.wait(75_000);
@@ -347,9 +352,9 @@ fn an_outage_of_the_coordinators_counts_against_no_machine() {
     assert!(nodes.iter().all(|node| !lab.state.nodes[*node].cordoned));
 }
 
-/// The agent tells that it runs in this boot, on a machine with this address. Both agents of a
-/// copied machine report as one node.
-fn boots(lab: &mut Lab, node: NodeId, boot: BootId, address: &str) {
+/// Reports a boot id and an address for a node. The agents of a cloned machine and of its original
+/// report as one node.
+fn report_boot(lab: &mut Lab, node: NodeId, boot: BootId, address: &str) {
     let mut inventory = (*lab.state.nodes[node].facts).clone();
     (inventory.boot, inventory.address) = (boot, address.into());
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
@@ -357,21 +362,21 @@ fn boots(lab: &mut Lab, node: NodeId, boot: BootId, address: &str) {
 }
 
 #[test]
-fn boots_that_alternate_are_two_machines() {
+fn alternating_boot_ids_reveal_a_cloned_machine() {
     let mut lab = Lab::new();
     let node = lab.join("n0", 4, &[]);
     let [one, two] = [1, 2].map(BootId::from_u128);
-    boots(&mut lab, node, two, "copy");
-    // An agent that finds that the cluster knows more than it does gives its boot another name.
-    boots(&mut lab, node, two.renamed(7), "copy");
+    report_boot(&mut lab, node, two, "copy");
+    // An agent renames its boot if the cluster's record is ahead of its own.
+    report_boot(&mut lab, node, two.renamed(7), "copy");
     assert!(!lab.state.nodes[node].cordoned, "so far it is one that booted");
-    boots(&mut lab, node, one.renamed(8), "n0");
+    report_boot(&mut lab, node, one.renamed(8), "n0");
     let cordon = lab.state.nodes[node].cordon.clone().expect("it is cordoned");
     assert_eq!(cordon.machines, Some(["n0".into(), "copy".into()]), "{}", cordon.reason);
-    // It stays out as long as they go on.
+    // The node stays cordoned as long as the boots alternate.
     for turn in 0..200 {
         let (boot, address) = if turn % 2 == 0 { (two, "copy") } else { (one, "n0") };
-        boots(&mut lab, node, boot.renamed(turn), address);
+        report_boot(&mut lab, node, boot.renamed(turn), address);
     }
     assert_eq!(lab.state.nodes[node].check, 0);
     lab.wait(CORDON_MS);
@@ -379,13 +384,13 @@ fn boots_that_alternate_are_two_machines() {
 }
 
 #[test]
-fn a_machine_that_boots_is_no_copy() {
+fn a_rebooting_node_is_not_mistaken_for_a_clone() {
     let mut lab = Lab::new();
     let node = lab.join("n0", 4, &[]);
     for boot in 2..20 {
-        boots(&mut lab, node, BootId::from_u128(boot), "n0");
-        boots(&mut lab, node, BootId::from_u128(boot).renamed(1), "n0");
-        boots(&mut lab, node, BootId::from_u128(boot).renamed(2), "n0");
+        report_boot(&mut lab, node, BootId::from_u128(boot), "n0");
+        report_boot(&mut lab, node, BootId::from_u128(boot).renamed(1), "n0");
+        report_boot(&mut lab, node, BootId::from_u128(boot).renamed(2), "n0");
     }
     assert!(!lab.state.nodes[node].cordoned);
 }

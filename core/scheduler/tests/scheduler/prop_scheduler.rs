@@ -1,5 +1,5 @@
-//! Random lives of a cluster, written as scripts: every plan in them is held against the linter,
-//! against a plan without cache, and against what explanations say about each waiting task.
+//! Random cluster histories, written as scripts. Every plan is checked against the linter, a plan
+//! without the cache, and the explanations of waiting tasks.
 //!
 //! A failure prints the script that leads to it, ready to become a scenario.
 
@@ -18,7 +18,7 @@ use yard_core::job::Group;
 use yard_core::state::{Holding, Holdings, Job, Node, Phase, State};
 use yard_scheduler::{Budget, Outlook, Planned, Policy};
 
-/// How each life begins.
+/// The first commands of each history.
 const START: [&str; 6] = [
     "user ann",
     "user bob",
@@ -28,24 +28,24 @@ const START: [&str; 6] = [
     "join n0 cpus=4 rack=r0 gpus=h100:4",
 ];
 
-/// How a life begins that is about repairs: with machines enough for gangs.
+/// The additional nodes of histories that test repairs, enough for gangs.
 const FLEET: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
 
 /// The kind of step that submits a job with retries.
 const RETRIED: u8 = 56;
 
-/// A step; what its numbers mean depends on the state that it meets.
+/// A random step: its kind, and three numbers whose meaning depends on the current state.
 type Step = (u8, u16, u16, u16);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec((0..56u8, any::<u16>(), any::<u16>(), any::<u16>()), 10..60)
 }
 
-fn pick<T>(of: &[T], by: u16) -> Option<&T> {
-    of.get(usize::from(by) % of.len().max(1))
+fn pick<T>(items: &[T], choice: u16) -> Option<&T> {
+    items.get(usize::from(choice) % items.len().max(1))
 }
 
-/// A job that is not impossible on machines of `join`, most of the time.
+/// A `submit` command for a job that usually fits the nodes that `join` creates.
 fn submit((_, a, b, c): Step, jobs: usize) -> String {
     let nodes = ["1", "1", "1", "2", "3", "1..3", "2..4"][usize::from(a % 7)];
     let gpus = ["0", "0", "1", "2", "4", "0.5", "0.3", "h100:1", "a100/h100:2", "mig-1g.10gb:1"]
@@ -89,7 +89,7 @@ fn join((_, a, b, c): Step, nodes: usize) -> String {
     format!("join n{nodes} cpus={} rack=r{} {gpus} {disk} {pool}", 2 + a % 7, b / 6 % 3)
 }
 
-/// The command that a step stands for, if it makes sense in the state that it meets.
+/// The script command for a step, if the step applies in the current state.
 fn command(step: Step, script: &Script) -> Option<String> {
     let (kind, a, b, _) = step;
     let state = &script.lab.state;
@@ -98,15 +98,19 @@ fn command(step: Step, script: &Script) -> Option<String> {
     let held = |held: &&&JobId| state.jobs[***held].waits.held.is_some();
     let nodes: Vec<&Node> = state.nodes.iter().map(|(_, node)| node).collect();
     let of_state = |wanted: &[NodeState]| {
-        let found = nodes.iter().filter(|node| wanted.contains(&node.state));
-        pick(&found.collect::<Vec<_>>(), a).map(|node| node.name.to_string())
+        let matching = nodes.iter().filter(|node| wanted.contains(&node.state));
+        pick(&matching.collect::<Vec<_>>(), a).map(|node| node.name.to_string())
     };
     match kind {
         0..=12 => Some(submit(step, jobs.len())),
         13..=15 => (nodes.len() < 9).then(|| join(step, nodes.len())),
         16..=23 => Some("commit".into()),
         24..=28 => {
-            let ids: Vec<_> = state.allocations.iter().filter(|(_, it)| ends(state, it)).collect();
+            let ids: Vec<_> = state
+                .allocations
+                .iter()
+                .filter(|(_, allocation)| can_finish(state, allocation))
+                .collect();
             let (id, _) = pick(&ids, a)?;
             Some(format!("end {id} tasks=1 code={}", u16::from(b % 4 == 0)))
         }
@@ -135,10 +139,14 @@ fn command(step: Step, script: &Script) -> Option<String> {
     }
 }
 
-/// What leads to repairs, and through them.
+/// A command that causes or advances a repair.
 fn repair_command((kind, a, b, _): Step, state: &State) -> Option<String> {
-    let gangs = state.allocations.iter().filter(|(_, it)| !state.jobs[it.job].plan.chains());
-    let (stopping, running): (Vec<_>, Vec<_>) = gangs.partition(|(_, it)| it.cause.is_some());
+    let gangs = state
+        .allocations
+        .iter()
+        .filter(|(_, allocation)| !state.jobs[allocation.job].plan.chains());
+    let (stopping, running): (Vec<_>, Vec<_>) =
+        gangs.partition(|(_, allocation)| allocation.cause.is_some());
     let is_up = |node: &&Node| node.state == NodeState::Up;
     match kind {
         43..=48 if !stopping.is_empty() => {
@@ -164,8 +172,8 @@ fn repair_command((kind, a, b, _): Step, state: &State) -> Option<String> {
     }
 }
 
-/// Whether all of its nodes can report, and it was not asked to stop.
-fn ends(state: &State, allocation: &yard_core::state::Allocation) -> bool {
+/// Whether an allocation can finish: all its nodes can report, and it was not asked to stop.
+fn can_finish(state: &State, allocation: &yard_core::state::Allocation) -> bool {
     let up = |node| state.nodes[node].state == NodeState::Up;
     allocation.cause.is_none()
         && allocation.shares.iter().all(|share| up(share.node) && !share.is_over())
@@ -175,8 +183,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn every_plan_of_a_random_life_is_legal_and_explained(steps in steps()) {
-        live(&START, &steps)?;
+    fn plans_of_random_histories_are_valid_and_explained(steps in steps()) {
+        run_history(&START, &steps)?;
     }
 }
 
@@ -184,17 +192,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn the_same_where_gangs_lose_nodes(mut steps in steps()) {
+    fn plans_are_valid_and_explained_when_gangs_lose_nodes(mut steps in steps()) {
         for (nth, step) in steps.iter_mut().enumerate() {
             match nth % 4 {
-                // Of several nodes.
+                // Submit a multi-node job.
                 0 if nth < 16 => *step = (0, step.1 / 8 / 7 * 7 + 3 + step.1 % 4, step.2, step.3),
                 1 => step.0 = 16,
                 2 => step.0 = 43 + step.0 % 10,
                 _ => {}
             }
         }
-        live(&[&START[..], &[FLEET]].concat(), &steps)?;
+        run_history(&[&START[..], &[FLEET]].concat(), &steps)?;
     }
 }
 
@@ -202,7 +210,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
-    fn the_same_where_gangs_are_in_backoff(mut steps in steps()) {
+    fn plans_are_valid_and_explained_when_gangs_are_in_backoff(mut steps in steps()) {
         steps.truncate(30);
         for (nth, step) in steps.iter_mut().enumerate() {
             match nth % 5 {
@@ -214,7 +222,7 @@ proptest! {
                 _ => {}
             }
         }
-        live(&[&START[..], &[FLEET]].concat(), &steps)?;
+        run_history(&[&START[..], &[FLEET]].concat(), &steps)?;
     }
 }
 
@@ -242,27 +250,29 @@ proptest! {
     }
 }
 
-fn live(start: &[&str], steps: &[Step]) -> Result<(), TestCaseError> {
+fn run_history(start: &[&str], steps: &[Step]) -> Result<(), TestCaseError> {
     let mut script = Script::new();
     for line in start {
         script.run(line);
     }
-    for (at, step) in steps.iter().enumerate() {
+    for (index, step) in steps.iter().enumerate() {
         if let Some(line) = command(*step, &script) {
             script.run(&line);
         }
-        if let Err(problem) = check(&mut script, at) {
+        if let Err(problem) = check(&mut script, index) {
             prop_assert!(false, "{}\n{problem}", script.lines.join("\n"));
         }
     }
     Ok(())
 }
 
-fn check(script: &mut Script, at: usize) -> Result<(), String> {
+fn check(script: &mut Script, step_index: usize) -> Result<(), String> {
     let planned = script.plan();
-    let _ = script.plan_within(Budget(at as u64 * 7 % 60));
-    let (state, now_ms, policy) = (&script.lab.state, script.lab.now_ms, &script.policy);
-    if !at.is_multiple_of(5) {
+    let _ = script.plan_within(Budget(step_index as u64 * 7 % 60));
+    let state = &script.lab.state;
+    let now_ms = script.lab.now_ms;
+    let policy = &script.policy;
+    if !step_index.is_multiple_of(5) {
         return Ok(());
     }
     for (id, job) in state.jobs.iter() {
@@ -270,31 +280,36 @@ fn check(script: &mut Script, at: usize) -> Result<(), String> {
             status.phase.state().is_pending().then_some(run.first)
         };
         for task in job.tasks.iter().filter_map(first).take(3) {
-            explained((state, now_ms, policy), &planned, id, task)?;
+            check_explanation((state, now_ms, policy), &planned, id, task)?;
         }
     }
     Ok(())
 }
 
-/// Holds an explanation against the plan, and against what each reason implies.
-fn explained(
+/// Checks an explanation against the plan, and against the implications of its reason.
+fn check_explanation(
     (state, now_ms, policy): (&State, u64, &Policy),
     planned: &Planned,
     id: JobId,
     task: TaskIndex,
 ) -> Result<(), String> {
-    let found = yard_scheduler::explain(state, now_ms, policy, id, task).expect("the task exists");
+    let explanation =
+        yard_scheduler::explain(state, now_ms, policy, id, task).expect("the task exists");
     let world = World { state, now_ms, planned };
-    let has = |placement: &Placement| {
+    let places_task = |placement: &Placement| {
         placement.job == id && placement.tasks.iter().any(|range| range.contains(task))
     };
-    let starts = planned.plan.placements.iter().any(has);
-    let sound = match found.outlook {
+    let starts = planned.plan.placements.iter().any(places_task);
+    let is_sound = match explanation.outlook {
         Outlook::Starts => starts,
         Outlook::NotPending => false,
         Outlook::Waits(reason) => !starts && world.implied(id, task, reason),
     };
-    if sound { Ok(()) } else { Err(format!("the plan: {planned:#?}\nexplained as: {found:?}")) }
+    if is_sound {
+        Ok(())
+    } else {
+        Err(format!("the plan: {planned:#?}\nexplained as: {explanation:?}"))
+    }
 }
 
 /// A state, and the plan for it.
@@ -305,7 +320,7 @@ struct World<'a> {
 }
 
 impl World<'_> {
-    /// Whether everything holds that a reason implies; for most reasons, that and no more.
+    /// Whether all implications of a reason hold. For most reasons, they also identify it.
     fn implied(&self, id: JobId, task: TaskIndex, reason: PendingReason) -> bool {
         let job = &self.state.jobs[id];
         let phase = job.tasks.get(task).expect("the task exists").phase;
@@ -317,13 +332,16 @@ impl World<'_> {
             Some(PendingReason::QueueClosed)
         } else {
             let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-            let placed = self.planned.plan.placements.iter().filter(|p| p.job == id);
+            let placed =
+                self.planned.plan.placements.iter().filter(|placement| placement.job == id);
             let repairs: Vec<_> = self.state.repairs_of(id).map(|(index, _)| index).collect();
-            let (repaired, others): (Vec<_>, Vec<_>) =
-                placed.map(|p| p.tasks[0].first).partition(|index| repairs.contains(index));
-            let placed = match repairs.contains(&task) {
-                true => repaired.iter().filter(|index| **index < task).count(),
-                false => others.len() + repairs.len(),
+            let (repaired, others): (Vec<_>, Vec<_>) = placed
+                .map(|placement| placement.tasks[0].first)
+                .partition(|index| repairs.contains(index));
+            let placed = if repairs.contains(&task) {
+                repaired.iter().filter(|index| **index < task).count()
+            } else {
+                others.len() + repairs.len()
             };
             let throttled =
                 max.is_some_and(|max| job.allocations as usize + placed >= max as usize);
@@ -332,12 +350,12 @@ impl World<'_> {
         if let Some(own) = own {
             return reason == own;
         }
-        // Limits may be used up by the round itself, so one that is far away proves nothing.
+        // The round itself may use up a quota, so unused quota before the round proves nothing.
         match reason {
             PendingReason::QueueLimit
             | PendingReason::OwnerLimit
             | PendingReason::WorkspaceLimit => {
-                // Whole machines may pass a limit that what was asked for does not.
+                // Exclusive nodes may exceed a quota that the request alone does not.
                 self.state.shapes.get(job.shape).exclusive
                     || self.is_limited(job, &self.holdings_after())
             }
@@ -356,18 +374,20 @@ impl World<'_> {
         let job = &self.state.jobs[id];
         let single = self.state.shapes.get(job.shape).groups.len() == 1;
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
-        let silent = |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
-        let possible = self.corners(job).iter().any(|corner| self.is_enough(job, corner));
+        let is_unreachable =
+            |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
+        let possible = self.domains(job).iter().any(|domain| self.is_enough(job, domain));
         match reason {
             PendingReason::Unsatisfiable => !(single && possible),
             _ if single && !possible && !has_optional_spares(job) => false,
-            PendingReason::NodesInDoubt => nodes().any(|n| silent(n) || !n.leftovers.is_empty()),
-            PendingReason::PlannedDrain => {
-                nodes().any(|node| node.drain.as_ref().is_some_and(|d| d.at_ms > self.now_ms))
+            PendingReason::NodesInDoubt => {
+                nodes().any(|node| is_unreachable(node) || !node.leftovers.is_empty())
             }
+            PendingReason::PlannedDrain => nodes()
+                .any(|node| node.drain.as_ref().is_some_and(|planned| planned.at_ms > self.now_ms)),
             PendingReason::Priority if !self.state.repairs.is_empty() => true,
             PendingReason::Priority => {
-                // What is left of a limit is kept as well, wherever those ahead may run.
+                // Jobs ahead also claim the remaining quota, wherever they may run.
                 let limited = self.state.holdings.limits().next().is_some();
                 self.ahead(id).iter().any(|other| limited || self.compete(id, *other))
             }
@@ -376,7 +396,7 @@ impl World<'_> {
         }
     }
 
-    /// Pending jobs before another, with tasks that the plan leaves behind.
+    /// The pending jobs ahead of `id` that have tasks which the plan does not place.
     fn ahead(&self, id: JobId) -> Vec<JobId> {
         let turn = |id: JobId| {
             let job = &self.state.jobs[id];
@@ -384,31 +404,35 @@ impl World<'_> {
             (std::cmp::Reverse(queue), std::cmp::Reverse(job.plan.priority), id)
         };
         let starts = |job: &Job| self.state.queues[job.queue].set.starts;
-        let left = |id: JobId, job: &Job| {
-            let mine = self.planned.plan.placements.iter().filter(|p| p.job == id);
-            let placed: u32 = mine.flat_map(|p| &p.tasks).map(|range| range.len).sum();
+        let has_waiting_tasks = |id: JobId, job: &Job| {
+            let own = self.planned.plan.placements.iter().filter(|placement| placement.job == id);
+            let placed: u32 =
+                own.flat_map(|placement| &placement.tasks).map(|range| range.len).sum();
             let counts = job.tasks.counts();
             let is_retried = job.plan.is_gang() && counts.of(TaskState::Backoff) > 0;
             counts.of(TaskState::Queued) > placed || is_retried
         };
         let jobs = self.state.jobs.iter();
-        jobs.filter(|(other, job)| turn(*other) < turn(id) && starts(job) && left(*other, job))
-            .map(|(other, _)| other)
-            .collect()
+        jobs.filter(|(other, job)| {
+            turn(*other) < turn(id) && starts(job) && has_waiting_tasks(*other, job)
+        })
+        .map(|(other, _)| other)
+        .collect()
     }
 
-    /// Whether some node could run both.
-    fn compete(&self, one: JobId, other: JobId) -> bool {
+    /// Whether some node could run both jobs.
+    fn compete(&self, first: JobId, second: JobId) -> bool {
         let usable = |id: JobId| -> BTreeSet<NodeId> {
             let job = &self.state.jobs[id];
-            let (corners, groups) = (self.corners(job), &self.state.shapes.get(job.shape).groups);
-            let enough = corners.iter().filter(|corner| self.is_enough(job, corner));
-            enough.flat_map(|corner| self.usable(job, corner, groups)).collect()
+            let domains = self.domains(job);
+            let groups = &self.state.shapes.get(job.shape).groups;
+            let enough = domains.iter().filter(|domain| self.is_enough(job, domain));
+            enough.flat_map(|domain| self.usable(job, domain, groups)).collect()
         };
-        !usable(one).is_disjoint(&usable(other))
+        !usable(first).is_disjoint(&usable(second))
     }
 
-    fn corners(&self, job: &Job) -> Vec<Corner> {
+    fn domains(&self, job: &Job) -> Vec<Domain> {
         let shape = self.state.shapes.get(job.shape);
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let gpus = shape.groups.iter().any(|group| group.gpus.count != GpuCount::None);
@@ -428,62 +452,62 @@ impl World<'_> {
         };
         let racks: BTreeSet<_> = nodes().map(rack).collect();
         let pools: BTreeSet<_> = nodes().map(|node| node.pool).collect();
-        let mut corners = Vec::new();
+        let mut domains = Vec::new();
         for pool in pools {
             for model in &models {
-                let corner = |rack: &Option<String>| Corner {
+                let domain = |rack: &Option<String>| Domain {
                     pool,
                     model: model.clone(),
                     rack: rack.clone(),
                 };
-                corners.extend(racks.iter().map(corner));
+                domains.extend(racks.iter().map(domain));
             }
         }
-        corners
+        domains
     }
 
-    /// The nodes of a corner that could run a share of some group, were they empty.
-    fn usable(&self, job: &Job, corner: &Corner, groups: &[Group]) -> Vec<NodeId> {
+    /// The nodes of a domain that could run a share of some group if they were empty.
+    fn usable(&self, job: &Job, domain: &Domain, groups: &[Group]) -> Vec<NodeId> {
         let shape = self.state.shapes.get(job.shape);
         let pools = &self.state.queues[job.queue].set.pools;
-        let could = |node: &Node, group: &Group| {
+        let is_capable = |node: &Node, group: &Group| {
             let first = node.healthy().next().map(|(_, device)| &device.model);
-            let demand = Demand::of(shape, group, &self.state.pools[corner.pool]);
-            (!shape.exclusive || first == corner.model.as_ref())
-                && fit::ever(&demand, corner.model.as_deref(), node).is_ok()
+            let demand = Demand::of(shape, group, &self.state.pools[domain.pool]);
+            (!shape.exclusive || first == domain.model.as_ref())
+                && fit::ever(&demand, domain.model.as_deref(), node).is_ok()
         };
-        let here = |node: &Node| match &shape.place.within {
-            Some(level) => fit::label_of(node, level) == corner.rack.as_deref(),
+        let is_in_domain = |node: &Node| match &shape.place.within {
+            Some(level) => fit::label_of(node, level) == domain.rack.as_deref(),
             None => true,
         };
         let nodes = self.state.nodes.iter().filter(|(_, node)| {
-            node.pool == corner.pool
+            node.pool == domain.pool
                 && node.state != NodeState::Removed
-                && here(node)
+                && is_in_domain(node)
                 && fit::allowed(shape, pools, node).is_ok()
-                && groups.iter().any(|group| could(node, group))
+                && groups.iter().any(|group| is_capable(node, group))
         });
         nodes.map(|(id, _)| id).collect()
     }
 
-    /// Whether a corner has as many nodes for each group as it needs.
-    fn is_enough(&self, job: &Job, corner: &Corner) -> bool {
+    /// Whether a domain has enough nodes for each group.
+    fn is_enough(&self, job: &Job, domain: &Domain) -> bool {
         let groups = &self.state.shapes.get(job.shape).groups;
         groups.iter().all(|group| {
-            self.usable(job, corner, std::slice::from_ref(group)).len() >= group.nodes_min as usize
+            self.usable(job, domain, std::slice::from_ref(group)).len() >= group.nodes_min as usize
         })
     }
 
-    /// Whether a limit is in the way of the smallest gang, in every pool that it may use.
+    /// Whether a quota blocks the smallest gang in every pool that the job may use.
     fn is_limited(&self, job: &Job, holdings: &Holdings) -> bool {
         let shape = self.state.shapes.get(job.shape);
         let queue = &self.state.queues[job.queue].set;
         let pools = self.state.pools.iter().map(|(id, _)| id);
-        let mut mine = pools.filter(|pool| {
+        let mut allowed = pools.filter(|pool| {
             shape.pool.is_none_or(|only| only == *pool)
                 && (queue.pools.is_empty() || queue.pools.contains(pool))
         });
-        let passes = |pool: PoolId| {
+        let exceeds_quota = |pool: PoolId| {
             let pool = &self.state.pools[pool];
             let mut least = Holding { tasks: 1, ..Holding::default() };
             for group in &shape.groups {
@@ -495,10 +519,10 @@ impl World<'_> {
             }
             holdings.excess(&State::payers(job), &least).is_some()
         };
-        mine.all(passes)
+        allowed.all(exceeds_quota)
     }
 
-    /// What is held when the plan is committed.
+    /// The quota usage after the plan is committed.
     fn holdings_after(&self) -> Holdings {
         let mut lab = support::Lab::of(self.state.clone(), self.now_ms);
         lab.ok(Actor::Leader, Command::Plan(self.planned.plan.clone()));
@@ -506,14 +530,14 @@ impl World<'_> {
     }
 }
 
-/// A pool, a GPU model, a rack.
-struct Corner {
+/// A placement domain: a pool, a GPU model and a rack.
+struct Domain {
     pool: PoolId,
     model: Option<String>,
     rack: Option<String>,
 }
 
-/// Whether some of its tasks have run, and so need no spares.
+/// Whether some of a job's tasks have run, and so need no spares.
 fn has_optional_spares(job: &Job) -> bool {
     job.plan.sizing().spares > 0 && job.tasks.iter().any(|(_, status)| status.attempt.0 > 0)
 }

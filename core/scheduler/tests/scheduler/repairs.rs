@@ -1,5 +1,5 @@
-//! Gangs that lose nodes: who is blamed, what it costs, and what spares count for. Where the next
-//! attempt goes, the scenarios tell.
+//! Gangs that lose nodes: blame, retry costs, and the accounting of spares. The scenario files test
+//! where the next attempt is placed.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -15,7 +15,7 @@ use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
 
 const TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
-/// Five machines, and a job that runs on the first three, or has them.
+/// Five nodes, and a running job that has the first three, for ranks or as spares.
 fn running(mut lab: Lab, plan: JobPlan) -> (Lab, [NodeId; 5], JobId, AllocationId) {
     let nodes = ["a", "b", "c", "d", "e"].map(|name| lab.join(name, 4, &[]));
     let job = lab.submit(plan);
@@ -43,20 +43,21 @@ fn planned(lab: &Lab) -> Planned {
 }
 
 #[test]
-fn ranks_that_fail_for_a_dead_peer_cost_no_try_and_no_wait() {
+fn ranks_that_fail_for_a_dead_peer_cost_no_user_retry_or_backoff() {
     let (mut lab, [a, b, c, ..], job, id) = running(Lab::new(), gang(3, 4));
     lab.exit(a, id, ExitCause::Exited(1));
-    assert_eq!(grace_ms(&lab, b), 30_000, "nobody knows of a loss yet");
-    let told = lab.state.nodes[b].generation;
+    assert_eq!(grace_ms(&lab, b), 30_000, "no loss is known yet");
+    let generation_before = lab.state.nodes[b].generation;
     lab.lose(c);
-    assert!(lab.state.nodes[b].generation > told);
+    assert!(lab.state.nodes[b].generation > generation_before);
     assert_eq!(grace_ms(&lab, b), REPAIR_GRACE_MS);
     lab.exit(b, id, ExitCause::Signaled(9));
     let record = &lab.state.jobs[job];
     let status = record.tasks.get(0).expect("it has a task");
     assert_eq!((status.phase, status.cause), (Phase::Queued, Some(ExitCause::NodeLost)));
     assert_eq!((status.tries.user, status.tries.infra), (0, 1));
-    let failed = record.failures.iter().flat_map(|all| all.all()).map(|failure| failure.node);
+    let failed =
+        record.failures.iter().flat_map(|failures| failures.all()).map(|failure| failure.node);
     assert_eq!(failed.collect::<Vec<_>>(), [c], "nor is their machine held against them");
     assert_eq!(lab.state.nodes[a].failing_ms, None);
 }
@@ -65,7 +66,7 @@ fn ranks_that_fail_for_a_dead_peer_cost_no_try_and_no_wait() {
 fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
     let (mut lab, [a, b, c, ..], job, id) = running(Lab::new(), gang(3, 4));
     lab.lose(c);
-    // As agents tell it: with the cause of the stop.
+    // Agents report the cause of the stop as the exit cause.
     lab.exit(a, id, ExitCause::NodeLost);
     lab.exit(b, id, ExitCause::NodeLost);
     let (_, repair) = lab.state.repairs_of(job).next().expect("it is repaired");
@@ -73,7 +74,7 @@ fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
 }
 
 #[test]
-fn below_the_feature_level_all_is_as_it_was() {
+fn gangs_are_not_repaired_below_the_feature_level() {
     let (mut lab, [a, b, c, ..], job, id) =
         running(Lab::at_level(feature::FILE_SERVERS), gang(3, 4));
     lab.exit(a, id, ExitCause::Exited(1));
@@ -88,7 +89,7 @@ fn below_the_feature_level_all_is_as_it_was() {
 }
 
 #[test]
-fn a_machine_that_is_lost_after_it_told_of_its_end_excuses_nobody() {
+fn a_node_lost_after_reporting_its_exit_does_not_excuse_the_failure() {
     let (mut lab, [a, b, c, ..], job, id) = running(Lab::new(), gang(3, 4));
     lab.exit(a, id, ExitCause::Exited(1));
     lab.exit(c, id, ExitCause::Signaled(15));
@@ -99,17 +100,17 @@ fn a_machine_that_is_lost_after_it_told_of_its_end_excuses_nobody() {
 }
 
 #[test]
-fn a_gpu_that_failed_is_the_cause_though_a_peer_ended_first_and_the_spare_stays() {
+fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
     let (mut lab, [a, b, c, ..], job, id) = running(Lab::new(), with_spare());
     lab.exit(a, id, ExitCause::Exited(1));
     lab.exit(b, id, ExitCause::GpuFault(79));
     [a, b].into_iter().for_each(|node| lab.reap(node, id));
     assert_eq!(
-        lab.state.jobs[job].tasks.get(0).and_then(|it| it.cause),
+        lab.state.jobs[job].tasks.get(0).and_then(|status| status.cause),
         Some(ExitCause::GpuFault(79))
     );
     assert_eq!(
-        planned(&lab).claims.holds.iter().flat_map(|it| it.nodes()).collect::<Vec<_>>(),
+        planned(&lab).claims.holds.iter().flat_map(|hold| hold.nodes()).collect::<Vec<_>>(),
         [a, c]
     );
     lab.wait(10_000);
@@ -124,9 +125,10 @@ fn a_job_that_is_held_or_cancelled_keeps_nothing() {
         lab.lose(c);
         [a, b].into_iter().for_each(|node| lab.reap(node, id));
         assert_eq!(lab.state.repairs.len(), 1);
-        match cancels {
-            true => lab.cancel(job, None),
-            false => drop(lab.job(JobCommand::Hold { job, reason: String::new() })),
+        if cancels {
+            lab.cancel(job, None);
+        } else {
+            drop(lab.job(JobCommand::Hold { job, reason: String::new() }));
         }
         assert!(lab.state.repairs.is_empty());
     }
@@ -151,7 +153,7 @@ fn no_more_gangs_are_repaired_at_a_time_than_the_limit() {
 }
 
 #[test]
-fn a_spare_is_told_nothing_and_is_paid_for_until_it_is_lost() {
+fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let (mut lab, [.., c, _, _], job, id) = running(Lab::new(), with_spare());
     let held = |lab: &Lab| lab.state.holdings.get(HoldingKey::Owner(lab.admin)).amounts.cpu_milli;
     assert!(lab.state.desired(c).expect("it has joined").assignments.is_empty());
@@ -183,7 +185,7 @@ fn an_attempt_gets_no_nodes_that_it_has_no_use_for() {
 }
 
 #[test]
-fn a_gang_of_whole_machines_gets_none_that_could_not_start_beside_its_own() {
+fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     let mut lab = Lab::new();
     for name in ["a", "b", "c"] {
         lab.join(name, 4, &["h100"]);
@@ -214,8 +216,8 @@ fn the_linter_notices_a_repair_that_is_passed_over_or_leaves_its_nodes() {
     let broken = |change: &dyn Fn(&mut Plan)| {
         let mut planned = planned(&lab);
         change(&mut planned.plan);
-        let found = lint(&lab.state, lab.now_ms, &Policy::default(), &planned);
-        found.into_iter().map(|violation| violation.rule).collect::<Vec<_>>()
+        let violations = lint(&lab.state, lab.now_ms, &Policy::default(), &planned);
+        violations.into_iter().map(|violation| violation.rule).collect::<Vec<_>>()
     };
     assert_eq!(broken(&|_| {}), []);
     assert_eq!(broken(&|plan| plan.placements[0].shares[0].node = e), [Rule::Abandons(a)]);
@@ -226,7 +228,8 @@ fn the_linter_notices_a_repair_that_is_passed_over_or_leaves_its_nodes() {
 #[test]
 fn a_gang_that_loses_the_only_gpu_node_keeps_its_cpu_node() {
     let mut lab = Lab::new();
-    let (cpu, gpu) = (lab.join("cpu", 4, &[]), lab.join("gpu", 4, &["h100"]));
+    let cpu = lab.join("cpu", 4, &[]);
+    let gpu = lab.join("gpu", 4, &["h100"]);
     let mut mixed = gang(1, 4);
     let mut trainer = with_gpus(1).shape.groups.remove(0);
     trainer.name = "trainer".into();

@@ -1,8 +1,7 @@
-//! Scenario scripts: `tests/scenarios/*.txt` hold commands, `----`, and what must come of them.
+//! Scenario scripts: `tests/scenarios/*.txt` hold commands, `----`, and the expected output.
 //!
 //! Each block ends with an empty line; `#` starts a comment. The commands are listed in
-//! `scenario/script.rs`. `UPDATE_SCENARIOS=1` writes down what comes of them now, to be read as a
-//! diff.
+//! `scenario/script.rs`. `UPDATE_SCENARIOS=1` rewrites the expected output, for review as a diff.
 
 // These tests read scripts and one variable of the environment; the scheduler itself may not.
 #![allow(clippy::disallowed_methods)]
@@ -11,14 +10,14 @@ use crate::scenario::Script;
 use std::path::{Path, PathBuf};
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
-    let entries = std::fs::read_dir(&folder).expect("tests/scenarios can be read");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
+    let entries = std::fs::read_dir(&directory).expect("tests/scenarios can be read");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     paths
 }
 
-/// Runs a script, and returns it with what came of its commands.
+/// Runs a script, and returns its text with the actual output in place of the expected one.
 fn run(text: &str) -> String {
     let mut script = Script::new();
     let mut out = String::new();
@@ -35,7 +34,7 @@ fn run(text: &str) -> String {
         let outputs = block.drain(..).map(|command| script.run(command));
         let output: String = outputs.collect();
         out.push_str(if output.is_empty() { "ok\n" } else { &output });
-        // What was expected is dropped: the caller compares the whole text.
+        // Skip the expected output: the caller compares the whole text.
         if lines.by_ref().find(|line| line.trim().is_empty()).is_some() {
             out.push('\n');
         }
@@ -45,21 +44,21 @@ fn run(text: &str) -> String {
 }
 
 #[test]
-fn scripts_do_what_they_say() {
+fn scenarios_produce_their_expected_output() {
     let update = std::env::var_os("UPDATE_SCENARIOS").is_some();
     let paths = scripts();
     assert!(paths.len() >= 8, "scripts are missing");
     for path in paths {
         let expected = std::fs::read_to_string(&path).unwrap();
-        let found = run(&expected);
+        let actual = run(&expected);
         if update {
-            std::fs::write(&path, found).unwrap();
+            std::fs::write(&path, actual).unwrap();
             continue;
         }
-        let first = expected.lines().zip(found.lines()).find(|(a, b)| a != b);
+        let first = expected.lines().zip(actual.lines()).find(|(a, b)| a != b);
         assert!(
-            expected == found,
-            "{}: expected {first:?} the other way round; the whole of it:\n{found}",
+            expected == actual,
+            "{}: expected {first:?} the other way round; the whole of it:\n{actual}",
             path.display()
         );
     }

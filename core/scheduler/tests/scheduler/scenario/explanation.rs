@@ -7,14 +7,16 @@ use yard_core::command::LimitScope;
 use yard_scheduler::{Change, Constraint, Explanation, GroupNumbers, Outlook, RepairNumbers};
 
 /// One line for the outlook, and one for each constraint and change.
-pub(crate) fn render(found: &Explanation) -> String {
-    let mut lines = vec![match found.outlook {
-        Outlook::NotPending => format!("{} is {}", found.task, found.state),
-        Outlook::Starts => format!("{} starts in the next round", found.task),
-        Outlook::Waits(reason) => format!("{} waits: {reason}", found.task),
+pub(crate) fn render(explanation: &Explanation) -> String {
+    let mut lines = vec![match explanation.outlook {
+        Outlook::NotPending => format!("{} is {}", explanation.task, explanation.state),
+        Outlook::Starts => format!("{} starts in the next round", explanation.task),
+        Outlook::Waits(reason) => format!("{} waits: {reason}", explanation.task),
     }];
-    lines.extend(found.constraints.iter().map(constraint));
-    lines.extend(found.changes.iter().map(|one| format!("would start {}", change(one))));
+    lines.extend(explanation.constraints.iter().map(constraint));
+    lines.extend(
+        explanation.changes.iter().map(|suggested| format!("would start {}", change(suggested))),
+    );
     lines.join("\n  ")
 }
 
@@ -34,7 +36,8 @@ fn constraint(constraint: &Constraint) -> String {
         Constraint::Limit(excess) => {
             let [held, asked, limit] =
                 [excess.held, excess.asked, excess.limit].map(|value| quantity(excess.what, value));
-            let (what, scope) = (excess.what, scope(excess.scope));
+            let what = excess.what;
+            let scope = scope(excess.scope);
             format!("limit on {what} of {scope}: {held} held, {asked} asked, {limit} allowed")
         }
         Constraint::Nodes(groups) => groups.iter().map(numbers).collect::<Vec<_>>().join("\n  "),
@@ -42,18 +45,20 @@ fn constraint(constraint: &Constraint) -> String {
             let jobs = jobs.iter().map(|(job, nodes)| format!("{job}{}", usage(*nodes, 0)));
             format!("kept for those ahead: job {}", list(jobs))
         }
-        Constraint::HeldBy(all) => {
-            let jobs = all.iter().map(|it| format!("{}{}", it.job, usage(it.nodes, it.gpu_parts)));
+        Constraint::HeldBy(holders) => {
+            let jobs = holders
+                .iter()
+                .map(|holder| format!("{}{}", holder.job, usage(holder.nodes, holder.gpu_parts)));
             format!("held by job {}", list(jobs))
         }
         Constraint::InDoubt { silent, unreaped } => {
             format!("in doubt: {silent} silent, {unreaped} with processes not seen gone")
         }
         Constraint::Cordoned(nodes) => format!("cordoned: {}", ids(nodes)),
-        Constraint::Avoids(nodes) if nodes.iter().all(|one| !one.is_bad) => {
-            let failed = nodes.iter().map(|one| match one.attempt {
-                Some(attempt) => format!("{}, where attempt {attempt} failed", one.node),
-                None => format!("{}, where another task failed", one.node),
+        Constraint::Avoids(nodes) if nodes.iter().all(|avoided| !avoided.is_bad) => {
+            let failed = nodes.iter().map(|avoided| match avoided.attempt {
+                Some(attempt) => format!("{}, where attempt {attempt} failed", avoided.node),
+                None => format!("{}, where another task failed", avoided.node),
             });
             let failed = failed.collect::<Vec<_>>().join("; ");
             format!("avoids {failed}, unless nothing else is free")
@@ -65,17 +70,20 @@ fn constraint(constraint: &Constraint) -> String {
             format!("{constraint:?}")
         }
         Constraint::Repair(numbers) => repair(numbers),
-        Constraint::Reserved(all) => format!("reserved: {all:?}"),
+        Constraint::Reserved(reservations) => format!("reserved: {reservations:?}"),
         Constraint::Position { queue, ahead } => format!("place {} in queue {queue}", ahead + 1),
     }
 }
 
 fn repair(repair: &RepairNumbers) -> String {
     let RepairNumbers { cause, needed, left, reaping, smaller, until_ms } = repair;
-    let (has, all) = (u32::try_from(left.len()).unwrap(), count(*needed));
+    let has = u32::try_from(left.len()).unwrap();
+    let needed_text = count(*needed);
     let mut lines = vec![match needed.saturating_sub(has) {
-        0 => format!("repair after {cause}: it has the {all} that it needs"),
-        more => format!("repair after {cause}: it has {has} of {all}, and needs {more} more"),
+        0 => format!("repair after {cause}: it has the {needed_text} that it needs"),
+        more => {
+            format!("repair after {cause}: it has {has} of {needed_text}, and needs {more} more")
+        }
     }];
     if has > 0 {
         lines.push(format!("reserved for it: {}", ids(left)));

@@ -1,7 +1,7 @@
 //! The script commands for scheduling policies.
 
 use super::script::Script;
-use super::words::Words;
+use super::words::Args;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId};
@@ -9,18 +9,18 @@ use yard_core::command::{Command, Holder, QueueChange};
 use yard_core::sharing::{Backfill, Entitlement, NewReservation, QueuePolicy, SharingCommand};
 
 impl Script {
-    pub(super) fn queue_policy(&mut self, name: &str, words: &Words<'_>) {
+    pub(super) fn queue_policy(&mut self, name: &str, args: &Args<'_>) {
         let modes = [("shortest", Backfill::ShortestFirst), ("strict", Backfill::Off)];
         let policy = Some(QueuePolicy {
             backfill: modes
                 .iter()
-                .find(|(word, _)| words.has(word))
-                .map_or(Backfill::Easy, |it| it.1),
-            backfill_depth: words.number("depth", 16) as u32,
-            fair_share: words.has("fair"),
-            aging_ms: words.duration_ms("aging"),
-            preempts: words.has("preempts"),
-            min_run_ms: words.duration_ms("min_run").unwrap_or(0),
+                .find(|(word, _)| args.has(word))
+                .map_or(Backfill::Easy, |(_, mode)| *mode),
+            backfill_depth: args.number("depth", 16) as u32,
+            fair_share: args.has("fair"),
+            aging_ms: args.duration_ms("aging"),
+            preempts: args.has("preempts"),
+            min_run_ms: args.duration_ms("min_run").unwrap_or(0),
             ..QueuePolicy::DEFAULT
         });
         let id = self.lab.state.queues.find(name).expect(name);
@@ -28,15 +28,15 @@ impl Script {
         self.lab.ok(self.lab.user(), Command::Holder(Holder::SetQueue(id, change)));
     }
 
-    pub(super) fn sharing(&mut self, verb: &str, name: &str, words: &Words<'_>) {
+    pub(super) fn sharing(&mut self, action: &str, name: &str, args: &Args<'_>) {
         let lab = &mut self.lab;
-        if verb == "workspace" {
+        if action == "workspace" {
             lab.ok(lab.user(), Command::Holder(Holder::AddWorkspace(name.into())));
         }
         let workspace = lab.state.workspaces.find(name).expect(name);
-        let (weight, gpu_parts) =
-            (words.number("weight", 1) as u32, words.number("gpus", 0) * 10_000);
-        let command = match verb {
+        let weight = args.number("weight", 1) as u32;
+        let gpu_parts = args.number("gpus", 0) * 10_000;
+        let command = match action {
             "workspace" => {
                 SharingCommand::Entitle(workspace, Entitlement { weight, gpu_parts, cpu_milli: 0 })
             }
@@ -45,18 +45,19 @@ impl Script {
                 workspace,
                 pool: lab.pool,
                 labels: Vec::new(),
-                nodes: words.number("nodes", 1) as u32,
-                from_wall_ms: lab.state.clock.wall_ms + words.duration_ms("in").unwrap_or(0),
-                for_ms: words.duration_ms("for").expect("a length"),
+                nodes: args.number("nodes", 1) as u32,
+                from_wall_ms: lab.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
+                for_ms: args.duration_ms("for").expect("a length"),
             })),
         };
         lab.ok(lab.user(), Command::Sharing(command));
     }
 
     pub(super) fn estimate(&self, job: JobId) -> String {
-        let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
-        let start =
-            yard_scheduler::explain(state, now_ms, &self.policy, job, 0).and_then(|it| it.start);
+        let state = &self.lab.state;
+        let now_ms = self.lab.now_ms;
+        let start = yard_scheduler::explain(state, now_ms, &self.policy, job, 0)
+            .and_then(|explanation| explanation.start);
         let start = start.expect("the job waits for resources");
         let nodes: Vec<_> = start.nodes.iter().map(|id| &*state.nodes[*id].name).collect();
         let when = start.at_ms.map_or("?".into(), |ms| ((ms - now_ms) / 60_000).to_string());

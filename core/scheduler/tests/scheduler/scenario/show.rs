@@ -1,4 +1,4 @@
-//! What scripts show.
+//! The output of script commands.
 
 use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, NodeId};
@@ -11,7 +11,7 @@ fn grant(gpus: &GpuGrant) -> String {
     if gpus.devices.is_empty() {
         return String::new();
     }
-    let positions: Vec<_> = gpus.devices.positions().map(|at| at.to_string()).collect();
+    let positions: Vec<_> = gpus.devices.positions().map(|position| position.to_string()).collect();
     match gpus.parts {
         GPU_PARTS => format!("[gpu {}]", positions.join(" ")),
         parts => format!("[{parts} parts of gpu {}]", positions.join(" ")),
@@ -37,7 +37,8 @@ pub(crate) fn plan(state: &State, planned: &Planned) -> String {
     if planned.plan.is_empty() {
         return "nothing\n".into();
     }
-    let placements = planned.plan.placements.iter().map(|p| format!("{}\n", placement(state, p)));
+    let placements =
+        planned.plan.placements.iter().map(|placed| format!("{}\n", placement(state, placed)));
     placements.chain(other_decisions(state, planned)).collect()
 }
 
@@ -46,12 +47,12 @@ fn names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
 }
 
 fn other_decisions(state: &State, planned: &Planned) -> impl Iterator<Item = String> {
-    let preemptions = planned.plan.preemptions().iter().map(|one| {
+    let preemptions = planned.plan.preemptions().iter().map(|preemption| {
         let victims =
-            one.victims.iter().map(|id| &*state.jobs[state.allocations[*id].job].plan.name);
+            preemption.victims.iter().map(|id| &*state.jobs[state.allocations[*id].job].plan.name);
         format!(
             "{} preempts {}\n",
-            state.jobs[one.job].plan.name,
+            state.jobs[preemption.job].plan.name,
             victims.collect::<Vec<_>>().join(" ")
         )
     });
@@ -78,9 +79,9 @@ pub(crate) fn committed(
         return "nothing\n".into();
     }
     let pairs = planned.plan.placements.iter().zip(replies);
-    let line = |(p, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
-        Ok(id) => format!("#{id}: {}{}\n", placement(state, p), spares(state, *id)),
-        Err(why) => format!("refused ({why}): {}\n", placement(state, p)),
+    let line = |(placed, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
+        Ok(id) => format!("#{id}: {}{}\n", placement(state, placed), spares(state, *id)),
+        Err(why) => format!("refused ({why}): {}\n", placement(state, placed)),
     };
     pairs.map(line).chain(other_decisions(state, planned)).collect()
 }
@@ -95,11 +96,12 @@ pub(crate) fn jobs(state: &State) -> String {
     state.jobs.iter().map(line).collect()
 }
 
-/// Every node with what is free on it.
+/// Every node with its free resources.
 pub(crate) fn nodes(state: &State) -> String {
     let line = |(_, node): (_, &yard_core::state::Node)| {
-        let parts: Vec<_> =
-            (0..node.facts.devices.len()).map(|at| node.free_parts(at).to_string()).collect();
+        let parts: Vec<_> = (0..node.facts.devices.len())
+            .map(|position| node.free_parts(position).to_string())
+            .collect();
         let gpus = match parts.len() {
             0 => String::new(),
             _ => format!(", gpu parts {}", parts.join(" ")),
@@ -111,8 +113,8 @@ pub(crate) fn nodes(state: &State) -> String {
     state.nodes.iter().map(line).collect()
 }
 
-/// What the last command led to; versions of desired sets are no part of a story.
+/// The events of the last command, except for changes of desired sets.
 pub(crate) fn events(events: &[Event]) -> String {
-    let told = events.iter().filter(|event| !matches!(event, Event::Desired { .. }));
-    told.map(|event| format!("{event:?}\n")).collect()
+    let shown = events.iter().filter(|event| !matches!(event, Event::Desired { .. }));
+    shown.map(|event| format!("{event:?}\n")).collect()
 }

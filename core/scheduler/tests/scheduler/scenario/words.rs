@@ -1,27 +1,27 @@
-//! Words of a script line: positional ones and `key=value`.
+//! The arguments of a script line: positional ones and `key=value` pairs.
 
 use std::collections::BTreeMap;
 use yard_common::Bytes;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
 use yard_common::id::TaskRange;
 
-pub(crate) struct Words<'t> {
+pub(crate) struct Args<'t> {
     pub(crate) plain: Vec<&'t str>,
     pairs: BTreeMap<&'t str, &'t str>,
 }
 
-impl<'t> Words<'t> {
-    pub(crate) fn new(text: &'t str) -> Words<'t> {
-        let mut words = Words { plain: Vec::new(), pairs: BTreeMap::new() };
+impl<'t> Args<'t> {
+    pub(crate) fn new(text: &'t str) -> Args<'t> {
+        let mut args = Args { plain: Vec::new(), pairs: BTreeMap::new() };
         for word in text.split_whitespace() {
             match word.split_once('=') {
                 Some((key, value)) => {
-                    words.pairs.insert(key, value);
+                    args.pairs.insert(key, value);
                 }
-                None => words.plain.push(word),
+                None => args.plain.push(word),
             }
         }
-        words
+        args
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&'t str> {
@@ -44,7 +44,7 @@ impl<'t> Words<'t> {
         self.get(key).map(|text| text.parse::<Bytes>().expect(key).0)
     }
 
-    /// All pairs, as amounts.
+    /// All pairs, with their values parsed as byte sizes.
     pub(crate) fn all_bytes(&self) -> impl Iterator<Item = (&'t str, u64)> {
         self.pairs.iter().map(|(key, text)| (*key, text.parse::<Bytes>().expect(key).0))
     }
