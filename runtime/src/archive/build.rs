@@ -1,4 +1,4 @@
-//! From a directory to its list and its stream.
+//! Builds the manifest and the archive stream of a directory.
 
 use super::ArchiveError;
 use super::manifest::{Content, Entry, Kind, Manifest};
@@ -10,36 +10,39 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Read at once.
-const PIECE_BYTES: usize = 256 * 1024;
+/// The size of the copy buffer.
+const BUFFER_BYTES: usize = 256 * 1024;
 
-/// Reads a directory to its list. Links are not followed; what is neither file, directory nor link
-/// is left out. `file` makes the content of a file, for whoever knows it already.
+/// Scans a directory and returns its manifest. Symlinks are not followed, and special files are
+/// skipped. `content_of` returns the hash and length of a file, so that the caller can cache them.
 ///
 /// # Errors
-/// If something cannot be read, or there is more than `entries_max` in it.
+/// If an entry cannot be read, or there are more than `entries_max` entries.
 pub fn list(
     root: &Path,
     entries_max: usize,
-    mut file: impl FnMut(&Path) -> io::Result<Content>,
+    mut content_of: impl FnMut(&Path) -> io::Result<Content>,
 ) -> Result<Manifest, ArchiveError> {
     let mut entries = Vec::new();
-    let mut waiting = vec![root.to_path_buf()];
-    while let Some(directory) = waiting.pop() {
+    let mut pending_directories = vec![root.to_path_buf()];
+    while let Some(directory) = pending_directories.pop() {
         let failed = |error| ArchiveError::File(directory.clone(), error);
-        for found in std::fs::read_dir(&directory).map_err(failed)? {
-            let found = found.map_err(failed)?;
-            let path = found.path();
+        for entry in std::fs::read_dir(&directory).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let path = entry.path();
             let failed = |error| ArchiveError::File(path.clone(), error);
-            let kind = found.file_type().map_err(failed)?;
+            let kind = entry.file_type().map_err(failed)?;
             let kind = if kind.is_dir() {
-                waiting.push(path.clone());
+                pending_directories.push(path.clone());
                 Kind::Directory
             } else if kind.is_symlink() {
                 Kind::Link(std::fs::read_link(&path).map_err(failed)?.into_os_string().into_vec())
             } else if kind.is_file() {
-                let executable = found.metadata().map_err(failed)?.permissions().mode() & 0o111;
-                Kind::File { content: file(&path).map_err(failed)?, executable: executable != 0 }
+                let executable = entry.metadata().map_err(failed)?.permissions().mode() & 0o111;
+                Kind::File {
+                    content: content_of(&path).map_err(failed)?,
+                    executable: executable != 0,
+                }
             } else {
                 continue;
             };
@@ -49,25 +52,26 @@ pub fn list(
                     "{root}: more than {entries_max} files"
                 )));
             }
-            let below = path.strip_prefix(root).unwrap_or(&path);
-            entries.push(Entry { path: below.as_os_str().as_bytes().to_vec(), kind });
+            let relative_path = path.strip_prefix(root).unwrap_or(&path);
+            entries.push(Entry { path: relative_path.as_os_str().as_bytes().to_vec(), kind });
         }
     }
     Ok(Manifest::new(entries)?)
 }
 
-/// The content of a file.
+/// Returns the hash and length of a file.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the file cannot be read.
 pub fn hash_file(path: &Path) -> io::Result<Content> {
     copy_hashed(&mut File::open(path)?, &mut io::sink())
 }
 
-/// Writes the stream of a directory, or of it those contents that are `wanted`, without a head.
+/// Writes the file contents for which `wanted` is true, in stream order. Does not write the header
+/// or the manifest.
 ///
 /// # Errors
-/// If a file cannot be read or has changed since it was listed, or nobody takes the stream.
+/// If a file cannot be read or has changed since it was listed, or writing to the stream fails.
 pub fn write(
     root: &Path,
     manifest: &Manifest,
@@ -77,7 +81,7 @@ pub fn write(
     write_with(root, manifest, &BTreeMap::new(), wanted, to)
 }
 
-/// Like [`write()`], but takes the files at the relative paths of `in_memory` from there.
+/// Like [`write()`], but files whose relative paths are in `in_memory` are taken from that map.
 ///
 /// # Errors
 /// As [`write()`].
@@ -88,12 +92,14 @@ pub fn write_with(
     wanted: impl Fn(&Content) -> bool,
     to: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
-    let mut places: HashMap<Content, &Path> = HashMap::new();
+    let mut paths_by_content: HashMap<Content, &Path> = HashMap::new();
     for (entry, content) in manifest.files() {
-        places.entry(content).or_insert(Path::new(std::ffi::OsStr::from_bytes(&entry.path)));
+        paths_by_content
+            .entry(content)
+            .or_insert(Path::new(std::ffi::OsStr::from_bytes(&entry.path)));
     }
     for content in manifest.contents().into_iter().filter(wanted) {
-        let Some(path) = places.get(&content) else { continue };
+        let Some(path) = paths_by_content.get(&content) else { continue };
         if let Some(bytes) = in_memory.get(*path) {
             to.write_all(bytes).map_err(ArchiveError::Stream)?;
             continue;
@@ -101,7 +107,7 @@ pub fn write_with(
         let path = root.join(path);
         let mut file =
             File::open(&path).map_err(|error| ArchiveError::File(path.clone(), error))?;
-        // One that grows meanwhile must not bring the rest out of its place.
+        // A file that has grown since it was listed must not shift the offsets of later contents.
         let mut file = (&mut file).take(content.len);
         if copy_hashed(&mut file, to).map_err(ArchiveError::Stream)? != content {
             return Err(ArchiveError::Changed(path));
@@ -110,19 +116,20 @@ pub fn write_with(
     Ok(())
 }
 
-/// Copies to the end, and tells what it was.
+/// Copies until end of file, and returns the hash and length of the copied bytes.
 pub(super) fn copy_hashed(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<Content> {
-    let (mut hash, mut len) = (Sha256::default(), 0);
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut hash = Sha256::default();
+    let mut len = 0;
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let read = match from.read(&mut piece) {
+        let read_len = match from.read(&mut buffer) {
             Ok(0) => return Ok(Content { sha256: hash.finish(), len }),
-            Ok(read) => read,
+            Ok(read_len) => read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        hash.update(&piece[..read]);
-        to.write_all(&piece[..read])?;
-        len += read as u64;
+        hash.update(&buffer[..read_len]);
+        to.write_all(&buffer[..read_len])?;
+        len += read_len as u64;
     }
 }

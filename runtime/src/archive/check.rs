@@ -1,54 +1,63 @@
-//! Checking a stream while it comes.
+//! Incremental verification of an archive stream.
 
 use super::manifest::{Content, Manifest};
 use super::read::list_range;
-use super::{ArchiveError, HEAD_BYTES};
+use super::{ArchiveError, HEADER_BYTES};
 use crate::digest::{Hash, Sha256};
 
-/// Checks the stream of a tree as it arrives, in pieces of any length.
+/// Verifies an archive stream as it arrives, in chunks of any length.
 #[derive(Debug)]
 pub struct StreamChecker {
     tree: Hash,
     manifest_bytes_max: usize,
-    /// What there is of head and list, until the list is read.
-    begin: Vec<u8>,
-    /// What is still to come, the present content first; none: the list is not read yet.
+    /// The bytes of the header and manifest received so far. Cleared once the manifest is parsed.
+    prefix: Vec<u8>,
+    /// The remaining contents, the current one first. `None` until the manifest is parsed.
     contents: Option<std::vec::IntoIter<Content>>,
-    /// Of the present content: its hash and its bytes so far.
+    /// The running hash of the current content.
     hash: Sha256,
+    /// The bytes of the current content received so far.
     len: u64,
 }
 
 impl StreamChecker {
-    /// For the stream of this tree, with a list of at most so many bytes.
+    /// Creates a checker for the stream whose manifest has the hash `tree` and at most
+    /// `manifest_bytes_max` bytes.
     #[must_use]
     pub fn new(tree: Hash, manifest_bytes_max: usize) -> StreamChecker {
-        let (begin, contents, hash, len) = Default::default();
-        StreamChecker { tree, manifest_bytes_max, begin, contents, hash, len }
+        StreamChecker {
+            tree,
+            manifest_bytes_max,
+            prefix: Vec::new(),
+            contents: None,
+            hash: Sha256::default(),
+            len: 0,
+        }
     }
 
-    /// Whether all has come, and is right.
+    /// Whether the whole stream has been received and verified.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.contents.as_ref().is_some_and(|contents| contents.as_slice().is_empty())
     }
 
-    /// Takes the next bytes.
+    /// Verifies the next chunk of the stream.
     ///
     /// # Errors
-    /// If they are not those of the tree. It is of no use then.
-    pub fn take(&mut self, piece: &[u8]) -> Result<(), ArchiveError> {
-        let mut rest = self.take_list(piece)?;
+    /// If the bytes do not belong to the expected stream. The checker is unusable afterwards.
+    pub fn take(&mut self, chunk: &[u8]) -> Result<(), ArchiveError> {
+        let mut rest = self.take_manifest(chunk)?;
         let Some(contents) = &mut self.contents else { return Ok(()) };
         loop {
-            // Empty ones end where they begin.
+            // Verify each complete content. An empty file is complete without any bytes.
             while let Some(content) = contents.as_slice().first()
                 && content.len == self.len
             {
                 if std::mem::take(&mut self.hash).finish() != content.sha256 {
                     return Err(ArchiveError::Damaged(content.sha256));
                 }
-                (self.len, _) = (0, contents.next());
+                contents.next();
+                self.len = 0;
             }
             if rest.is_empty() {
                 return Ok(());
@@ -58,34 +67,34 @@ impl StreamChecker {
                     "the archive has more data than its manifest lists".into(),
                 ));
             };
-            let left = usize::try_from(content.len - self.len).unwrap_or(usize::MAX);
-            let (part, more) = rest.split_at(left.min(rest.len()));
+            let missing_len = usize::try_from(content.len - self.len).unwrap_or(usize::MAX);
+            let (part, after_part) = rest.split_at(missing_len.min(rest.len()));
             self.hash.update(part);
             self.len += part.len() as u64;
-            rest = more;
+            rest = after_part;
         }
     }
 
-    /// Takes what is missing of head and list. Returns what follows them.
-    fn take_list<'a>(&mut self, mut piece: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
+    /// Consumes the missing bytes of the header and manifest. Returns the rest of the chunk.
+    fn take_manifest<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
         while self.contents.is_none() {
-            let list = list_range(&self.begin, self.manifest_bytes_max)?;
-            let end = list.as_ref().map_or(HEAD_BYTES, |list| list.end);
-            if let Some(list) = list.filter(|_| self.begin.len() == end) {
-                let bytes = &self.begin[list];
+            let manifest_range = list_range(&self.prefix, self.manifest_bytes_max)?;
+            let end = manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
+            if let Some(manifest_range) = manifest_range.filter(|_| self.prefix.len() == end) {
+                let bytes = &self.prefix[manifest_range];
                 if Manifest::hash_of(bytes) != self.tree {
                     return Err(ArchiveError::Damaged(self.tree));
                 }
                 self.contents = Some(Manifest::from_bytes(bytes)?.contents().into_iter());
-                self.begin = Vec::new();
-            } else if piece.is_empty() {
+                self.prefix = Vec::new();
+            } else if chunk.is_empty() {
                 break;
             } else {
-                let (part, rest) = piece.split_at(piece.len().min(end - self.begin.len()));
-                self.begin.extend_from_slice(part);
-                piece = rest;
+                let (part, rest) = chunk.split_at(chunk.len().min(end - self.prefix.len()));
+                self.prefix.extend_from_slice(part);
+                chunk = rest;
             }
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }

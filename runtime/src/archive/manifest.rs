@@ -1,32 +1,32 @@
-//! The list of what a directory holds.
+//! The manifest of an archive: the files, directories and symlinks that it contains.
 
-use super::{HEAD_BYTES, MAGIC};
+use super::{HEADER_BYTES, MAGIC};
 use crate::digest::{Hash, Sha256};
 use minicbor::{Decode, Encode};
 use std::collections::{HashMap, HashSet};
 
-/// A path that no file system has longer.
+/// The longest path that Linux accepts: `PATH_MAX` without the terminating NUL.
 const PATH_BYTES_MAX: usize = 4_095;
 
-/// What a directory holds, sorted by path. Its hash names the whole of it.
+/// The entries of a directory tree, sorted by path. The manifest's hash identifies the whole tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Manifest {
     #[n(0)]
     entries: Vec<Entry>,
 }
 
-/// One file, directory or link.
+/// One file, directory or symlink.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
-    /// Relative to the directory.
+    /// The path, relative to the root of the archive.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub path: Vec<u8>,
-    /// What is there.
+    /// The type of the entry.
     #[n(1)]
     pub kind: Kind,
 }
 
-/// What is at a path.
+/// The type of an entry, with its type-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Kind {
     /// A directory.
@@ -35,65 +35,65 @@ pub enum Kind {
     /// A file.
     #[n(1)]
     File {
-        /// Its bytes.
+        /// The hash and length of the file.
         #[n(0)]
         content: Content,
-        /// Whether it can be executed.
+        /// Whether the file is executable.
         #[n(1)]
         executable: bool,
     },
-    /// A symbolic link, and where it leads.
+    /// A symlink, with its target.
     #[n(2)]
     Link(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
 }
 
-/// The bytes of a file.
+/// Identifies the content of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Content {
-    /// Their hash.
+    /// The hash of the content.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub sha256: Hash,
-    /// How many they are.
+    /// The length in bytes.
     #[n(1)]
     pub len: u64,
 }
 
-/// Why a list is no list of a directory.
+/// Why a manifest is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// It cannot be read.
+    /// The manifest cannot be decoded.
     #[error("cannot read the archive's manifest: {0}")]
     Form(String),
-    /// A path leaves the directory, or is none.
+    /// A path is malformed or leaves the directory, or a symlink target is malformed.
     #[error("{0:?} is not a relative path inside the directory")]
     Path(String),
-    /// Something stands twice, or before what it should follow.
+    /// A path is duplicated or out of order.
     #[error("{0:?} is out of order in the archive's manifest")]
     Order(String),
-    /// Something lies below what is no directory.
+    /// The parent of an entry is not a directory in the manifest.
     #[error("the parent of {0:?} is not a directory in the archive's manifest")]
     Parent(String),
-    /// One hash has two lengths.
+    /// Two files have the same hash but different lengths.
     #[error("{0:?} has the same hash as a file with a different length")]
     Len(String),
 }
 
 impl Manifest {
-    /// A list of these, in any order.
+    /// Creates a manifest from entries in any order.
     ///
     /// # Errors
-    /// If they are not the content of a directory.
+    /// If the entries do not form a valid directory tree.
     pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, ManifestError> {
-        entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        entries.sort_unstable_by(|left, right| left.path.cmp(&right.path));
         let manifest = Manifest { entries };
         manifest.check()?;
         Ok(manifest)
     }
 
-    /// Reads one that somebody sent.
+    /// Decodes and validates an untrusted manifest.
     ///
     /// # Errors
-    /// If it is none, or would lead out of the directory that it is unpacked to.
+    /// If the bytes are not a valid manifest, such as one with a path outside the directory.
     pub fn from_bytes(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let manifest: Manifest =
             minicbor::decode(bytes).map_err(|error| ManifestError::Form(error.to_string()))?;
@@ -101,13 +101,13 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// As bytes.
+    /// Encodes the manifest as CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         minicbor::to_vec(self).expect("writing to memory does not fail")
     }
 
-    /// Names a list by its bytes.
+    /// Returns the hash of an encoded manifest, which identifies the tree.
     #[must_use]
     pub fn hash_of(bytes: &[u8]) -> Hash {
         let mut hash = Sha256::default();
@@ -115,18 +115,18 @@ impl Manifest {
         hash.finish()
     }
 
-    /// What stands before the contents in a stream.
+    /// Returns the start of a stream: the header, followed by the encoded manifest `bytes`.
     #[must_use]
     pub fn head_of(bytes: &[u8]) -> Vec<u8> {
         let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let mut head = Vec::with_capacity(HEAD_BYTES + bytes.len());
-        head.extend_from_slice(&MAGIC);
-        head.extend_from_slice(&len.to_le_bytes());
-        head.extend_from_slice(bytes);
-        head
+        let mut header = Vec::with_capacity(HEADER_BYTES + bytes.len());
+        header.extend_from_slice(&MAGIC);
+        header.extend_from_slice(&len.to_le_bytes());
+        header.extend_from_slice(bytes);
+        header
     }
 
-    /// All that is in it, sorted by path.
+    /// All entries, sorted by path.
     #[must_use]
     pub fn entries(&self) -> &[Entry] {
         &self.entries
@@ -140,7 +140,7 @@ impl Manifest {
         })
     }
 
-    /// Each content once, in the order of a stream.
+    /// The distinct contents, in stream order.
     #[must_use]
     pub fn contents(&self) -> Vec<Content> {
         let mut seen = HashSet::new();
@@ -148,7 +148,7 @@ impl Manifest {
         contents.filter(|content| seen.insert(content.sha256)).collect()
     }
 
-    /// Bytes of all files.
+    /// The total size of all files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files().fold(0, |sum: u64, (_, content)| sum.saturating_add(content.len))
@@ -156,33 +156,34 @@ impl Manifest {
 
     fn check(&self) -> Result<(), ManifestError> {
         let mut directories: HashSet<&[u8]> = HashSet::new();
-        let mut lens: HashMap<Hash, u64> = HashMap::new();
-        let mut last: Option<&[u8]> = None;
+        let mut len_by_hash: HashMap<Hash, u64> = HashMap::new();
+        let mut previous: Option<&[u8]> = None;
         for Entry { path, kind } in &self.entries {
-            let told = || String::from_utf8_lossy(path).into_owned();
-            let is_part = |part: &[u8]| !part.is_empty() && part != b"." && part != b"..";
-            let is_path = !path.contains(&0) && path.len() <= PATH_BYTES_MAX;
-            if !is_path || !path.split(|byte| *byte == b'/').all(is_part) {
-                return Err(ManifestError::Path(told()));
+            let path_text = || String::from_utf8_lossy(path).into_owned();
+            let is_valid_component =
+                |component: &[u8]| !component.is_empty() && component != b"." && component != b"..";
+            let is_well_formed = !path.contains(&0) && path.len() <= PATH_BYTES_MAX;
+            if !is_well_formed || !path.split(|byte| *byte == b'/').all(is_valid_component) {
+                return Err(ManifestError::Path(path_text()));
             }
-            if last.is_some_and(|last| last >= path.as_slice()) {
-                return Err(ManifestError::Order(told()));
+            if previous.is_some_and(|previous| previous >= path.as_slice()) {
+                return Err(ManifestError::Order(path_text()));
             }
-            last = Some(path);
-            // What a path is in stands before it, since it is shorter.
-            let parent = path.iter().rposition(|byte| *byte == b'/').map(|at| &path[..at]);
+            previous = Some(path);
+            // A parent is a prefix of its children, so it sorts before them.
+            let parent = path.iter().rposition(|byte| *byte == b'/').map(|slash| &path[..slash]);
             if parent.is_some_and(|parent| !directories.contains(parent)) {
-                return Err(ManifestError::Parent(told()));
+                return Err(ManifestError::Parent(path_text()));
             }
             match kind {
                 Kind::Directory => drop(directories.insert(path)),
                 Kind::File { content, .. } => {
-                    if *lens.entry(content.sha256).or_insert(content.len) != content.len {
-                        return Err(ManifestError::Len(told()));
+                    if *len_by_hash.entry(content.sha256).or_insert(content.len) != content.len {
+                        return Err(ManifestError::Len(path_text()));
                     }
                 }
-                Kind::Link(to) if to.is_empty() || to.contains(&0) => {
-                    return Err(ManifestError::Path(told()));
+                Kind::Link(target) if target.is_empty() || target.contains(&0) => {
+                    return Err(ManifestError::Path(path_text()));
                 }
                 Kind::Link(_) => {}
             }

@@ -1,13 +1,13 @@
-//! Directories as one stream of bytes: what travels of a job, its code and its outputs.
+//! Archives: a directory as one byte stream. They transfer the code and the outputs of a job.
 //!
 //! ```text
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
 //! ```
 //!
-//! **Invariants.** The same files are the same bytes wherever they are read: there are no owners
-//! and no times. So a stream goes on at any offset, from whoever has it. What is read of it was
-//! checked by its hash. What is unpacked lies below its directory, and no link of the stream is
-//! followed meanwhile.
+//! **Invariants.** The same files give the same stream on every machine, since it has no owners or
+//! timestamps. So a transfer can resume at any offset, from any source. All contents that are read
+//! are verified by their hashes. Unpacking writes only below the target directory, and follows no
+//! symlink from the stream.
 
 mod build;
 mod check;
@@ -25,33 +25,33 @@ use crate::digest::Hash;
 use std::io;
 use std::path::PathBuf;
 
-/// Begins every stream; the last digits are the version of its form.
+/// The first bytes of every stream. The last digits are the format version.
 const MAGIC: [u8; 8] = *b"ydtree01";
-/// Magic and length of the manifest.
-const HEAD_BYTES: usize = MAGIC.len() + 4;
+/// The size of the header: the magic number and the length of the manifest.
+const HEADER_BYTES: usize = MAGIC.len() + 4;
 
-/// Why a directory was not read or made.
+/// Why an archive could not be built, read or unpacked.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// A file or a directory of the machine.
+    /// An operation on a local file or directory failed.
     #[error("{}", .0.display())]
     File(PathBuf, #[source] io::Error),
-    /// The stream broke off, or cannot be written on.
+    /// The stream ended early, or reading or writing it failed.
     #[error("the archive stream was interrupted")]
     Stream(#[source] io::Error),
-    /// It begins with something else.
+    /// The header has the wrong magic number, or announces a manifest that is too large.
     #[error("the data is not an archive, or needs a newer version of Trainyard")]
     Magic,
-    /// Its list of files.
+    /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// A content has another hash than the manifest says.
+    /// A content or the manifest does not have the expected hash.
     #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
-    /// A file is not what it was when the manifest was made.
+    /// A file has changed since the manifest was built.
     #[error("{} changed while it was being read", .0.display())]
     Changed(PathBuf),
-    /// There is more than may travel.
+    /// The directory has too many entries, or the stream has more data than its manifest lists.
     #[error("{}", .0)]
     TooMuch(String),
 }

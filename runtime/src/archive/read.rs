@@ -1,45 +1,47 @@
-//! Reading a stream, with every hash checked.
+//! Reads an archive stream, and verifies the hash of each content.
 
 use super::build::copy_hashed;
 use super::manifest::{Content, Manifest};
-use super::{ArchiveError, HEAD_BYTES, MAGIC};
+use super::{ArchiveError, HEADER_BYTES, MAGIC};
 use crate::digest::Hash;
 use std::io::{Read, Write};
 use std::ops::Range;
 
-/// Where the list lies in a stream that begins so; none: there is too little of it to know.
+/// Returns the byte range of the manifest in a stream that starts with `prefix`, or `None` if
+/// `prefix` is shorter than the header.
 ///
 /// # Errors
-/// If it is no stream of files, or the list has more bytes than this.
-pub fn list_range(begin: &[u8], bytes_max: usize) -> Result<Option<Range<usize>>, ArchiveError> {
-    let Some((magic, len)) = begin.get(..HEAD_BYTES).map(|head| head.split_at(MAGIC.len())) else {
+/// If the stream is not an archive, or its manifest is larger than `bytes_max`.
+pub fn list_range(prefix: &[u8], bytes_max: usize) -> Result<Option<Range<usize>>, ArchiveError> {
+    let Some((magic, len)) = prefix.get(..HEADER_BYTES).map(|header| header.split_at(MAGIC.len()))
+    else {
         return Ok(None);
     };
     let len = len.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
     if magic != MAGIC || len > bytes_max {
         return Err(ArchiveError::Magic);
     }
-    Ok(Some(HEAD_BYTES..HEAD_BYTES + len))
+    Ok(Some(HEADER_BYTES..HEADER_BYTES + len))
 }
 
-/// A stream whose list was read.
+/// An archive stream whose manifest has been read.
 pub struct StreamReader<R> {
     from: R,
     manifest: Manifest,
-    /// Names the list.
+    /// The hash of the manifest.
     tree: Hash,
     contents: std::vec::IntoIter<Content>,
 }
 
 impl<R: Read> StreamReader<R> {
-    /// Reads the list of a stream, of at most so many bytes.
+    /// Reads the header and a manifest of at most `manifest_bytes_max` bytes.
     ///
     /// # Errors
-    /// If it breaks off, or is no stream of files.
+    /// If the stream ends early, or is not a valid archive.
     pub fn open(mut from: R, manifest_bytes_max: usize) -> Result<StreamReader<R>, ArchiveError> {
-        let mut head = [0; HEAD_BYTES];
-        from.read_exact(&mut head).map_err(ArchiveError::Stream)?;
-        let range = list_range(&head, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
+        let mut header = [0; HEADER_BYTES];
+        from.read_exact(&mut header).map_err(ArchiveError::Stream)?;
+        let range = list_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
         let mut bytes = vec![0; range.len()];
         from.read_exact(&mut bytes).map_err(ArchiveError::Stream)?;
         let manifest = Manifest::from_bytes(&bytes)?;
@@ -47,36 +49,37 @@ impl<R: Read> StreamReader<R> {
         Ok(StreamReader { from, tree: Manifest::hash_of(&bytes), manifest, contents })
     }
 
-    /// What it holds.
+    /// The manifest of the archive.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The hash of the list.
+    /// The hash of the manifest, which identifies the tree.
     #[must_use]
     pub fn tree(&self) -> Hash {
         self.tree
     }
 
-    /// Copies the next content; none: that was all.
+    /// Copies the next content to `to`. Returns `None` after the last content.
     ///
     /// # Errors
-    /// If the stream breaks off, or it is another content: what was written of it is void.
+    /// If the stream ends early, or the hash does not match. The caller must then discard the bytes
+    /// that were written.
     pub fn next(&mut self, to: &mut dyn Write) -> Result<Option<Content>, ArchiveError> {
         let Some(content) = self.contents.next() else { return Ok(None) };
-        let mut part = (&mut self.from).take(content.len);
-        let found = copy_hashed(&mut part, to).map_err(ArchiveError::Stream)?;
-        if found.len < content.len {
+        let mut content_reader = (&mut self.from).take(content.len);
+        let actual = copy_hashed(&mut content_reader, to).map_err(ArchiveError::Stream)?;
+        if actual.len < content.len {
             return Err(ArchiveError::Stream(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        if found != content {
+        if actual != content {
             return Err(ArchiveError::Damaged(content.sha256));
         }
         Ok(Some(content))
     }
 
-    /// Reads it to its end, for its hashes alone.
+    /// Reads the rest of the stream only to verify its hashes.
     ///
     /// # Errors
     /// Those of [`StreamReader::next`].

@@ -1,11 +1,13 @@
+//! Tests of building, verifying and unpacking archives.
+
 use super::*;
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-const MANIFEST_MAX: usize = 1 << 20;
+const MANIFEST_BYTES_MAX: usize = 1 << 20;
 
-/// A directory with every kind of thing in it, written in this order.
+/// Creates a directory with the files `names`, in that order, an empty directory and a symlink.
 fn tree(names: &[&str]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     for name in names {
@@ -29,77 +31,91 @@ fn stream(root: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_directory_is_the_same_stream_wherever_it_is_made() {
-    let mut others = NAMES;
-    others.reverse();
-    let (one, other) = (tree(&NAMES), tree(&others));
-    assert_eq!(stream(one.path()), stream(other.path()));
+fn the_stream_does_not_depend_on_creation_order() {
+    let mut reversed_names = NAMES;
+    reversed_names.reverse();
+    let forward = tree(&NAMES);
+    let backward = tree(&reversed_names);
+    assert_eq!(stream(forward.path()), stream(backward.path()));
 }
 
 #[test]
-fn what_is_unpacked_is_what_was_there() {
-    let one = tree(&NAMES);
-    let bytes = stream(one.path());
-    let place = tempfile::tempdir().unwrap();
-    let at = place.path().join("code");
-    let manifest = unpack(&bytes[..], &at, MANIFEST_MAX).unwrap();
+fn unpacking_reproduces_the_directory() {
+    let source = tree(&NAMES);
+    let bytes = stream(source.path());
+    let parent = tempfile::tempdir().unwrap();
+    let destination = parent.path().join("code");
+    let manifest = unpack(&bytes[..], &destination, MANIFEST_BYTES_MAX).unwrap();
     assert_eq!(manifest.entries().len(), 10);
-    // Both files of this name have one content, which is in the stream once.
+    // The two files named `a.py` have the same content, which the stream holds once.
     assert_eq!(manifest.contents().len(), 5);
-    assert_eq!(stream(&at), bytes);
-    assert_eq!(std::fs::metadata(at.join("run.sh")).unwrap().permissions().mode() & 0o100, 0o100);
-    assert!(matches!(unpack(&bytes[..], &at, MANIFEST_MAX), Err(ArchiveError::File(..))));
+    assert_eq!(stream(&destination), bytes);
+    assert_eq!(
+        std::fs::metadata(destination.join("run.sh")).unwrap().permissions().mode() & 0o100,
+        0o100
+    );
+    assert!(matches!(
+        unpack(&bytes[..], &destination, MANIFEST_BYTES_MAX),
+        Err(ArchiveError::File(..))
+    ));
 }
 
 #[test]
-fn a_stream_that_is_cut_or_damaged_anywhere_is_refused() {
+fn a_truncated_or_corrupt_stream_is_rejected() {
     let bytes = stream(tree(&["run.sh", "lib/a.py"]).path());
-    let read = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_MAX)?.check();
+    let read = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_BYTES_MAX)?.check();
     read(&bytes).unwrap();
-    for at in 0..bytes.len() {
-        assert!(read(&bytes[..at]).is_err(), "cut off at {at}");
-        let mut bad = bytes.clone();
-        bad[at] ^= 1;
-        // Another list is another tree, which its hash says.
-        let is_other = StreamReader::open(&bad[..], MANIFEST_MAX).map(|stream| stream.tree());
-        let tree = StreamReader::open(&bytes[..], MANIFEST_MAX).unwrap().tree();
-        assert!(read(&bad).is_err() || is_other.is_ok_and(|other| other != tree), "{at}");
+    for offset in 0..bytes.len() {
+        assert!(read(&bytes[..offset]).is_err(), "cut off at {offset}");
+        let mut corrupt = bytes.clone();
+        corrupt[offset] ^= 1;
+        // A corrupt manifest may still be valid, but then its hash differs.
+        let corrupt_tree =
+            StreamReader::open(&corrupt[..], MANIFEST_BYTES_MAX).map(|stream| stream.tree());
+        let tree = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+        assert!(
+            read(&corrupt).is_err() || corrupt_tree.is_ok_and(|other| other != tree),
+            "{offset}"
+        );
     }
 }
 
 #[test]
-fn a_stream_is_checked_while_it_comes() {
+fn a_stream_is_verified_incrementally() {
     let bytes = stream(tree(&NAMES).path());
-    let tree = StreamReader::open(&bytes[..], MANIFEST_MAX).unwrap().tree();
-    let check = |bytes: &[u8], piece: usize| {
-        let mut checker = StreamChecker::new(tree, MANIFEST_MAX);
-        bytes.chunks(piece).try_for_each(|piece| checker.take(piece)).map(|()| checker.is_whole())
+    let tree = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+    let check = |bytes: &[u8], chunk_len: usize| {
+        let mut checker = StreamChecker::new(tree, MANIFEST_BYTES_MAX);
+        bytes
+            .chunks(chunk_len)
+            .try_for_each(|chunk| checker.take(chunk))
+            .map(|()| checker.is_whole())
     };
-    for piece in [1, 2, 7, 13, bytes.len()] {
-        assert!(check(&bytes, piece).unwrap(), "in pieces of {piece}");
+    for chunk_len in [1, 2, 7, 13, bytes.len()] {
+        assert!(check(&bytes, chunk_len).unwrap(), "in chunks of {chunk_len}");
     }
-    for at in 0..bytes.len() {
-        assert!(!check(&bytes[..at], 5).unwrap(), "cut off at {at}");
-        let mut bad = bytes.clone();
-        bad[at] ^= 1;
-        assert!(!check(&bad, 5).is_ok_and(|is_whole| is_whole), "changed at {at}");
+    for offset in 0..bytes.len() {
+        assert!(!check(&bytes[..offset], 5).unwrap(), "cut off at {offset}");
+        let mut corrupt = bytes.clone();
+        corrupt[offset] ^= 1;
+        assert!(!check(&corrupt, 5).is_ok_and(|is_whole| is_whole), "changed at {offset}");
     }
-    let more = [&bytes[..], b"x"].concat();
-    assert!(matches!(check(&more, 5), Err(ArchiveError::TooMuch(_))));
+    let too_long = [&bytes[..], b"x"].concat();
+    assert!(matches!(check(&too_long, 5), Err(ArchiveError::TooMuch(_))));
 }
 
 #[test]
-fn a_file_that_changes_while_it_is_sent_is_named() {
-    let one = tree(&NAMES);
-    let manifest = list(one.path(), 100, hash_file).unwrap();
-    std::fs::write(one.path().join("lib-2"), "longer than it was").unwrap();
-    let error = write(one.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
+fn a_changed_file_or_too_many_entries_is_an_error() {
+    let source = tree(&NAMES);
+    let manifest = list(source.path(), 100, hash_file).unwrap();
+    std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
+    let error = write(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
-    assert!(matches!(list(one.path(), 3, hash_file), Err(ArchiveError::TooMuch(_))));
+    assert!(matches!(list(source.path(), 3, hash_file), Err(ArchiveError::TooMuch(_))));
 }
 
 #[test]
-fn no_list_leads_out_of_its_directory() {
+fn invalid_manifests_are_rejected() {
     let content = |len| Content { sha256: [7; 32], len };
     let file = |len| Kind::File { content: content(len), executable: false };
     let link = |to: &[u8]| Kind::Link(to.to_vec());

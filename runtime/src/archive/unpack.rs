@@ -1,7 +1,7 @@
-//! From a stream to files.
+//! Unpacks an archive stream into a directory.
 //!
-//! It runs as the user whose files they are to be, in a directory of that user: so a link that
-//! leads elsewhere opens nothing that the user could not.
+//! This code runs as the user who will own the files, in a directory of that user. So a symlink
+//! that points elsewhere gives access to nothing that the user could not already open.
 
 use super::manifest::{Entry, Kind, Manifest};
 use super::read::StreamReader;
@@ -14,11 +14,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Makes the files of a stream in a directory, which is made if there is none. Nothing is written
-/// over. What is there when it fails is of no use.
+/// Unpacks a stream into `directory`, which is created if necessary. Never overwrites a file. After
+/// an error, the directory is incomplete and must be discarded.
 ///
 /// # Errors
-/// If the stream breaks off or is damaged, or a file cannot be made.
+/// If the stream ends early or is corrupt, or a file cannot be created.
 pub fn unpack(
     from: impl Read,
     directory: &Path,
@@ -26,34 +26,35 @@ pub fn unpack(
 ) -> Result<Manifest, ArchiveError> {
     let mut stream = StreamReader::open(from, manifest_bytes_max)?;
     let manifest = stream.manifest().clone();
-    let at = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
+    let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
     let failed = |path: &Path| {
         let path = path.to_path_buf();
         move |error| ArchiveError::File(path, error)
     };
     DirBuilder::new().recursive(true).create(directory).map_err(failed(directory))?;
-    let mut places: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
+    let mut paths_by_content: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {
             Kind::Directory => {
-                let path = at(entry);
+                let path = path_of(entry);
                 std::fs::create_dir(&path).map_err(failed(&path))?;
             }
             Kind::File { content, executable } => {
-                places.entry(content).or_default().push((at(entry), executable));
+                paths_by_content.entry(content).or_default().push((path_of(entry), executable));
             }
             Kind::Link(_) => {}
         }
     }
     for content in manifest.contents() {
-        let Some([(first, executable), others @ ..]) = places.get(&content).map(Vec::as_slice)
+        let Some([(first, executable), duplicates @ ..]) =
+            paths_by_content.get(&content).map(Vec::as_slice)
         else {
             continue;
         };
         let mut file = create(first, *executable).map_err(failed(first))?;
         stream.next(&mut file)?;
-        for (path, executable) in others {
-            // Not a second name of the first: whoever changes one does not mean the other.
+        for (path, executable) in duplicates {
+            // A copy, not a hard link: a change to one file must not affect the other.
             let copy = || {
                 let mut copy = create(path, *executable)?;
                 io::copy(&mut File::open(first)?, &mut copy)
@@ -61,11 +62,11 @@ pub fn unpack(
             copy().map_err(failed(path))?;
         }
     }
-    // Last, so that nothing above could lead through one.
+    // Symlinks are created last, so that none of the writes above can follow one.
     for entry in manifest.entries() {
-        if let Kind::Link(to) = &entry.kind {
-            let path = at(entry);
-            std::os::unix::fs::symlink(OsStr::from_bytes(to), &path).map_err(failed(&path))?;
+        if let Kind::Link(target) = &entry.kind {
+            let path = path_of(entry);
+            std::os::unix::fs::symlink(OsStr::from_bytes(target), &path).map_err(failed(&path))?;
         }
     }
     Ok(manifest)
