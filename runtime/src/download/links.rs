@@ -1,13 +1,14 @@
 //! Symlink targets, as pure functions over paths.
 //!
-//! A downloaded link has `..` only at the start of its target, and no more often than the link is
-//! deep. Its parents are real directories, so no chain of such links can leave the tree.
+//! The target of a downloaded link has `..` only at its start, and no more of them than the link
+//! has parent directories. Those are real directories, so no chain of such links can leave the
+//! tree.
 
 use super::split;
 use std::path::{Path, PathBuf};
 
-/// The path below the root that a link points to; `None`: it leaves the root, or goes up from
-/// another link, where the text of the path does not say where it ends.
+/// Returns the path that a link points to, relative to the root. Returns `None` if the target
+/// leaves the root, or applies `..` to another symlink, which cannot be resolved lexically.
 pub(super) fn destination(
     link: &str,
     target: &str,
@@ -27,8 +28,8 @@ pub(super) fn destination(
     Some(path.join("/"))
 }
 
-/// The target to write for a link that points to `destination`: the original text if that is safe
-/// and has this meaning, else the shortest relative path.
+/// Returns the target to write for a link to `destination_path`: `original` if that is safe and
+/// resolves to the same path, or else the shortest relative path.
 pub(super) fn target_text(link: &str, destination_path: &str, original: &str) -> String {
     let is_plain = !parts(original).skip_while(|part| *part == "..").any(|part| part == "..");
     if is_plain && destination(link, original, |_| false).as_deref() == Some(destination_path) {
@@ -41,13 +42,13 @@ pub(super) fn target_text(link: &str, destination_path: &str, original: &str) ->
 /// is relative to `root`. `None`: the target is not below `root`.
 #[must_use]
 pub fn relative_to_link(root: &Path, directory: &Path, target: &Path) -> Option<PathBuf> {
-    let below = target.strip_prefix(root).ok().filter(|_| target.is_absolute())?;
-    Some(relative(directory, below))
+    let below_root = target.strip_prefix(root).ok().filter(|_| target.is_absolute())?;
+    Some(relative(directory, below_root))
 }
 
 fn relative(directory: &Path, to: &Path) -> PathBuf {
     let directory: Vec<_> = directory.iter().filter(|part| *part != ".").collect();
-    let common = directory.iter().zip(to).take_while(|(a, b)| **a == *b).count();
+    let common = directory.iter().zip(to).take_while(|(left, right)| **left == *right).count();
     let mut path: PathBuf = directory[common..].iter().map(|_| "..").collect();
     path.extend(to.iter().skip(common));
     if path.as_os_str().is_empty() { ".".into() } else { path }
@@ -64,12 +65,12 @@ mod tests {
 
     #[test]
     fn a_link_has_a_destination_only_inside_the_root() {
-        let to = |link, target| destination(link, target, |path| path == "here");
-        assert_eq!(to("a/b/l", "../../blobs/x").as_deref(), Some("blobs/x"));
-        assert_eq!(to("l", "d/../f").as_deref(), Some("f"));
-        assert_eq!(to("a/l", "..").as_deref(), Some(""));
+        let resolve = |link, target| destination(link, target, |path| path == "here");
+        assert_eq!(resolve("a/b/l", "../../blobs/x").as_deref(), Some("blobs/x"));
+        assert_eq!(resolve("l", "d/../f").as_deref(), Some("f"));
+        assert_eq!(resolve("a/l", "..").as_deref(), Some(""));
         for target in ["/etc/passwd", "..", "d/../../x", "here/.."] {
-            assert_eq!(to("l", target), None, "{target}");
+            assert_eq!(resolve("l", target), None, "{target}");
         }
     }
 
@@ -82,9 +83,10 @@ mod tests {
 
     #[test]
     fn absolute_targets_below_the_root_become_relative() {
-        let of = |target: &str| relative_to_link("/o/m".as_ref(), "a".as_ref(), target.as_ref());
-        assert_eq!(of("/o/m/w.pt"), Some("../w.pt".into()));
-        assert_eq!(of("/o/m/a"), Some(".".into()));
-        assert_eq!((of("/o/model/w.pt"), of("w.pt")), (None, None));
+        let rewrite =
+            |target: &str| relative_to_link("/o/m".as_ref(), "a".as_ref(), target.as_ref());
+        assert_eq!(rewrite("/o/m/w.pt"), Some("../w.pt".into()));
+        assert_eq!(rewrite("/o/m/a"), Some(".".into()));
+        assert_eq!((rewrite("/o/model/w.pt"), rewrite("w.pt")), (None, None));
     }
 }

@@ -4,11 +4,11 @@ use super::links::parts;
 use super::{DownloadError, Kind, Remote, RemoteError, join, split};
 use futures_util::{StreamExt, stream};
 
-/// Symlinks that one path may lead through, as in Linux.
+/// The most symlinks that are followed for one path, as in Linux.
 const LINKS_MAX: usize = 40;
-/// Nodes that are asked concurrently.
-pub(super) const NODES_AT_ONCE: usize = 16;
-/// Entries that one call lists.
+/// The most nodes that are queried concurrently.
+pub(super) const CONCURRENT_NODES_MAX: usize = 16;
+/// The most entries that one listing call returns.
 pub(super) const PAGE_ENTRIES: u32 = 1_000;
 
 /// A file or directory, and the nodes that have it.
@@ -16,11 +16,11 @@ pub(super) const PAGE_ENTRIES: u32 = 1_000;
 pub struct Located {
     /// The path, without symlinks.
     pub path: String,
-    /// What it is on the first node that has it: a file or a directory.
+    /// The type of the entry on the first node that has it: a file or a directory.
     pub kind: Kind,
-    /// The nodes on which it is of that kind, in rank order. There is at least one.
+    /// The nodes on which the path has that type, in rank order. There is at least one.
     pub nodes: Vec<usize>,
-    /// Nodes whose part of it cannot be delivered, with the cause. One line each.
+    /// One line for each node whose part cannot be downloaded, with the cause.
     pub missing: Vec<String>,
 }
 
@@ -32,46 +32,55 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
     if parts(path).any(|part| part == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
-    let mut search = Search { remote, live: Vec::new(), missing: Vec::new() };
+    let mut search = Search { remote, live_nodes: Vec::new(), missing: Vec::new() };
     search.find_roots().await?;
-    let mut rest: Vec<String> = parts(path).rev().map(String::from).collect();
-    let (mut at, mut links) = (String::new(), 0);
-    let outside = |why: &str| DownloadError::NotAllowed(format!("cannot read {path}: {why}"));
-    while let Some(name) = rest.pop() {
-        if name == ".." && at.is_empty() {
-            return Err(outside("a symlink on the path points outside the directory"));
+    let mut remaining: Vec<String> = parts(path).rev().map(String::from).collect();
+    let mut resolved = String::new();
+    let mut links_followed = 0;
+    let not_allowed =
+        |reason: &str| DownloadError::NotAllowed(format!("cannot read {path}: {reason}"));
+    while let Some(name) = remaining.pop() {
+        if name == ".." && resolved.is_empty() {
+            return Err(not_allowed("a symlink on the path points outside the directory"));
         } else if name == ".." {
-            at = split(&at).0.to_string();
+            resolved = split(&resolved).0.to_string();
             continue;
         }
-        match search.entries(&join(&at, &name)).await?.swap_remove(0).1 {
-            Kind::Link(target) if target.is_empty() => return Err(outside(TARGET_UNKNOWN)),
+        match search.entries(&join(&resolved, &name)).await?.swap_remove(0).1 {
+            Kind::Link(target) if target.is_empty() => return Err(not_allowed(TARGET_UNKNOWN)),
             Kind::Link(target) if target.starts_with('/') => {
-                return Err(outside(&format!("a symlink points outside, to {target}")));
+                return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
-            Kind::Link(_) if links >= LINKS_MAX => return Err(outside("too many symlinks")),
+            Kind::Link(_) if links_followed >= LINKS_MAX => {
+                return Err(not_allowed("too many symlinks"));
+            }
             Kind::Link(target) => {
-                links += 1;
-                rest.extend(parts(&target).rev().map(String::from));
+                links_followed += 1;
+                remaining.extend(parts(&target).rev().map(String::from));
             }
-            Kind::Directory | Kind::File { .. } => at = join(&at, &name),
-            Kind::Special | Kind::NotUtf8 => return Err(outside("not a regular file")),
+            Kind::Directory | Kind::File { .. } => resolved = join(&resolved, &name),
+            Kind::Special | Kind::NotUtf8 => return Err(not_allowed("not a regular file")),
         }
     }
-    let found = match at.is_empty() {
-        true => search.live.iter().map(|node| (*node, Kind::Directory)).collect(),
-        false => search.entries(&at).await?,
+    let kinds_by_node = if resolved.is_empty() {
+        search.live_nodes.iter().map(|node| (*node, Kind::Directory)).collect()
+    } else {
+        search.entries(&resolved).await?
     };
-    let (kind, mut nodes, mut missing) = (found[0].1.clone(), Vec::new(), search.missing);
-    for (node, other) in found {
-        if std::mem::discriminant(&other) == std::mem::discriminant(&kind) {
+    let kind = kinds_by_node[0].1.clone();
+    let mut nodes = Vec::new();
+    let mut missing = search.missing;
+    for (node, node_kind) in kinds_by_node {
+        if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
         } else {
             let node = &remote.nodes()[node];
-            missing.push(format!("{at} of node {node}: it has a different file type on that node"));
+            missing.push(format!(
+                "{resolved} of node {node}: it has a different file type on that node"
+            ));
         }
     }
-    Ok(Located { path: at, kind, nodes, missing })
+    Ok(Located { path: resolved, kind, nodes, missing })
 }
 
 /// Why the target of a symlink is not known.
@@ -81,42 +90,46 @@ pub(super) const TARGET_UNKNOWN: &str =
 struct Search<'a, R> {
     remote: &'a R,
     /// The nodes that have answered so far.
-    live: Vec<usize>,
+    live_nodes: Vec<usize>,
     missing: Vec<String>,
 }
 
 impl<R: Remote> Search<'_, R> {
     async fn find_roots(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let ask = |node| async move { (node, remote.list(node, "", "", 1).await) };
-        let asked = stream::iter(0..remote.nodes().len()).map(ask).buffered(NODES_AT_ONCE);
-        self.live = self.answers(asked.collect().await)?.into_iter().map(|one| one.0).collect();
+        let query = |node| async move { (node, remote.list(node, "", "", 1).await) };
+        let replies =
+            stream::iter(0..remote.nodes().len()).map(query).buffered(CONCURRENT_NODES_MAX);
+        self.live_nodes =
+            self.answers(replies.collect().await)?.into_iter().map(|(node, _)| node).collect();
         Ok(())
     }
 
-    /// What a path is on each node that has it; at least one does.
+    /// Returns the type of `path` on each node that has it. Fails if no node has it.
     async fn entries(&mut self, path: &str) -> Result<Vec<(usize, Kind)>, DownloadError<R::Error>> {
         let remote = self.remote;
-        let ask = |node| async move { (node, entry(remote, node, path).await) };
-        let asked = stream::iter(self.live.clone()).map(ask).buffered(NODES_AT_ONCE);
-        let answers = self.answers(asked.collect().await)?;
-        self.live = answers.iter().map(|(node, _)| *node).collect();
-        let found: Vec<_> =
+        let query = |node| async move { (node, entry(remote, node, path).await) };
+        let replies =
+            stream::iter(self.live_nodes.clone()).map(query).buffered(CONCURRENT_NODES_MAX);
+        let answers = self.answers(replies.collect().await)?;
+        self.live_nodes = answers.iter().map(|(node, _)| *node).collect();
+        let kinds_by_node: Vec<_> =
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
-        if found.is_empty() {
-            let unread = self.missing.iter().map(|line| format!("; not searched: {line}"));
-            let unread: String = unread.collect();
-            return Err(DownloadError::NotFound(format!("there is no {path}{unread}")));
+        if kinds_by_node.is_empty() {
+            let unsearched = self.missing.iter().map(|line| format!("; not searched: {line}"));
+            let unsearched: String = unsearched.collect();
+            return Err(DownloadError::NotFound(format!("there is no {path}{unsearched}")));
         }
-        Ok(found)
+        Ok(kinds_by_node)
     }
 
-    /// Keeps the answers, and records the nodes that gave none. Fails if none did.
+    /// Returns the successful answers, and records the nodes that failed. Fails if all nodes did.
     fn answers<T>(
         &mut self,
         results: Vec<(usize, Result<T, R::Error>)>,
     ) -> Result<Vec<(usize, T)>, DownloadError<R::Error>> {
-        let (mut answers, mut first_error) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut first_error = None;
         for (node, result) in results {
             match result {
                 Ok(answer) => answers.push((node, answer)),
@@ -134,14 +147,15 @@ impl<R: Remote> Search<'_, R> {
     }
 }
 
-/// What a path is on one node, from the listing of its directory; `None`: it does not exist.
+/// Returns the type of `path` on one node, from the listing of its parent directory, or `None` if
+/// the path does not exist.
 pub(super) async fn entry<R: Remote>(
     remote: &R,
     node: usize,
     path: &str,
 ) -> Result<Option<Kind>, R::Error> {
     let (directory, name) = split(path);
-    // A prefix of the name sorts shortly before it.
+    // Start the listing at a prefix of the name, which sorts shortly before the name.
     let mut after = name.to_string();
     after.pop();
     loop {

@@ -13,7 +13,7 @@ use std::path::Path;
 use yard_common::limits::FILES_COPIED_MAX;
 
 /// Files that are transferred concurrently. A node serves a limited number of calls for one user.
-const FILES_AT_ONCE: usize = 4;
+const CONCURRENT_FILES_MAX: usize = 4;
 
 /// The versions of each path by node, in rank order.
 type Versions = BTreeMap<String, Vec<(usize, Item)>>;
@@ -47,8 +47,8 @@ pub async fn download<R: Remote>(
     let mut writer = Writer { remote, target, report, written: BTreeSet::new() };
     writer.write(&merged).await?;
     let mut collisions = Vec::new();
-    for (path, all) in &versions {
-        if !merged.contains_key(path) || writer.differ(path, all).await? {
+    for (path, path_versions) in &versions {
+        if !merged.contains_key(path) || writer.differ(path, path_versions).await? {
             collisions.push(path);
         }
     }
@@ -56,21 +56,21 @@ pub async fn download<R: Remote>(
     Ok(writer.report)
 }
 
-/// The first version of each path, unless its directory is something else in the merged tree.
+/// Selects the first version of each path, unless its parent is not a directory in the merged tree.
 fn merged(versions: &Versions) -> BTreeMap<String, Item> {
     let mut merged = BTreeMap::new();
     // A directory sorts before its entries.
-    for (path, all) in versions {
+    for (path, path_versions) in versions {
         let directory = split(path).0;
         if directory.is_empty() || merged.get(directory) == Some(&Item::Directory) {
-            merged.insert(path.clone(), all[0].1.clone());
+            merged.insert(path.clone(), path_versions[0].1.clone());
         }
     }
     merged
 }
 
 /// The directory for a node's own versions: its name, unless the job used that name.
-fn directory_of(node: &str, versions: &Versions) -> String {
+fn node_directory(node: &str, versions: &Versions) -> String {
     let mut name = node.replace(['/', '\0'], "_");
     while matches!(name.as_str(), "" | "." | "..") || versions.contains_key(&name) {
         name.push('_');
@@ -87,7 +87,7 @@ struct Writer<'a, R> {
 }
 
 impl<R: Remote> Writer<'_, R> {
-    /// Creates items, whose directories are among them or exist.
+    /// Creates `items`. The parent directory of each must exist, or be one of the items.
     async fn write(
         &mut self,
         items: &BTreeMap<String, Item>,
@@ -101,9 +101,10 @@ impl<R: Remote> Writer<'_, R> {
             }
         }
         // `x.part` is also the temporary name of `x`, so it must be written after `x`.
-        let (late, early): (Vec<_>, Vec<_>) = files.into_iter().partition(|f| f.0.ends_with(PART));
-        self.write_files(early, FILES_AT_ONCE).await?;
-        self.write_files(late, 1).await?;
+        let (part_files, other_files): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|(path, _)| path.ends_with(PART));
+        self.write_files(other_files, CONCURRENT_FILES_MAX).await?;
+        self.write_files(part_files, 1).await?;
         for (path, item) in items {
             if let Item::Link { destination, target } = item {
                 self.target.link(path, &target_text(path, destination, target))?;
@@ -116,12 +117,13 @@ impl<R: Remote> Writer<'_, R> {
     async fn write_files(
         &mut self,
         files: Vec<(&String, &RemoteFile)>,
-        at_once: usize,
+        concurrency: usize,
     ) -> Result<(), DownloadError<R::Error>> {
-        let (remote, target) = (self.remote, &self.target);
+        let remote = self.remote;
+        let target = &self.target;
         let mut results = stream::iter(files)
             .map(|(path, file)| async move { (path, file, target.file(remote, file, path).await) })
-            .buffer_unordered(at_once);
+            .buffer_unordered(concurrency);
         while let Some((path, file, result)) = results.next().await {
             match result {
                 Ok(len) => {
@@ -139,20 +141,22 @@ impl<R: Remote> Writer<'_, R> {
         Ok(())
     }
 
-    /// Whether the versions of a path differ. The first one has been written.
+    /// Whether the versions of a path differ. Must be called after the first version was written.
     async fn differ(
         &self,
         path: &str,
-        all: &[(usize, Item)],
+        path_versions: &[(usize, Item)],
     ) -> Result<bool, DownloadError<R::Error>> {
-        for (_, other) in &all[1..] {
-            let is_same = match (&all[0].1, other) {
+        for (_, other) in &path_versions[1..] {
+            let is_same = match (&path_versions[0].1, other) {
                 (Item::Directory, Item::Directory) => true,
-                (Item::Link { destination: a, .. }, Item::Link { destination: b, .. }) => a == b,
-                (Item::File(a), Item::File(b)) => {
-                    (a.len, a.executable) == (b.len, b.executable)
+                (Item::Link { destination: first, .. }, Item::Link { destination: second, .. }) => {
+                    first == second
+                }
+                (Item::File(first), Item::File(second)) => {
+                    (first.len, first.executable) == (second.len, second.executable)
                         && self.written.contains(path)
-                        && is_same(self.remote, b, &self.target.path(path)).await?
+                        && is_same(self.remote, second, &self.target.path(path)).await?
                 }
                 _ => false,
             };
@@ -171,24 +175,25 @@ impl<R: Remote> Writer<'_, R> {
         collisions: &[&String],
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let own =
-            |node: usize, path: &str| join(&directory_of(&remote.nodes()[node], versions), path);
-        let all = collisions.iter().flat_map(|path| {
+        let node_path =
+            |node: usize, path: &str| join(&node_directory(&remote.nodes()[node], versions), path);
+        let colliding = collisions.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))
         });
-        let all: BTreeMap<(usize, &str), &Item> = all.collect();
+        let colliding: BTreeMap<(usize, &str), &Item> = colliding.collect();
         let mut items = BTreeMap::new();
-        for (&(node, path), &item) in &all {
-            let to = own(node, path);
+        for (&(node, path), &item) in &colliding {
+            let to = node_path(node, path);
             self.target.directory(split(&to).0)?;
             let is_first = merged.contains_key(path) && versions[path][0].0 == node;
             match item {
                 Item::File(_) if is_first && !self.written.contains(path) => {}
                 Item::File(_) if is_first => self.target.duplicate(path, &to)?,
                 Item::Link { destination, target } => {
-                    let destination = match all.contains_key(&(node, destination.as_str())) {
-                        true => own(node, destination),
-                        false => destination.clone(),
+                    let destination = if colliding.contains_key(&(node, destination.as_str())) {
+                        node_path(node, destination)
+                    } else {
+                        destination.clone()
                     };
                     self.target.link(&to, &target_text(&to, &destination, target))?;
                     self.report.files += u64::from(!is_first);
@@ -198,13 +203,14 @@ impl<R: Remote> Writer<'_, R> {
         }
         self.write(&items).await?;
         for path in collisions.iter().filter(|path| merged.contains_key(**path)) {
-            let all = &versions[*path];
-            let (first, last) = (all[0].0, all[all.len() - 1].0);
+            let path_versions = &versions[*path];
+            let first = path_versions[0].0;
+            let last = path_versions[path_versions.len() - 1].0;
             self.report.notes.push(format!(
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
                 remote.nodes()[first],
-                own(last, path)
+                node_path(last, path)
             ));
         }
         Ok(())

@@ -3,7 +3,7 @@
 //!
 //! - `locate` finds a path on the nodes, and follows symlinks that stay inside the root.
 //! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
-//! - `merge` decides where each entry goes, and `target` writes to the local disk.
+//! - `merge` decides where each entry is stored, and `target` writes to the local disk.
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
 //! written outside the target directory, and no symlink that is created leads out of it. Every
@@ -52,49 +52,51 @@ pub trait Remote {
     ) -> LocalBoxStream<'_, Result<Bytes, Self::Error>>;
 }
 
-/// What a download must know about a failed call.
+/// The error of a failed call to a node.
 pub trait RemoteError {
     /// Whether the path does not exist.
     fn is_not_found(&self) -> bool;
     /// Whether the node cannot be reached, so that calls for its other files would fail too.
     fn is_unreachable(&self) -> bool;
-    /// The cause, for people.
+    /// The cause, as a human-readable message.
     fn cause(&self) -> &str;
 }
 
 /// A part of a directory listing, sorted by name.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// Names and what they are.
+    /// The name and type of each entry.
     pub entries: Vec<(String, Kind)>,
     /// Whether more entries follow.
     pub more: bool,
 }
 
-/// What a directory entry is.
+/// The type of a directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A directory.
     Directory,
     /// A regular file.
     File {
-        /// Its size in bytes.
+        /// The size in bytes.
         len: u64,
-        /// `None`: an older agent or coordinator does not report it.
+        /// Whether the file is executable. `None` if an older agent or coordinator did not report
+        /// it.
         executable: Option<bool>,
     },
-    /// A symlink and its target. Empty: an older agent or coordinator does not report it.
+    /// A symlink and its target, which is empty if an older agent or coordinator did not report it.
     Link(String),
     /// A socket, a named pipe or a device.
     Special,
-    /// Its name or link target is not valid UTF-8, so the API cannot address it.
+    /// An entry whose name or link target is not valid UTF-8, so that the API cannot address it.
     NotUtf8,
 }
 
-/// How a directory is written.
+/// Options for writing a download to the local disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// The files are an input of a job: readable by all whatever the umask, and not flushed.
+    /// Whether the files are a job's input. They are then world-readable regardless of the umask,
+    /// and are not flushed.
     pub for_job: bool,
     /// The free space in bytes; a larger download is refused before it starts. `None`: unchecked.
     pub bytes_max: Option<u64>,
@@ -107,9 +109,9 @@ pub struct Report {
     pub files: u64,
     /// Their size in bytes.
     pub bytes: u64,
-    /// Files and symlinks that each node has.
+    /// The number of files and symlinks on each node.
     pub by_node: Vec<(String, u64)>,
-    /// What the user should know, although no data is missing. One line each.
+    /// Warnings that do not involve missing data. One line each.
     pub notes: Vec<String>,
     /// Data that was not delivered, with the cause. One line each.
     pub missing: Vec<String>,
@@ -133,21 +135,21 @@ pub enum DownloadError<E> {
     /// The files need more than [`Options::bytes_max`].
     #[error("{0}")]
     NoSpace(String),
-    /// The local disk.
+    /// Writing to the local disk failed.
     #[error("cannot write {}", .0.display())]
     Local(PathBuf, #[source] io::Error),
 }
 
-/// A path below a directory; either may be empty.
+/// Joins two relative paths, either of which may be empty.
 #[must_use]
 pub fn join(directory: &str, path: &str) -> String {
     match (directory, path) {
-        ("", one) | (one, "") => one.to_string(),
+        ("", non_empty) | (non_empty, "") => non_empty.to_string(),
         _ => format!("{directory}/{path}"),
     }
 }
 
-/// The directory that holds a path, and the name within it.
+/// Splits a path into its parent directory and its last component.
 fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }

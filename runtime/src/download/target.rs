@@ -1,7 +1,8 @@
 //! Writes downloaded files to the local disk.
 //!
-//! **Invariants.** No symlink below the target directory is followed: one that is in the way is
-//! replaced. A file gets its name when it is complete, and an interrupted download resumes.
+//! **Invariants.** No symlink below the target directory is followed: a symlink at a path that is
+//! written is replaced. A file gets its final name only when it is complete, and an interrupted
+//! download resumes.
 
 use super::scan::RemoteFile;
 use super::{DownloadError, Kind, Located, Options, Remote, RemoteError};
@@ -12,7 +13,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// Ends the name of a file until it is complete.
+/// The suffix of a file's name until the file is complete.
 pub(super) const PART: &str = ".part";
 /// Bytes at the end of a partial file that are compared before the download resumes.
 const COMPARED_BYTES: u64 = 64 * 1024;
@@ -21,7 +22,7 @@ const COMPARED_BYTES: u64 = 64 * 1024;
 /// bytes an interrupted download had already stored.
 ///
 /// # Errors
-/// If it cannot be read, or the local disk cannot be written.
+/// If the remote file cannot be read, or the local disk cannot be written.
 pub async fn download_file<R: Remote>(
     remote: &R,
     file: &Located,
@@ -39,7 +40,8 @@ pub async fn download_file<R: Remote>(
 /// Refuses a download that would not fit.
 pub(super) fn check_space<E>(bytes: u64, options: Options) -> Result<(), DownloadError<E>> {
     let Some(free) = options.bytes_max.filter(|free| bytes > *free) else { return Ok(()) };
-    let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
+    let needed = bytes.div_ceil(1 << 20);
+    let free = free >> 20;
     Err(DownloadError::NoSpace(format!(
         "the download needs {needed} MiB of disk, and {free} MiB are free"
     )))
@@ -54,7 +56,9 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn create<E>(root: &Path, options: Options) -> Result<Target, DownloadError<E>> {
         let target = Target { root: root.into(), options };
-        fs::create_dir_all(root).and_then(|()| target.open_up(root)).map_err(local(root))?;
+        fs::create_dir_all(root)
+            .and_then(|()| target.make_readable_for_job(root))
+            .map_err(local_error(root))?;
         Ok(target)
     }
 
@@ -62,14 +66,16 @@ impl Target {
         self.root.join(path)
     }
 
-    /// Makes a path and all its parents real directories.
+    /// Creates a directory and its parents, replacing any symlinks among them.
     pub(super) fn directory<E>(&self, path: &str) -> Result<(), DownloadError<E>> {
-        let mut at = self.root.clone();
+        let mut local_path = self.root.clone();
         for part in path.split('/') {
-            at.push(part);
-            if !at.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-                let made = remove_link(&at).and_then(|()| fs::create_dir(&at));
-                made.and_then(|()| self.open_up(&at)).map_err(local(&at))?;
+            local_path.push(part);
+            if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+                let created = remove_link(&local_path).and_then(|()| fs::create_dir(&local_path));
+                created
+                    .and_then(|()| self.make_readable_for_job(&local_path))
+                    .map_err(local_error(&local_path))?;
             }
         }
         Ok(())
@@ -86,45 +92,52 @@ impl Target {
     }
 
     pub(super) fn link<E>(&self, path: &str, target: &str) -> Result<(), DownloadError<E>> {
-        let at = self.path(path);
-        remove(&at).and_then(|()| symlink(target, &at)).map_err(local(&at))
+        let local_path = self.path(path);
+        remove(&local_path)
+            .and_then(|()| symlink(target, &local_path))
+            .map_err(local_error(&local_path))
     }
 
-    /// Gives a downloaded file a second name; a copy where the file system has no hard links.
+    /// Hard-links a downloaded file, or copies it if the file system has no hard links.
     pub(super) fn duplicate<E>(&self, from: &str, to: &str) -> Result<(), DownloadError<E>> {
-        let (from, to) = (self.path(from), self.path(to));
-        remove(&to).map_err(local(&to))?;
-        fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop)).map_err(local(&to))
+        let from = self.path(from);
+        let to = self.path(to);
+        remove(&to).map_err(local_error(&to))?;
+        fs::hard_link(&from, &to)
+            .or_else(|_| fs::copy(&from, &to).map(drop))
+            .map_err(local_error(&to))
     }
 
-    fn open_up(&self, directory: &Path) -> io::Result<()> {
-        match self.options.for_job {
-            true => fs::set_permissions(directory, Permissions::from_mode(0o755)),
-            false => Ok(()),
+    fn make_readable_for_job(&self, directory: &Path) -> io::Result<()> {
+        if self.options.for_job {
+            fs::set_permissions(directory, Permissions::from_mode(0o755))
+        } else {
+            Ok(())
         }
     }
 }
 
-/// Whether a remote file has the content of a local one. One that cannot be read has not.
+/// Whether a remote file has the same content as a local file. An unreadable remote file counts as
+/// different.
 pub(super) async fn is_same<R: Remote>(
     remote: &R,
     file: &RemoteFile,
-    here: &Path,
+    local_path: &Path,
 ) -> Result<bool, DownloadError<R::Error>> {
-    let mut local_file = File::open(here).map_err(local(here))?;
-    let mut pieces = remote.read(file.node, &file.path, 0);
-    while let Some(piece) = pieces.next().await {
-        let piece = match piece {
-            Ok(piece) => piece,
+    let mut local_file = File::open(local_path).map_err(local_error(local_path))?;
+    let mut chunks = remote.read(file.node, &file.path, 0);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
             Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
             Err(_) => return Ok(false),
         };
-        let mut expected = vec![0; piece.len()];
-        if local_file.read_exact(&mut expected).is_err() || expected != piece {
+        let mut expected = vec![0; chunk.len()];
+        if local_file.read_exact(&mut expected).is_err() || expected != chunk {
             return Ok(false);
         }
     }
-    Ok(local_file.read(&mut [0]).map_err(local(here))? == 0)
+    Ok(local_file.read(&mut [0]).map_err(local_error(local_path))? == 0)
 }
 
 async fn fetch<R: Remote>(
@@ -136,22 +149,26 @@ async fn fetch<R: Remote>(
     let mut part = to.as_os_str().to_os_string();
     part.push(PART);
     let part = PathBuf::from(part);
-    let mut out = open_part(&part).map_err(local(&part))?;
-    let offset = resumable(remote, file, &out).await;
-    out.set_len(offset).and_then(|()| out.seek(SeekFrom::Start(offset))).map_err(local(&part))?;
-    let (mut pieces, mut len) = (remote.read(file.node, &file.path, offset), offset);
-    while let Some(piece) = pieces.next().await {
-        if piece.is_err() && len == 0 {
+    let mut part_file = open_part(&part).map_err(local_error(&part))?;
+    let offset = resumable_len(remote, file, &part_file).await;
+    part_file
+        .set_len(offset)
+        .and_then(|()| part_file.seek(SeekFrom::Start(offset)))
+        .map_err(local_error(&part))?;
+    let mut chunks = remote.read(file.node, &file.path, offset);
+    let mut len = offset;
+    while let Some(chunk) = chunks.next().await {
+        if chunk.is_err() && len == 0 {
             // There is nothing to resume.
             let _ = fs::remove_file(&part);
         }
-        let piece = piece.map_err(DownloadError::Remote)?;
-        out.write_all(&piece).map_err(local(&part))?;
-        len += piece.len() as u64;
+        let chunk = chunk.map_err(DownloadError::Remote)?;
+        part_file.write_all(&chunk).map_err(local_error(&part))?;
+        len += chunk.len() as u64;
     }
-    finish(&out, file.executable, options)
+    finish(&part_file, file.executable, options)
         .and_then(|()| fs::rename(&part, to))
-        .map_err(local(to))?;
+        .map_err(local_error(to))?;
     Ok((len, offset))
 }
 
@@ -163,32 +180,33 @@ fn open_part(part: &Path) -> io::Result<File> {
 }
 
 fn finish(file: &File, executable: bool, options: Options) -> io::Result<()> {
-    let before = file.metadata()?.permissions().mode() & 0o777;
-    let plain = if options.for_job { 0o644 } else { before & 0o666 };
-    // Executable for those who may read it, so that the umask applies.
-    let mode = if executable { plain | (plain & 0o444) >> 2 } else { plain };
+    let current_mode = file.metadata()?.permissions().mode() & 0o777;
+    let base_mode = if options.for_job { 0o644 } else { current_mode & 0o666 };
+    // Set the execute bit wherever the read bit is set, so that the umask applies.
+    let mode = if executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
     // Some file systems have fixed modes, in which every file is executable.
-    if mode != before && (executable || options.for_job) {
+    if mode != current_mode && (executable || options.for_job) {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
     if options.for_job { Ok(()) } else { file.sync_all() }
 }
 
 /// How many bytes of a partial file can be kept: all if its end matches the remote file, else none.
-async fn resumable<R: Remote>(remote: &R, file: &RemoteFile, part: &File) -> u64 {
-    let len = part.metadata().map_or(0, |found| found.len());
-    let from = len.saturating_sub(COMPARED_BYTES);
-    let mut here = vec![0; usize::try_from(len - from).unwrap_or(0)];
-    if len == 0 || part.read_exact_at(&mut here, from).is_err() {
+async fn resumable_len<R: Remote>(remote: &R, file: &RemoteFile, part: &File) -> u64 {
+    let len = part.metadata().map_or(0, |metadata| metadata.len());
+    let tail_offset = len.saturating_sub(COMPARED_BYTES);
+    let mut local_tail = vec![0; usize::try_from(len - tail_offset).unwrap_or(0)];
+    if len == 0 || part.read_exact_at(&mut local_tail, tail_offset).is_err() {
         return 0;
     }
-    let (mut pieces, mut there) = (remote.read(file.node, &file.path, from), Vec::new());
-    while there.len() < here.len()
-        && let Some(Ok(piece)) = pieces.next().await
+    let mut chunks = remote.read(file.node, &file.path, tail_offset);
+    let mut remote_tail = Vec::new();
+    while remote_tail.len() < local_tail.len()
+        && let Some(Ok(chunk)) = chunks.next().await
     {
-        there.extend_from_slice(&piece);
+        remote_tail.extend_from_slice(&chunk);
     }
-    if there.starts_with(&here) { len } else { 0 }
+    if remote_tail.starts_with(&local_tail) { len } else { 0 }
 }
 
 fn remove_link(path: &Path) -> io::Result<()> {
@@ -202,6 +220,6 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-fn local<E>(path: &Path) -> impl Fn(io::Error) -> DownloadError<E> {
+fn local_error<E>(path: &Path) -> impl Fn(io::Error) -> DownloadError<E> {
     move |error| DownloadError::Local(path.into(), error)
 }

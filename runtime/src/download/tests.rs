@@ -1,4 +1,4 @@
-//! Downloads from nodes that are described by lines of text, to a real disk.
+//! Tests that download from fake nodes, each described by a line of text, to a real disk.
 
 use super::*;
 use futures_util::{StreamExt, stream};
@@ -14,9 +14,9 @@ struct Nodes {
 }
 
 #[derive(Debug)]
-struct Failed(&'static str);
+struct FakeError(&'static str);
 
-impl RemoteError for Failed {
+impl RemoteError for FakeError {
     fn is_not_found(&self) -> bool {
         false
     }
@@ -47,21 +47,23 @@ fn parse(entry: &str) -> (&str, Kind, &str) {
 }
 
 impl Remote for Nodes {
-    type Error = Failed;
+    type Error = FakeError;
 
     fn nodes(&self) -> &[String] {
         &self.names
     }
 
-    async fn list(&self, node: usize, path: &str, after: &str, _: u32) -> Result<Page, Failed> {
+    async fn list(&self, node: usize, path: &str, after: &str, _: u32) -> Result<Page, FakeError> {
         if self.entries[node] == ["gone"] {
-            return Err(Failed("gone"));
+            return Err(FakeError("gone"));
         }
-        let all = self.entries[node].iter().map(|entry| parse(entry));
-        let inside = all.filter(|(at, ..)| split(at).0 == path && split(at).1 > after);
-        let mut entries: Vec<_> = inside.map(|(at, kind, _)| (split(at).1.into(), kind)).collect();
-        entries.sort_by(|a: &(String, Kind), b| a.0.cmp(&b.0));
-        // Short pages, so that every test pages.
+        let parsed = self.entries[node].iter().map(|entry| parse(entry));
+        let inside = parsed
+            .filter(|(entry_path, ..)| split(entry_path).0 == path && split(entry_path).1 > after);
+        let mut entries: Vec<_> =
+            inside.map(|(entry_path, kind, _)| (split(entry_path).1.into(), kind)).collect();
+        entries.sort_by(|left: &(String, Kind), right| left.0.cmp(&right.0));
+        // Use short pages, so that every test exercises paging.
         let more = entries.len() > 2;
         entries.truncate(2);
         Ok(Page { entries, more })
@@ -72,13 +74,16 @@ impl Remote for Nodes {
         node: usize,
         path: &str,
         from: u64,
-    ) -> LocalBoxStream<'_, Result<Bytes, Failed>> {
-        let found = self.entries[node].iter().map(|entry| parse(entry)).find(|one| one.0 == path);
-        let piece = match found.unwrap().2 {
-            "denied" => Err(Failed("denied")),
+    ) -> LocalBoxStream<'_, Result<Bytes, FakeError>> {
+        let entry = self.entries[node]
+            .iter()
+            .map(|entry| parse(entry))
+            .find(|(entry_path, ..)| *entry_path == path);
+        let chunk = match entry.unwrap().2 {
+            "denied" => Err(FakeError("denied")),
             content => Ok(Bytes::from(content.get(from as usize..).unwrap_or("").to_string())),
         };
-        stream::iter([piece]).boxed_local()
+        stream::iter([chunk]).boxed_local()
     }
 }
 
@@ -88,21 +93,26 @@ async fn get(remote: &Nodes, path: &str, to: &Path) -> Report {
 
 /// The files and links below a directory, in the notation of [`Nodes`].
 fn tree(root: &Path) -> String {
-    let (mut found, mut open) = (Vec::new(), vec![root.to_path_buf()]);
-    while let Some(at) = open.pop() {
-        let (shown, metadata) = (at.strip_prefix(root).unwrap().display(), at.symlink_metadata());
-        let metadata = metadata.unwrap();
+    let mut lines = Vec::new();
+    let mut pending = vec![root.to_path_buf()];
+    while let Some(entry_path) = pending.pop() {
+        let relative_path = entry_path.strip_prefix(root).unwrap().display();
+        let metadata = entry_path.symlink_metadata().unwrap();
         if metadata.is_symlink() {
-            found.push(format!("{shown}>{}", fs::read_link(&at).unwrap().display()));
+            lines
+                .push(format!("{relative_path}>{}", fs::read_link(&entry_path).unwrap().display()));
         } else if metadata.is_dir() {
-            open.extend(fs::read_dir(&at).unwrap().map(|entry| entry.unwrap().path()));
+            pending.extend(fs::read_dir(&entry_path).unwrap().map(|entry| entry.unwrap().path()));
         } else {
             let mark = if metadata.permissions().mode() & 0o100 == 0 { "" } else { "*" };
-            found.push(format!("{shown}{mark}={}", fs::read_to_string(&at).unwrap()));
+            lines.push(format!(
+                "{relative_path}{mark}={}",
+                fs::read_to_string(&entry_path).unwrap()
+            ));
         }
     }
-    found.sort();
-    found.join(" ")
+    lines.sort();
+    lines.join(" ")
 }
 
 #[tokio::test]
@@ -127,7 +137,7 @@ async fn every_version_of_a_colliding_name_is_kept() {
 }
 
 #[tokio::test]
-async fn whatever_is_not_delivered_is_named() {
+async fn every_skipped_entry_is_reported() {
     let to = tempfile::tempdir().unwrap();
     let remote = nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
     let report = get(&remote, "", to.path()).await;
@@ -152,9 +162,10 @@ async fn links_to_files_outside_a_subdirectory_become_files() {
 }
 
 #[tokio::test]
-async fn no_link_leads_a_write_out_of_the_target() {
-    let place = tempfile::tempdir().unwrap();
-    let (to, outside) = (place.path().join("to"), place.path().join("outside"));
+async fn symlinks_cannot_redirect_writes_outside_the_target() {
+    let parent = tempfile::tempdir().unwrap();
+    let to = parent.path().join("to");
+    let outside = parent.path().join("outside");
     fs::create_dir_all(&to).unwrap();
     fs::create_dir_all(&outside).unwrap();
     fs::write(outside.join("kept"), "kept").unwrap();
