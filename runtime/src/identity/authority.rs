@@ -1,7 +1,8 @@
-//! The CAs of a cluster: made once by `init`, kept by the members, never in the replicated state.
+//! The CAs of a cluster. `init` creates them once, and the coordinators store them outside the
+//! replicated state.
 //!
-//! A request for a certificate gives its public key, and proves that it has the private one.
-//! Nothing else of it is used: who the holder is, and which names its server has, is an argument.
+//! A certificate signing request (CSR) supplies a public key and proves possession of the private
+//! key. The rest of the CSR is ignored: the principal and its host names are separate arguments.
 
 use super::token::fill_random;
 use super::trust::authority_uri;
@@ -21,18 +22,19 @@ use std::time::Duration;
 use yard_common::id::{ClusterId, PrincipalId};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
-/// Life of a certificate unless asked otherwise, in milliseconds: 30 days.
+/// The default lifetime of a certificate, in milliseconds: 30 days.
 pub const CERTIFICATE_LIFE_MS: u64 = 30 * DAY_MS;
-/// Life of the CAs, in milliseconds: 20 years.
-const AUTHORITY_LIFE_MS: u64 = 20 * 365 * DAY_MS;
-/// Certificates begin this much in the past, for machines whose clocks are slow: an hour. Members
-/// tell by it when one was issued, so it stays as it is.
+/// The lifetime of the CAs, in milliseconds: 20 years.
+const AUTHORITY_LIFETIME_MS: u64 = 20 * 365 * DAY_MS;
+/// Certificates are backdated by an hour, for machines whose clocks are behind. Coordinators
+/// compute a certificate's issue time from this value, so it must not change.
 pub(super) const BACKDATED_MS: u64 = 3_600 * 1_000;
-/// And the CAs: a cluster that was made while a clock was ahead is not closed until then.
+/// The CAs are backdated by a year, so that a cluster that was created while a clock was ahead is
+/// usable once the clock is corrected.
 const AUTHORITY_BACKDATED_MS: u64 = 365 * DAY_MS;
 /// The end of the year 9999.
-const LAST_WALL_MS: u64 = 253_402_300_799_000;
-/// Bytes of a serial number: nobody guesses or repeats one.
+const WALL_MS_MAX: u64 = 253_402_300_799_000;
+/// The length of a serial number: long enough that it is never guessed or repeated.
 const SERIAL_BYTES: usize = 16;
 /// The length of the serial number marks the certificate of a credential, which is not renewable.
 pub(super) const CREDENTIAL_SERIAL_BYTES: usize = 17;
@@ -42,24 +44,24 @@ pub struct Authority {
     trust: Trust,
     /// In the order of [`PrincipalKind::ALL`].
     issuers: [Issuer<'static, KeyPair>; 3],
-    /// What tokens are derived with; every member that has these CAs has the same.
-    tokens: hmac::Key,
+    /// The key from which tokens are derived. It is the same on all coordinators with these CAs.
+    token_key: hmac::Key,
 }
 
-/// A certificate that was issued.
+/// A newly issued certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
-    /// What it says.
+    /// The identity in the certificate.
     pub peer: Peer,
 }
 
 impl Authority {
-    /// Makes the CAs of a new cluster.
+    /// Creates the CAs of a new cluster.
     ///
     /// # Errors
-    /// If keys or certificates cannot be made.
+    /// If keys or certificates cannot be generated.
     pub fn create(cluster: ClusterId, now_wall_ms: u64) -> Result<Authority, IdentityError> {
         let mut certificates = Vec::new();
         let mut keys = Vec::new();
@@ -81,23 +83,24 @@ impl Authority {
         let mut issuers = Vec::new();
         for ((kind, der), key) in PrincipalKind::ALL.into_iter().zip(trust.certificates()).zip(keys)
         {
-            let bad = |error| IdentityError::ReadAuthority(kind, error);
-            issuers.push(Issuer::from_ca_cert_der(der, key).map_err(bad)?);
+            let invalid = |error| IdentityError::ReadAuthority(kind, error);
+            issuers.push(Issuer::from_ca_cert_der(der, key).map_err(invalid)?);
         }
         let Ok(issuers) = issuers.try_into() else { unreachable!("one issuer for each kind") };
         let issuers: [Issuer<'static, KeyPair>; 3] = issuers;
-        let tokens = tokens_key(issuers[PrincipalKind::Member as usize].key());
-        Ok(Authority { trust, issuers, tokens })
+        let token_key = derive_token_key(issuers[PrincipalKind::Member as usize].key());
+        Ok(Authority { trust, issuers, token_key })
     }
 
-    /// Writes the CAs into a folder of their own that nobody else can enter.
+    /// Writes the CAs into a private directory of their own.
     ///
     /// # Errors
-    /// If the folder has CAs already (a cluster would lose every identity), or on failed writes.
-    pub fn save(&self, folder: &Path) -> Result<(), IdentityError> {
-        files::private_folder(folder)?;
+    /// If a write fails, or the directory already has CAs: replacing them would invalidate every
+    /// certificate of the cluster.
+    pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
+        files::private_folder(directory)?;
         for kind in PrincipalKind::ALL {
-            let path = folder.join(key_file(kind));
+            let path = directory.join(key_file(kind));
             if path.exists() {
                 return Err(IdentityError::Exists(path));
             }
@@ -105,17 +108,17 @@ impl Authority {
         for kind in PrincipalKind::ALL {
             let key = self.issuers[kind as usize].key().serialize_pem();
             let key = zeroize::Zeroizing::new(key);
-            let path = folder.join(key_file(kind));
+            let path = directory.join(key_file(kind));
             files::write_durably(&path, key.as_bytes(), files::PRIVATE)?;
         }
-        // Last: with it the CAs are complete.
+        // The bundle is written last: its presence means that the CAs are complete.
         let bundle = self.trust.to_pem();
-        files::write_durably(&folder.join(BUNDLE_FILE), bundle.as_bytes(), files::PUBLIC)?;
+        files::write_durably(&directory.join(BUNDLE_FILE), bundle.as_bytes(), files::PUBLIC)?;
         Ok(())
     }
 
-    /// The keys in PEM, in the order of [`PrincipalKind::ALL`]: for another member, over a
-    /// connection that was verified, and for nobody else.
+    /// The private keys in PEM, in the order of [`PrincipalKind::ALL`]. Send them only to another
+    /// coordinator, over a verified connection.
     #[must_use]
     pub fn keys_pem(&self) -> [zeroize::Zeroizing<String>; 3] {
         PrincipalKind::ALL.map(|kind| {
@@ -124,7 +127,8 @@ impl Authority {
         })
     }
 
-    /// The CAs that a member handed on: `trust` was verified apart from the keys.
+    /// Builds the CAs from keys that another coordinator sent. `trust` must have been verified
+    /// independently of the keys.
     ///
     /// # Errors
     /// If a key cannot be read, or does not belong to its certificate.
@@ -137,61 +141,61 @@ impl Authority {
             PrincipalKind::ALL.into_iter().zip(trust.certificates()).zip(keys_pem)
         {
             let key = KeyPair::from_pem(pem).map_err(IdentityError::ReadKey)?;
-            check_pair(kind, der, &key)?;
+            check_key_matches(kind, der, &key)?;
             keys.push(key);
         }
         Authority::assemble(trust.certificates(), keys)
     }
 
-    /// Reads the CAs of a folder.
+    /// Loads the CAs from a directory.
     ///
     /// # Errors
-    /// If a file is missing, damaged, open to others, or does not belong to the rest.
-    pub fn load(folder: &Path) -> Result<Authority, IdentityError> {
-        files::private_folder(folder)?;
-        let bundle = files::read_text(&folder.join(BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
+    /// If a file is missing, corrupt, accessible to others, or does not match the other files.
+    pub fn load(directory: &Path) -> Result<Authority, IdentityError> {
+        files::private_folder(directory)?;
+        let bundle = files::read_text(&directory.join(BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
         let trust = Trust::from_pem(&bundle)?;
         let mut keys = Vec::new();
         for (kind, der) in PrincipalKind::ALL.into_iter().zip(trust.certificates()) {
-            let pem = files::read_private(&folder.join(key_file(kind)), PEM_FILE_BYTES_MAX)?;
+            let pem = files::read_private(&directory.join(key_file(kind)), PEM_FILE_BYTES_MAX)?;
             let key = KeyPair::from_pem(&zeroize::Zeroizing::new(pem));
             let key = key.map_err(IdentityError::ReadKey)?;
-            check_pair(kind, der, &key)?;
+            check_key_matches(kind, der, &key)?;
             keys.push(key);
         }
         Authority::assemble(trust.certificates(), keys)
     }
 
-    /// What the cluster trusts.
+    /// The certificates of the CAs.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// The token of a request, the same each time that it is asked for: so that a retry gets what
-    /// the first try made, and no secret is kept. `request` must tell who asks, as which request,
-    /// and for what.
+    /// Derives the token for a request deterministically, so that a retry gets the same token
+    /// although no secret is stored. `request` must identify the caller, the request and its
+    /// purpose.
     #[must_use]
     pub fn token(&self, kind: TokenKind, request: &[u8]) -> Token {
-        Token::derive(kind, self.trust.fingerprint(), &self.tokens, request)
+        Token::derive(kind, self.trust.fingerprint(), &self.token_key, request)
     }
 
-    /// Issues a certificate for the key of a request. `names` are the DNS names and addresses of
-    /// the holder's server; users have none. The certificate lives for `life_ms`, but not longer
-    /// than its CA.
+    /// Issues a certificate for the key in the CSR `request`. `names` are the DNS names and IP
+    /// addresses of the principal's server; users have none. The certificate is valid for
+    /// `lifetime_ms`, capped at the lifetime of a CA.
     ///
     /// # Errors
-    /// If the request is not signed by its key, too large, or its key is of another kind.
+    /// If the CSR is too large, is not signed by its key, or has an unsupported key type.
     pub fn issue(
         &self,
         request: &[u8],
         principal: Principal,
         names: &[String],
         now_wall_ms: u64,
-        life_ms: u64,
+        lifetime_ms: u64,
     ) -> Result<Issued, IdentityError> {
         let mut params = leaf_params(principal, self.trust.cluster(), names)?;
-        set_life(&mut params, now_wall_ms, life_ms.min(AUTHORITY_LIFE_MS));
+        set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
         self.sign(request, principal.kind(), &params)
     }
 
@@ -204,11 +208,11 @@ impl Authority {
         request: &[u8],
         user: PrincipalId,
         now_wall_ms: u64,
-        life_ms: u64,
+        lifetime_ms: u64,
     ) -> Result<Issued, IdentityError> {
         let mut params = leaf_params(Principal::User(user), self.trust.cluster(), &[])?;
         params.serial_number = Some(serial::<CREDENTIAL_SERIAL_BYTES>());
-        set_life(&mut params, now_wall_ms, life_ms.min(AUTHORITY_LIFE_MS));
+        set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
         self.sign(request, PrincipalKind::User, &params)
     }
 
@@ -235,10 +239,10 @@ impl Authority {
     }
 }
 
-/// SHA-256 of the public key of a request for a certificate: the same for each request of one key.
+/// Returns the SHA-256 of the public key in a CSR, which is the same for all CSRs of one key.
 ///
 /// # Errors
-/// If it is no request, or is not signed by its key.
+/// If the CSR is too large or malformed, or is not signed by its key.
 pub fn key_sha256(request: &[u8]) -> Result<[u8; 32], IdentityError> {
     if request.len() > CSR_BYTES_MAX {
         return Err(IdentityError::LargeRequest(request.len()));
@@ -255,8 +259,8 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-/// A key for tokens from the one of a CA: what is made with it tells nothing of that key.
-fn tokens_key(key: &KeyPair) -> hmac::Key {
+/// Derives the token key from a CA's private key. Tokens reveal nothing about the CA's key.
+fn derive_token_key(key: &KeyPair) -> hmac::Key {
     let secret = zeroize::Zeroizing::new(key.serialize_der());
     let secret = hmac::Key::new(hmac::HMAC_SHA256, &secret);
     let derived = hmac::sign(&secret, b"trainyard tokens 1");
@@ -269,22 +273,23 @@ fn key_file(kind: PrincipalKind) -> String {
     format!("{kind}-ca.key")
 }
 
-/// A new key of the kind that the whole cluster uses.
+/// Generates an ECDSA P-256 key, the type that the whole cluster uses.
 pub(super) fn new_key() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::MakeKey)
 }
 
-/// Sets begin and end, in milliseconds UTC since 1970.
-fn set_life(params: &mut CertificateParams, from_wall_ms: u64, life_ms: u64) {
-    let at = |wall_ms: u64| {
-        // X.509 knows no year beyond 9999, whatever a clock says.
-        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(LAST_WALL_MS))
+/// Sets the validity period, with a backdated start. `from_wall_ms` is Unix time in milliseconds.
+fn set_validity(params: &mut CertificateParams, from_wall_ms: u64, lifetime_ms: u64) {
+    let to_date_time = |wall_ms: u64| {
+        // X.509 cannot represent a year after 9999, whatever the clock reports.
+        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(WALL_MS_MAX))
     };
-    params.not_before = at(from_wall_ms.saturating_sub(BACKDATED_MS));
-    params.not_after = at(from_wall_ms.saturating_add(life_ms));
+    params.not_before = to_date_time(from_wall_ms.saturating_sub(BACKDATED_MS));
+    params.not_after = to_date_time(from_wall_ms.saturating_add(lifetime_ms));
 }
 
-/// A number that is random, positive and without leading zeros, so that its bytes are its name.
+/// A random serial number that is positive and has no leading zeros, so that encoding keeps its
+/// bytes unchanged.
 fn serial<const BYTES: usize>() -> SerialNumber {
     let mut bytes = [0; BYTES];
     fill_random(&mut bytes);
@@ -306,7 +311,11 @@ fn authority_params(
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(serial::<SERIAL_BYTES>());
-    set_life(&mut params, now_wall_ms.saturating_sub(AUTHORITY_BACKDATED_MS), AUTHORITY_LIFE_MS);
+    set_validity(
+        &mut params,
+        now_wall_ms.saturating_sub(AUTHORITY_BACKDATED_MS),
+        AUTHORITY_LIFETIME_MS,
+    );
     params
 }
 
@@ -321,10 +330,10 @@ fn leaf_params(
     let uri = principal.uri(cluster);
     params.subject_alt_names.push(SanType::URI(uri.try_into().expect("the URI is ASCII")));
     for name in names {
-        let bad = |error| IdentityError::BadName(name.clone(), error);
+        let invalid = |error| IdentityError::BadName(name.clone(), error);
         params.subject_alt_names.push(match name.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(name.clone().try_into().map_err(bad)?),
+            Err(_) => SanType::DnsName(name.clone().try_into().map_err(invalid)?),
         });
     }
     params.is_ca = IsCa::ExplicitNoCa;
@@ -338,16 +347,16 @@ fn leaf_params(
     Ok(params)
 }
 
-/// Checks that a key is the one of a CA's certificate.
-fn check_pair(
+/// Checks that `key` matches the certificate of a CA.
+fn check_key_matches(
     kind: PrincipalKind,
     der: &CertificateDer<'_>,
     key: &KeyPair,
 ) -> Result<(), IdentityError> {
     use x509_parser::prelude::{FromDer, X509Certificate};
-    let bad = IdentityError::BadBundle("cannot parse a certificate");
-    let Ok((_, found)) = X509Certificate::from_der(der) else { return Err(bad) };
-    if found.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
+    let invalid = IdentityError::BadBundle("cannot parse a certificate");
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else { return Err(invalid) };
+    if certificate.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
         return Err(IdentityError::OtherKey(kind));
     }
     Ok(())

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 /// The lifetimes that a credential may have, in milliseconds: from one minute to 365 days.
 pub const CREDENTIAL_LIFE_MS: RangeInclusive<u64> = 60_000..=365 * 24 * 3_600_000;
-/// The start of every credential, by which secret scanners can recognize one.
+/// The prefix of every credential, by which secret scanners can recognize one.
 const PREFIX: &str = "yard-credential-";
 
 /// Everything that a client needs to call a cluster as one user.
@@ -29,12 +29,13 @@ impl Credential {
     /// URL-safe Base64, and dots separate the parts.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
-        let (addresses, key) = (self.addresses.join(","), self.identity.key());
+        let addresses = self.addresses.join(",");
+        let key = self.identity.key();
         let authorities = self.identity.trust().certificates().iter().map(|der| &der[..]);
-        let own = [&self.identity.certificate()[..], key.secret_der()];
+        let certificate_and_key = [&self.identity.certificate()[..], key.secret_der()];
         let mut text = Zeroizing::new(PREFIX.to_string());
         BASE64URL_NOPAD.encode_append(addresses.as_bytes(), &mut text);
-        for part in authorities.chain(own) {
+        for part in authorities.chain(certificate_and_key) {
             text.push('.');
             BASE64URL_NOPAD.encode_append(part, &mut text);
         }
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_is_one_line_that_reads_back() {
+    fn a_credential_round_trips_as_one_line() {
         let written = credential();
         let text = written.reveal();
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)));

@@ -1,13 +1,14 @@
-//! Identities: certificate authorities, certificates, and the tokens that lead to the first one.
+//! Identities: certificate authorities, certificates, and the tokens for obtaining a first
+//! certificate.
 //!
-//! A cluster has one CA for each kind of principal: members, nodes and users ([`PrincipalKind`]). A
-//! certificate names its principal by a URI, `yard://<cluster>/member|node|user/<id>`, and is
-//! believed only if it was issued by the CA of that very kind: a user's certificate never opens
-//! what is for members, whatever stands in it.
+//! A cluster has one CA for each kind of principal: coordinators ("members"), nodes and users
+//! ([`PrincipalKind`]). A certificate names its principal by a URI,
+//! `yard://<cluster>/member|node|user/<id>`, and is trusted only if the CA of that kind issued it.
+//! So a certificate from the user CA never grants a coordinator's access, whatever it contains.
 //!
-//! Invariants: names are decided by the issuer, never taken from a request; private keys are
-//! generated where they are used and stay there, except in a [`Credential`]; neither keys nor
-//! secrets show in `Debug`.
+//! Invariants: the issuer chooses the names, and never takes them from a request; private keys are
+//! generated where they are used and stay there, except in a [`Credential`]; `Debug` output shows
+//! neither keys nor secrets.
 
 mod authority;
 mod credential;
@@ -28,13 +29,13 @@ pub use trust::{Fingerprint, Trust};
 
 use crate::files::FileError;
 
-/// What went wrong with certificates and keys.
+/// A failed operation on certificates or keys.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file could not be read or written.
     #[error("cannot access an identity file")]
     File(#[from] FileError),
-    /// No key could be made.
+    /// Key generation failed.
     #[error("cannot generate a key")]
     MakeKey(#[source] rcgen::Error),
     /// The key cannot be read.
@@ -43,20 +44,20 @@ pub enum IdentityError {
     /// A certificate of a CA cannot be read.
     #[error("cannot read the certificate of the {0} CA")]
     ReadAuthority(PrincipalKind, #[source] rcgen::Error),
-    /// The request for a certificate could not be made.
+    /// The certificate signing request (CSR) could not be created.
     #[error("cannot create the certificate signing request")]
     WriteRequest(#[source] rcgen::Error),
-    /// The request for a certificate is too large.
+    /// The CSR is too large.
     #[error("the certificate signing request has {0} bytes, and the limit is {limit}",
         limit = yard_common::limits::CSR_BYTES_MAX)]
     LargeRequest(usize),
-    /// The request for a certificate cannot be read, or is not signed by its key.
+    /// The CSR is malformed, or is not signed by its key.
     #[error("the certificate signing request is not valid")]
     ReadRequest(#[source] rcgen::Error),
-    /// The key in the request is of a kind that is not issued for.
+    /// The key in the CSR has an unsupported type.
     #[error("the key in the request is neither ECDSA P-256 nor Ed25519")]
     WeakKey,
-    /// A name of a server is no DNS name.
+    /// A server name is not a valid DNS name.
     #[error("{0:?} is not a valid DNS name")]
     BadName(String, #[source] rcgen::Error),
     /// Signing failed.
@@ -65,34 +66,34 @@ pub enum IdentityError {
     /// The text is not a credential, or a part of it is missing.
     #[error("the text is not a complete credential from `yard user credential`")]
     BadCredential,
-    /// There is no good PEM.
+    /// The named item is not valid PEM.
     #[error("{0} is not valid PEM")]
     BadPem(&'static str),
-    /// The bundle of CAs is not one certificate for each tree of one cluster.
+    /// The CA bundle does not have exactly one CA per principal kind, all of one cluster.
     #[error("the CA bundle is not valid: {0}")]
     BadBundle(&'static str),
-    /// The bundle is not the one that was expected.
+    /// The CA bundle does not have the expected fingerprint.
     #[error(
         "the CA has fingerprint {found}, not {expected}: this is another cluster, or the \
          connection was intercepted; ask for a new token"
     )]
     Fingerprint {
-        /// Of the bundle at hand.
+        /// The fingerprint of the received bundle.
         found: Fingerprint,
-        /// What the token says.
+        /// The fingerprint in the token.
         expected: Fingerprint,
     },
-    /// The certificate is not good.
+    /// The certificate is invalid.
     #[error("the certificate is not valid")]
     Peer(#[from] PeerError),
-    /// The CAs are there already.
+    /// The CAs already exist.
     #[error("{} exists, and every certificate of its cluster depends on it; to replace it, \
          remove the directory manually", .0.display())]
     Exists(std::path::PathBuf),
     /// A key of a CA does not belong to its certificate.
     #[error("the key of the {0} CA does not match its certificate")]
     OtherKey(PrincipalKind),
-    /// Key and certificate are not of one pair.
+    /// The private key does not match the certificate.
     #[error("the private key does not match the certificate")]
     KeyMismatch(#[source] rustls::Error),
 }

@@ -1,4 +1,4 @@
-//! The identity in a certificate: principal, cluster, serial number, end.
+//! The identity in a certificate: principal, cluster, serial number and validity period.
 
 use super::authority::{BACKDATED_MS, CREDENTIAL_SERIAL_BYTES};
 use std::fmt;
@@ -7,26 +7,26 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 use yard_common::limits::SERIAL_BYTES_MAX;
 
-/// Start of the URIs that name principals.
+/// The prefix of the URIs that name principals.
 pub(super) const SCHEME: &str = "yard://";
 
 /// A kind of principal, with a CA of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PrincipalKind {
-    /// Members of the coordinator.
+    /// Coordinators.
     Member,
-    /// Nodes, that is their agents.
+    /// The agents of nodes.
     Node,
     /// Users.
     User,
 }
 
 impl PrincipalKind {
-    /// Every kind, in the order of bundles.
+    /// Every kind, in the order of a CA bundle.
     pub const ALL: [PrincipalKind; 3] =
         [PrincipalKind::Member, PrincipalKind::Node, PrincipalKind::User];
 
-    /// Its word in URIs and file names.
+    /// The name of the kind in URIs and file names.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -36,7 +36,7 @@ impl PrincipalKind {
         }
     }
 
-    /// The kind of a word.
+    /// Parses the name that [`PrincipalKind::word`] returns.
     #[must_use]
     pub fn from_word(word: &str) -> Option<PrincipalKind> {
         PrincipalKind::ALL.into_iter().find(|kind| kind.word() == word)
@@ -49,10 +49,10 @@ impl fmt::Display for PrincipalKind {
     }
 }
 
-/// Somebody who can prove who it is.
+/// A party that authenticates with a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
-    /// A member of the coordinator.
+    /// A coordinator.
     Member(MemberId),
     /// The agent of a node.
     Node(NodeId),
@@ -61,7 +61,7 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Its kind.
+    /// The kind of the principal.
     #[must_use]
     pub fn kind(self) -> PrincipalKind {
         match self {
@@ -71,7 +71,7 @@ impl Principal {
         }
     }
 
-    /// Its number within its kind.
+    /// The numeric id, which is unique within the kind.
     #[must_use]
     pub fn number(self) -> u64 {
         match self {
@@ -81,13 +81,13 @@ impl Principal {
         }
     }
 
-    /// The URI that names it in a certificate.
+    /// The URI that names the principal in a certificate.
     #[must_use]
     pub fn uri(self, cluster: ClusterId) -> String {
         format!("{SCHEME}{cluster}/{self}")
     }
 
-    /// Reads a URI as [`Principal::uri`] writes it, and in no other way.
+    /// Parses a URI. Accepts only the canonical form that [`Principal::uri`] writes.
     #[must_use]
     pub fn from_uri(uri: &str) -> Option<(ClusterId, Principal)> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
@@ -95,13 +95,13 @@ impl Principal {
         let kind = PrincipalKind::from_word(parts.next()?)?;
         let text = parts.next()?;
         let number: u64 = text.parse().ok()?;
-        let small = u32::try_from(number);
+        let number_u32 = u32::try_from(number);
         let principal = match kind {
             PrincipalKind::Member => Principal::Member(MemberId(number)),
-            PrincipalKind::Node => Principal::Node(NodeId(small.ok()?)),
-            PrincipalKind::User => Principal::User(PrincipalId(small.ok()?)),
+            PrincipalKind::Node => Principal::Node(NodeId(number_u32.ok()?)),
+            PrincipalKind::User => Principal::User(PrincipalId(number_u32.ok()?)),
         };
-        // `007` and `+7` are no second names of 7.
+        // Reject non-canonical numbers such as `007` and `+7`.
         (principal.uri(cluster) == uri).then_some((cluster, principal))
     }
 }
@@ -112,38 +112,39 @@ impl fmt::Display for Principal {
     }
 }
 
-/// A principal as its certificate shows it. Only as good as the chain that was verified: the
-/// connections of `crate::tls` give out verified ones only.
+/// The identity in a certificate. It can be trusted only if the certificate was verified, as it is
+/// for every `Peer` that a connection of `crate::tls` provides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Who it is.
+    /// The subject of the certificate.
     pub principal: Principal,
-    /// The cluster that it belongs to.
+    /// The cluster that the principal belongs to.
     pub cluster: ClusterId,
     /// Serial number of the certificate, for revocation.
     pub serial: Vec<u8>,
-    /// Begin of the certificate, in milliseconds UTC since 1970.
+    /// The start of the validity period, as Unix time in milliseconds.
     pub not_before_wall_ms: u64,
-    /// End of the certificate, in milliseconds UTC since 1970.
+    /// The expiry, as Unix time in milliseconds.
     pub not_after_wall_ms: u64,
 }
 
-/// What is wrong with a certificate.
+/// Why a certificate is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// It is no X.509 certificate.
+    /// The data is not an X.509 certificate.
     #[error("the certificate cannot be parsed")]
     Unreadable,
-    /// It names no principal, or more than one.
+    /// The certificate names no principal, or more than one.
     #[error("the certificate does not name exactly one principal of a cluster")]
     NoPrincipal,
-    /// Its serial number is too long.
+    /// The serial number is too long.
     #[error("the certificate's serial number is too long")]
     LongSerial,
-    /// It is of another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the certificate belongs to another cluster")]
     OtherCluster,
-    /// The CA of its kind did not sign it, or it is not valid now.
+    /// The CA of the principal's kind did not issue the certificate for this use, or the
+    /// certificate is not valid now.
     #[error(
         "the certificate has expired, is not valid yet, or was not issued for this use by \
          the cluster's CA"
@@ -152,22 +153,23 @@ pub enum PeerError {
 }
 
 impl Peer {
-    /// Reads a certificate. Verifies nothing: the handshake does.
+    /// Parses a certificate without verifying it. The TLS handshake does the verification.
     ///
     /// # Errors
-    /// If it cannot be read or does not name exactly one principal.
+    /// If the certificate is malformed, or does not name exactly one principal.
     pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
-        let (rest, found) = X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;
+        let (rest, certificate) =
+            X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;
         if !rest.is_empty() {
             return Err(PeerError::Unreadable);
         }
-        let uri = only_uri(&found).ok_or(PeerError::NoPrincipal)?;
+        let uri = only_uri(&certificate).ok_or(PeerError::NoPrincipal)?;
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
-        let serial = found.tbs_certificate.serial.to_bytes_be();
+        let serial = certificate.tbs_certificate.serial.to_bytes_be();
         if serial.len() > SERIAL_BYTES_MAX {
             return Err(PeerError::LongSerial);
         }
-        let validity = found.validity();
+        let validity = certificate.validity();
         let wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         Ok(Peer {
             principal,
@@ -178,7 +180,7 @@ impl Peer {
         })
     }
 
-    /// When the certificate was issued, in milliseconds UTC since 1970: a whole second.
+    /// When the certificate was issued, as Unix time in milliseconds, rounded down to a second.
     #[must_use]
     pub fn issued_wall_ms(&self) -> u64 {
         self.not_before_wall_ms.saturating_add(BACKDATED_MS)
@@ -191,53 +193,54 @@ impl Peer {
         self.serial.len() != CREDENTIAL_SERIAL_BYTES
     }
 
-    /// Whether the certificate has not run out. Connections outlive certificates, so servers ask
-    /// at every request.
+    /// Whether the certificate has not expired. Connections outlive certificates, so servers check
+    /// this on every request.
     #[must_use]
     pub fn is_current(&self, now_wall_ms: u64) -> bool {
         now_wall_ms < self.not_after_wall_ms
     }
 
-    /// Whether the certificate is valid at this time of the clock.
+    /// Whether `now_wall_ms` is within the validity period.
     #[must_use]
     pub fn is_valid(&self, now_wall_ms: u64) -> bool {
         self.not_before_wall_ms <= now_wall_ms && self.is_current(now_wall_ms)
     }
 
-    /// Whether the certificate may take the place of an older one. One that begins in the future is
-    /// of a clock that was ahead, and one that ends earlier of a clock that was behind: its end may
-    /// have passed when all clocks are right again.
+    /// Whether this certificate may replace `old`. A certificate that is not valid yet was issued
+    /// by a clock that was ahead, and must not replace a valid one. A certificate that expires
+    /// before `old` was issued by a clock that was behind, and may have expired once all clocks are
+    /// correct.
     #[must_use]
     pub fn may_follow(&self, old: &Peer, now_wall_ms: u64) -> bool {
         self.not_after_wall_ms >= old.not_after_wall_ms
             && (self.is_valid(now_wall_ms) || !old.is_valid(now_wall_ms))
     }
 
-    /// Whether its holder asks for the next one now. Not if it has not begun: it is believed, and
-    /// the clock that says so may be the one that is wrong.
+    /// Whether the holder should request a renewal now. A certificate that is not valid yet needs
+    /// none: peers accept it, and the local clock may be the wrong one.
     #[must_use]
     pub fn asks(&self, now_wall_ms: u64, random: u64) -> bool {
         self.renew_at_wall_ms(random) <= now_wall_ms
     }
 
-    /// Whether its holder makes the next one now, with keys of its own: any of another time than
-    /// that of its clock is replaced at once.
+    /// Whether a holder with the CA keys should reissue its own certificate now. Unlike
+    /// [`Peer::asks`], this is also true whenever the certificate is not valid by the local clock.
     #[must_use]
     pub fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
         self.asks(now_wall_ms, random) || !self.is_valid(now_wall_ms)
     }
 
-    /// When to ask for the next certificate: after two thirds of its life, and up to a tenth of
-    /// it later, by `random`, so that a fleet that joined together does not come back together.
+    /// When to renew: after two thirds of the lifetime, plus up to a tenth of it as jitter from
+    /// `random`, so that nodes that joined together do not renew together.
     #[must_use]
     pub fn renew_at_wall_ms(&self, random: u64) -> u64 {
-        let life = self.not_after_wall_ms.saturating_sub(self.not_before_wall_ms);
-        let jitter = (u128::from(life / 10) * u128::from(random)) >> 64;
-        self.not_before_wall_ms + life / 3 * 2 + u64::try_from(jitter).unwrap_or(0)
+        let lifetime_ms = self.not_after_wall_ms.saturating_sub(self.not_before_wall_ms);
+        let jitter = (u128::from(lifetime_ms / 10) * u128::from(random)) >> 64;
+        self.not_before_wall_ms + lifetime_ms / 3 * 2 + u64::try_from(jitter).unwrap_or(0)
     }
 }
 
-/// The one URI of a certificate's alternative names.
+/// The URI among the subject alternative names, if there is exactly one.
 pub(super) fn only_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
     let names = certificate.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_name_nobody() {
+    fn malformed_uris_are_rejected() {
         for bad in [
             "",
             "yard://",
@@ -286,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_comes_after_two_thirds_and_before_the_end() {
+    fn renewal_is_due_after_two_thirds_of_the_lifetime() {
         let peer = Peer {
             principal: Principal::User(PrincipalId(1)),
             cluster: CLUSTER.parse().unwrap(),
@@ -297,16 +300,16 @@ mod tests {
         assert_eq!(peer.renew_at_wall_ms(0), 23_000);
         assert_eq!(peer.renew_at_wall_ms(u64::MAX), 25_999);
         assert!(peer.is_current(32_999) && !peer.is_current(33_000));
-        let early = Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
-        assert!(!early.may_follow(&peer, 32_000), "what is valid stays");
-        assert!(early.may_follow(&peer, 33_000) && early.may_follow(&peer, 40_000));
-        assert!(!peer.may_follow(&early, 32_000), "the clock here may be behind");
-        assert!(!early.asks(32_000, 0) && early.is_due(32_000, 0));
+        let future = Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
+        assert!(!future.may_follow(&peer, 32_000), "a valid certificate is kept");
+        assert!(future.may_follow(&peer, 33_000) && future.may_follow(&peer, 40_000));
+        assert!(!peer.may_follow(&future, 32_000), "the local clock may be behind");
+        assert!(!future.asks(32_000, 0) && future.is_due(32_000, 0));
         assert!(!peer.is_due(22_999, 0) && peer.asks(23_000, 0));
     }
 
     #[test]
-    fn rubbish_is_no_certificate() {
+    fn garbage_is_not_a_certificate() {
         for bad in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0xff; 300]] {
             assert_eq!(Peer::read(bad), Err(PeerError::Unreadable));
         }

@@ -19,36 +19,36 @@ use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// Name of the file with the CAs, in a folder of an identity.
+/// The name of the file with the CA certificates, in an identity directory.
 pub const TRUST_FILE: &str = "ca.pem";
-/// Name of the file with certificate and key, in a folder of an identity.
+/// The name of the file with the certificate and key, in an identity directory.
 pub const IDENTITY_FILE: &str = "identity.pem";
 
-/// A new key that waits for its certificate.
+/// A private key and its certificate signing request (CSR), before the certificate is issued.
 pub struct KeyRequest {
     key: KeyPair,
     der: Vec<u8>,
 }
 
 impl KeyRequest {
-    /// Makes a key, and the request for its certificate.
+    /// Generates a key and its CSR.
     ///
     /// # Errors
-    /// If the key cannot be made.
+    /// If the key or the CSR cannot be generated.
     pub fn new() -> Result<KeyRequest, IdentityError> {
-        KeyRequest::of(new_key()?)
+        KeyRequest::from_key(new_key()?)
     }
 
-    /// Reads the key of an earlier try, and makes the request for its certificate.
+    /// Loads a key that was saved by an earlier try, and creates its CSR.
     ///
     /// # Errors
     /// If the file cannot be read, or others may read it.
     pub fn load(path: &Path) -> Result<KeyRequest, IdentityError> {
         let pem = Zeroizing::new(files::read_private(path, PEM_FILE_BYTES_MAX)?);
-        KeyRequest::of(KeyPair::from_pem(&pem).map_err(IdentityError::ReadKey)?)
+        KeyRequest::from_key(KeyPair::from_pem(&pem).map_err(IdentityError::ReadKey)?)
     }
 
-    /// Keeps the key, so that a request whose answer was lost can be made again with the same one.
+    /// Saves the key, so that a request whose response was lost can be retried with the same key.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -57,23 +57,23 @@ impl KeyRequest {
         Ok(files::write_durably(path, pem.as_bytes(), files::PRIVATE)?)
     }
 
-    fn of(key: KeyPair) -> Result<KeyRequest, IdentityError> {
+    fn from_key(key: KeyPair) -> Result<KeyRequest, IdentityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let request = params.serialize_request(&key).map_err(IdentityError::WriteRequest)?;
         Ok(KeyRequest { der: request.der().to_vec(), key })
     }
 
-    /// The request in DER; its names are empty, since the issuer decides them.
+    /// The CSR in DER. It has no names, since the issuer chooses them.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// The identity, once the certificate (in DER) is there.
+    /// Combines the key with its issued certificate, in DER.
     ///
     /// # Errors
-    /// If the certificate is not of this key, or the CAs did not issue it.
+    /// If the certificate does not match this key, or the CAs did not issue it.
     pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
         let key = PrivateKeyDer::try_from(self.key.serialize_der());
         let key = key.map_err(|_| IdentityError::BadPem("the private key"))?;
@@ -87,8 +87,8 @@ impl fmt::Debug for KeyRequest {
     }
 }
 
-/// A principal that can prove who it is. Key and certificate belong together, and the CAs issued
-/// the certificate; whether it has run out is a question of the moment, see [`Peer::is_current`].
+/// The key and certificate with which a principal authenticates. They match, and the CAs issued the
+/// certificate. The certificate may have expired: see [`Peer::is_current`].
 #[derive(Clone)]
 pub struct Identity {
     trust: Trust,
@@ -106,19 +106,19 @@ impl Identity {
         let chain = vec![certificate.clone()];
         CertifiedKey::from_der(chain, key.clone_key(), &tls::provider())
             .map_err(IdentityError::KeyMismatch)?;
-        // Judged at the moment when it began: a certificate that ran out is still ours.
-        let began = Peer::read(&certificate)?.not_before_wall_ms;
-        let began = UnixTime::since_unix_epoch(Duration::from_millis(began));
-        let peer = trust.verify_client(&certificate, began)?;
+        // Verify at the start of the validity period, so that an expired identity still loads.
+        let not_before = Peer::read(&certificate)?.not_before_wall_ms;
+        let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before));
+        let peer = trust.verify_client(&certificate, not_before)?;
         Ok(Identity { trust, peer, certificate, key: Arc::new(key) })
     }
 
-    /// Reads an identity from a folder.
+    /// Loads an identity from a directory.
     ///
     /// # Errors
-    /// If a file is missing, damaged, open to others, or the parts do not belong together.
-    pub fn load(folder: &Path) -> Result<Identity, IdentityError> {
-        Identity::load_files(&folder.join(TRUST_FILE), &folder.join(IDENTITY_FILE))
+    /// If a file is missing, corrupt or accessible to others, or the files do not match.
+    pub fn load(directory: &Path) -> Result<Identity, IdentityError> {
+        Identity::load_files(&directory.join(TRUST_FILE), &directory.join(IDENTITY_FILE))
     }
 
     /// Reads an identity from its two files.
@@ -135,28 +135,28 @@ impl Identity {
         Identity::assemble(trust, certificate, key)
     }
 
-    /// Writes the identity into a folder that nobody else can enter.
+    /// Writes the identity into a private directory.
     ///
     /// # Errors
-    /// If the folder is open to others, or a write fails.
-    pub fn save(&self, folder: &Path) -> Result<(), IdentityError> {
-        files::private_folder(folder)?;
+    /// If the directory is accessible to others, or a write fails.
+    pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
+        files::private_folder(directory)?;
         let trust = self.trust.to_pem();
-        files::write_durably(&folder.join(TRUST_FILE), trust.as_bytes(), files::PUBLIC)?;
+        files::write_durably(&directory.join(TRUST_FILE), trust.as_bytes(), files::PUBLIC)?;
         let mut text = Zeroizing::new(to_pem("CERTIFICATE", &self.certificate));
         let key = Zeroizing::new(to_pem("PRIVATE KEY", self.key.secret_der()));
         text.push_str(&key);
-        files::write_durably(&folder.join(IDENTITY_FILE), text.as_bytes(), files::PRIVATE)?;
+        files::write_durably(&directory.join(IDENTITY_FILE), text.as_bytes(), files::PRIVATE)?;
         Ok(())
     }
 
-    /// Who this is.
+    /// The principal and validity period in the certificate.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// The CAs that it trusts.
+    /// The trusted CAs.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust

@@ -1,9 +1,9 @@
-//! Tokens: how a machine or a person gets its first certificate.
+//! Tokens, with which a machine or a user obtains a first certificate.
 //!
-//! `yard-join-<id>.<secret>.<fingerprint>`: the id is public, the secret is stored by the
-//! cluster as its SHA-256 only, and the fingerprint is that of the cluster's CAs. Who holds a
-//! token checks the server against the fingerprint before the secret leaves the machine, so
-//! somebody in between learns nothing.
+//! The format is `yard-join-<id>.<secret>.<fingerprint>`. The id is public, the cluster stores only
+//! the SHA-256 of the secret, and the fingerprint identifies the cluster's CAs. The client verifies
+//! the server against the fingerprint before it sends the secret, so a man in the middle learns
+//! nothing.
 
 use super::trust::{Fingerprint, sha256};
 use data_encoding::HEXLOWER;
@@ -14,21 +14,21 @@ use std::str::FromStr;
 use yard_common::id::TokenId;
 use zeroize::{Zeroize, Zeroizing};
 
-/// Bytes of a secret: nobody guesses 256 bits.
+/// The length of a secret: 256 bits cannot be guessed.
 const SECRET_BYTES: usize = 32;
 /// Length of a secret or fingerprint as text.
 const HEX_CHARS: usize = 2 * SECRET_BYTES;
 
-/// What a token is for.
+/// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
     /// A machine joins a pool.
     Join,
     /// A user logs in.
     Login,
-    /// A machine joins as a member of the coordinator.
+    /// A machine joins as a coordinator.
     Member,
-    /// A node whose certificate ran out gets a new one.
+    /// A node whose certificate has expired gets a new one.
     Renew,
     /// A user links their account at the identity provider.
     Sso,
@@ -38,7 +38,7 @@ impl TokenKind {
     const ALL: [TokenKind; 5] =
         [TokenKind::Join, TokenKind::Login, TokenKind::Member, TokenKind::Renew, TokenKind::Sso];
 
-    fn word(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             TokenKind::Join => "join",
             TokenKind::Login => "login",
@@ -49,12 +49,12 @@ impl TokenKind {
     }
 }
 
-/// A secret of a token. Wiped when dropped, and never shown.
+/// The secret part of a token. It is zeroed on drop, and hidden in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
-    /// Reads the text of a secret, as it came over a verified connection.
+    /// Parses a secret from hexadecimal text, as received over a verified connection.
     #[must_use]
     pub fn from_text(text: &str) -> Option<Secret> {
         unhex(text).map(Secret)
@@ -66,7 +66,7 @@ impl Secret {
         Zeroizing::new(HEXLOWER.encode(&self.0))
     }
 
-    /// What the cluster stores of it.
+    /// The hash of the secret, which is all that the cluster stores.
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {
         sha256(&self.0)
@@ -85,27 +85,28 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A token, as it is handed to a person or a machine.
+/// A token, as it is given to a user or a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// What it is for.
+    /// The purpose of the token.
     pub kind: TokenKind,
-    /// Its public part.
+    /// The public part.
     pub id: TokenId,
-    /// Its secret part.
+    /// The secret part.
     pub secret: Secret,
-    /// The CAs that the server must show.
+    /// The fingerprint of the CAs that the server must present.
     pub fingerprint: Fingerprint,
 }
 
 impl Token {
-    /// Mints a token.
+    /// Generates a random token.
     ///
     /// # Panics
-    /// If the machine has no randomness: nothing that depends on secrets can go on then.
+    /// If the kernel provides no random bytes, without which no secret is safe.
     #[must_use]
     pub fn mint(kind: TokenKind, fingerprint: Fingerprint) -> Token {
-        let (mut id, mut secret) = ([0; 16], [0; SECRET_BYTES]);
+        let mut id = [0; 16];
+        let mut secret = [0; SECRET_BYTES];
         fill_random(&mut id);
         fill_random(&mut secret);
         let token = Token {
@@ -118,9 +119,9 @@ impl Token {
         token
     }
 
-    /// The token of a request: the same for the same request and the same key, and as good as a
-    /// random one to whoever has not got the key. A request that is asked again gets the token
-    /// that it was given before, though the cluster keeps no secret.
+    /// Derives a token from a request and a key. Without the key, the result is indistinguishable
+    /// from a random token. A retried request gets the same token, although the cluster stores no
+    /// secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,
@@ -128,16 +129,18 @@ impl Token {
         key: &hmac::Key,
         request: &[u8],
     ) -> Token {
-        let part = |name: &[u8]| {
+        let derive_part = |label: &[u8]| {
             let mut context = hmac::Context::with_key(key);
-            // Each part ends before the next one begins, or has a length of its own.
-            for part in [name, b".", kind.word().as_bytes(), b".", request] {
+            // The input is unambiguous: only the last part can contain the separator.
+            for part in [label, b".", kind.name().as_bytes(), b".", request] {
                 context.update(part);
             }
             context.sign()
         };
-        let (id, secret) = (part(b"id"), part(b"secret"));
-        let (mut id_bytes, mut secret_bytes) = ([0; 16], [0; SECRET_BYTES]);
+        let id = derive_part(b"id");
+        let secret = derive_part(b"secret");
+        let mut id_bytes = [0; 16];
+        let mut secret_bytes = [0; SECRET_BYTES];
         id_bytes.copy_from_slice(&id.as_ref()[..16]);
         secret_bytes.copy_from_slice(secret.as_ref());
         let token = Token {
@@ -150,42 +153,44 @@ impl Token {
         token
     }
 
-    /// The text of the token, secret included: for the one who is to use it, and nobody else.
+    /// The text of the token, including the secret. Give it only to the token's recipient.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let secret = self.secret.reveal();
-        let (word, id, fingerprint) = (self.kind.word(), self.id, self.fingerprint);
-        Zeroizing::new(format!("yard-{word}-{id}.{}.{fingerprint}", secret.as_str()))
+        let kind = self.kind.name();
+        let id = self.id;
+        let fingerprint = self.fingerprint;
+        Zeroizing::new(format!("yard-{kind}-{id}.{}.{fingerprint}", secret.as_str()))
     }
 }
 
-/// Why a text is no token. No part of the text is repeated: it may hold a secret.
+/// Why a text is not a valid token. The error never quotes the text, which may hold a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not begin as tokens do.
+    /// The text does not have the prefix of a token.
     #[error(
         "this is not a token; tokens begin with yard-join-, yard-login-, yard-member-, \
          yard-renew- or yard-sso-"
     )]
     NotAToken,
-    /// It has fewer or more than three parts.
+    /// The token has fewer or more than three parts.
     #[error("the token has {0} dot-separated parts, not 3; check that you copied all of it")]
     Parts(usize),
     /// A part is damaged.
     #[error("the {0} of the token is damaged; check that you copied all of it")]
     Damaged(&'static str),
-    /// It is for something else.
-    #[error("this token is for {found}, not for {wanted}", found = use_of(*.found),
-        wanted = use_of(*.wanted))]
+    /// The token is for another purpose.
+    #[error("this token is for {found}, not for {wanted}", found = purpose_of(*.found),
+        wanted = purpose_of(*.wanted))]
     OtherKind {
-        /// What it is for.
+        /// The kind of the token.
         found: TokenKind,
-        /// What was to be done.
+        /// The required kind.
         wanted: TokenKind,
     },
 }
 
-fn use_of(kind: TokenKind) -> &'static str {
+fn purpose_of(kind: TokenKind) -> &'static str {
     match kind {
         TokenKind::Join => "joining a node",
         TokenKind::Login => "logging in a user",
@@ -196,10 +201,10 @@ fn use_of(kind: TokenKind) -> &'static str {
 }
 
 impl Token {
-    /// Reads a token that must be for one purpose.
+    /// Parses a token that must be of the kind `wanted`.
     ///
     /// # Errors
-    /// If it is damaged, or for something else.
+    /// If the token is damaged, or of another kind.
     pub fn parse_for(wanted: TokenKind, text: &str) -> Result<Token, TokenError> {
         let token: Token = text.parse()?;
         if token.kind != wanted {
@@ -214,12 +219,12 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Token, TokenError> {
         let text = text.trim();
-        let begins = |kind: &TokenKind| {
-            let rest = text.strip_prefix("yard-")?.strip_prefix(kind.word())?;
+        let strip_kind = |kind: &TokenKind| {
+            let rest = text.strip_prefix("yard-")?.strip_prefix(kind.name())?;
             rest.strip_prefix('-').map(|rest| (*kind, rest))
         };
-        let found = TokenKind::ALL.iter().find_map(begins);
-        let (kind, rest) = found.ok_or(TokenError::NotAToken)?;
+        let kind_and_rest = TokenKind::ALL.iter().find_map(strip_kind);
+        let (kind, rest) = kind_and_rest.ok_or(TokenError::NotAToken)?;
         let parts: Vec<&str> = rest.split('.').take(5).collect();
         let [id, secret, fingerprint] = parts[..] else {
             return Err(TokenError::Parts(parts.len()));
@@ -231,7 +236,7 @@ impl FromStr for Token {
     }
 }
 
-/// Fills bytes that nobody can guess.
+/// Fills `bytes` from the kernel's secure random number generator.
 pub(super) fn fill_random(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the kernel gives random bytes");
 }
@@ -254,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back() {
+    fn a_token_round_trips() {
         let token = token();
         let text = token.reveal();
         assert!(text.starts_with("yard-join-"), "{}", text.as_str());
@@ -265,23 +270,23 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_token_says_which_part() {
+    fn the_error_names_the_damaged_part() {
         let text = token().reveal().to_string();
         let parts: Vec<&str> = text.split('.').collect();
-        let [id, secret, print] = parts[..] else { panic!("three parts") };
+        let [id, secret, fingerprint] = parts[..] else { panic!("three parts") };
         for (bad, error) in [
             (String::new(), TokenError::NotAToken),
             ("yard-x-1.2.3".into(), TokenError::NotAToken),
             ("yard-join".into(), TokenError::NotAToken),
             (format!("{id}.{secret}"), TokenError::Parts(2)),
             (format!("{text}.a"), TokenError::Parts(4)),
-            (format!("{id}0.{secret}.{print}"), TokenError::Damaged("id")),
-            (format!("{id}.{}.{print}", &secret[1..]), TokenError::Damaged("secret")),
+            (format!("{id}0.{secret}.{fingerprint}"), TokenError::Damaged("id")),
+            (format!("{id}.{}.{fingerprint}", &secret[1..]), TokenError::Damaged("secret")),
             (
-                format!("{id}.{}.{print}", secret.replace(|_| true, "é")),
+                format!("{id}.{}.{fingerprint}", secret.replace(|_| true, "é")),
                 TokenError::Damaged("secret"),
             ),
-            (format!("{id}.{secret}.{}", &print[..60]), TokenError::Damaged("fingerprint")),
+            (format!("{id}.{secret}.{}", &fingerprint[..60]), TokenError::Damaged("fingerprint")),
         ] {
             assert_eq!(bad.parse::<Token>(), Err(error), "{bad}");
         }

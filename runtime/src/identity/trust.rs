@@ -1,4 +1,4 @@
-//! What a cluster trusts: the certificates of its three CAs, and their fingerprint.
+//! The trust anchors of a cluster: the certificates of its three CAs, and their fingerprint.
 
 use super::IdentityError;
 use super::peer::{self, Peer, PeerError, PrincipalKind, SCHEME};
@@ -59,43 +59,50 @@ pub struct Trust {
     cluster: ClusterId,
     /// In the order of [`PrincipalKind::ALL`].
     certificates: [CertificateDer<'static>; 3],
-    servers: [Arc<RootCertStore>; 3],
-    clients: [Arc<dyn ClientCertVerifier>; 3],
+    root_stores: [Arc<RootCertStore>; 3],
+    client_verifiers: [Arc<dyn ClientCertVerifier>; 3],
 }
 
 impl Trust {
-    /// The CAs with these certificates: one of each tree, all of one cluster, in any order.
+    /// Builds the trust anchors from one CA certificate per principal kind, in any order.
     ///
     /// # Errors
-    /// If they are anything else.
+    /// If there is not exactly one CA certificate per kind, or they belong to different clusters.
     pub fn from_certificates(list: &[CertificateDer<'_>]) -> Result<Trust, IdentityError> {
         if list.len() != PrincipalKind::ALL.len() {
             return Err(IdentityError::BadBundle("expected three certificates"));
         }
-        let mut found: [Option<CertificateDer<'static>>; 3] = [None, None, None];
+        let mut by_kind: [Option<CertificateDer<'static>>; 3] = [None, None, None];
         let mut clusters = Vec::new();
         for der in list {
             let (cluster, kind) = read_authority(der)?;
             clusters.push(cluster);
-            found[kind as usize] = Some(der.clone().into_owned());
+            by_kind[kind as usize] = Some(der.clone().into_owned());
         }
         if clusters.iter().any(|cluster| *cluster != clusters[0]) {
             return Err(IdentityError::BadBundle("the certificates belong to different clusters"));
         }
-        let [Some(member), Some(node), Some(user)] = found else {
+        let [Some(member), Some(node), Some(user)] = by_kind else {
             return Err(IdentityError::BadBundle("the user, node or coordinator CA is missing"));
         };
         let certificates = [member, node, user];
-        let servers =
-            [roots(&certificates[0])?, roots(&certificates[1])?, roots(&certificates[2])?];
-        let clients = [client(&servers[0])?, client(&servers[1])?, client(&servers[2])?];
-        Ok(Trust { cluster: clusters[0], certificates, servers, clients })
+        let root_stores = [
+            root_store(&certificates[0])?,
+            root_store(&certificates[1])?,
+            root_store(&certificates[2])?,
+        ];
+        let client_verifiers = [
+            client_verifier(&root_stores[0])?,
+            client_verifier(&root_stores[1])?,
+            client_verifier(&root_stores[2])?,
+        ];
+        Ok(Trust { cluster: clusters[0], certificates, root_stores, client_verifiers })
     }
 
     /// Reads a bundle of three certificates in PEM.
     ///
     /// # Errors
-    /// If it is anything else.
+    /// If the text is not valid PEM, or not a valid CA bundle.
     pub fn from_pem(text: &str) -> Result<Trust, IdentityError> {
         let bad = |_| IdentityError::BadPem("the CA bundle");
         let list: Result<Vec<CertificateDer<'_>>, _> =
@@ -111,19 +118,19 @@ impl Trust {
         self.certificates.iter().map(|der| to_pem("CERTIFICATE", der)).collect()
     }
 
-    /// The cluster.
+    /// The cluster that the CAs belong to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// What tokens carry to recognise these CAs.
+    /// The fingerprint by which tokens identify these CAs.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
-        // DER says its own length, so two bundles never have the same bytes.
-        Fingerprint::of_bytes(&self.certificates.iter().fold(Vec::new(), |mut all, der| {
-            all.extend_from_slice(der);
-            all
+        // DER encodes its own length, so different bundles never concatenate to the same bytes.
+        Fingerprint::of_bytes(&self.certificates.iter().fold(Vec::new(), |mut bytes, der| {
+            bytes.extend_from_slice(der);
+            bytes
         }))
     }
 
@@ -133,46 +140,46 @@ impl Trust {
         &self.certificates
     }
 
-    /// Who a client is, by its certificate: issued by the CA of its kind, for clients, and valid
-    /// at `now`.
+    /// Verifies a client certificate, and returns its identity. The CA of its kind must have issued
+    /// it for client authentication, and it must not have expired at `now`.
     ///
     /// # Errors
-    /// If it is anything else.
+    /// If the certificate is malformed, belongs to another cluster, or fails these checks.
     pub fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,
         now: UnixTime,
     ) -> Result<Peer, PeerError> {
-        let peer = self.read(leaf)?;
-        let verifier = &self.clients[peer.principal.kind() as usize];
-        // No certificates in between: the CAs issue directly.
-        let now = begun(&peer, now);
+        let peer = self.read_peer_of_cluster(leaf)?;
+        let verifier = &self.client_verifiers[peer.principal.kind() as usize];
+        // There are no intermediate certificates: the CAs issue directly.
+        let now = verification_time(&peer, now);
         verifier.verify_client_cert(leaf, &[], now).map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
-    /// Who a server is, by its certificate: issued by the CA of its kind, for servers, and valid
-    /// at `now`. The host's name is not looked at: the URI names the principal, and addresses
-    /// change.
+    /// Verifies a server certificate, and returns its identity. The CA of its kind must have issued
+    /// it for server authentication, and it must not have expired at `now`. The host name is not
+    /// checked: the URI names the principal, and addresses change.
     ///
     /// # Errors
-    /// If it is anything else.
+    /// If the certificate is malformed, belongs to another cluster, or fails these checks.
     pub fn verify_server(
         &self,
         leaf: &CertificateDer<'_>,
         now: UnixTime,
     ) -> Result<Peer, PeerError> {
-        let peer = self.read(leaf)?;
+        let peer = self.read_peer_of_cluster(leaf)?;
         let parsed = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
-        let roots = &self.servers[peer.principal.kind() as usize];
+        let roots = &self.root_stores[peer.principal.kind() as usize];
         let algorithms = tls::provider().signature_verification_algorithms.all;
-        let now = begun(&peer, now);
+        let now = verification_time(&peer, now);
         verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], now, algorithms)
             .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
-    fn read(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
+    fn read_peer_of_cluster(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
         let peer = Peer::read(leaf)?;
         if peer.cluster != self.cluster {
             return Err(PeerError::OtherCluster);
@@ -181,10 +188,11 @@ impl Trust {
     }
 }
 
-/// The time at which a certificate is judged. One that has not begun was made while a clock was
-/// ahead, or is seen by one that is behind: what it says is true all the same, and only its end
-/// counts. Else a time server that was wrong for an hour would lock out whoever renewed in it.
-fn begun(peer: &Peer, now: UnixTime) -> UnixTime {
+/// The time at which to verify a certificate: `now`, but no earlier than the start of its validity.
+/// A certificate that is not valid yet means that the issuer's clock was ahead or the local clock
+/// is behind. It is still authentic, so only its expiry is enforced. Otherwise a time server that
+/// was wrong for an hour would lock out every principal that renewed during that hour.
+fn verification_time(peer: &Peer, now: UnixTime) -> UnixTime {
     now.max(UnixTime::since_unix_epoch(Duration::from_millis(peer.not_before_wall_ms)))
 }
 
@@ -194,37 +202,40 @@ impl fmt::Debug for Trust {
     }
 }
 
-/// The URI that names a CA in its certificate. It is none of a principal.
+/// The URI that names a CA in its certificate. It never parses as the URI of a principal.
 pub(super) fn authority_uri(cluster: ClusterId, kind: PrincipalKind) -> String {
     format!("{SCHEME}{cluster}/ca/{kind}")
 }
 
 fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityError> {
     let unreadable = IdentityError::BadBundle("cannot parse a certificate");
-    let Ok((rest, found)) = X509Certificate::from_der(der) else { return Err(unreadable) };
-    if !rest.is_empty() || !found.is_ca() {
+    let Ok((rest, certificate)) = X509Certificate::from_der(der) else { return Err(unreadable) };
+    if !rest.is_empty() || !certificate.is_ca() {
         return Err(IdentityError::BadBundle("a certificate is not a CA certificate"));
     }
-    let named = peer::only_uri(&found).and_then(|uri| {
+    let cluster_and_kind = peer::only_uri(&certificate).and_then(|uri| {
         let (cluster, kind) = uri.strip_prefix(SCHEME)?.split_once("/ca/")?;
         Some((cluster.parse().ok()?, PrincipalKind::from_word(kind)?))
     });
-    named.ok_or(IdentityError::BadBundle("a certificate does not name its cluster and kind"))
+    cluster_and_kind
+        .ok_or(IdentityError::BadBundle("a certificate does not name its cluster and kind"))
 }
 
-fn roots(der: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, IdentityError> {
+fn root_store(der: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, IdentityError> {
     let mut roots = RootCertStore::empty();
     let bad = |_| IdentityError::BadBundle("a certificate cannot be used as a root");
     roots.add(der.clone()).map_err(bad)?;
     Ok(Arc::new(roots))
 }
 
-fn client(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, IdentityError> {
+fn client_verifier(
+    roots: &Arc<RootCertStore>,
+) -> Result<Arc<dyn ClientCertVerifier>, IdentityError> {
     let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), tls::provider());
     builder.build().map_err(|_| IdentityError::BadBundle("a certificate cannot be used as a root"))
 }
 
-/// PEM, as RFC 7468 wants it.
+/// Encodes `der` as PEM (RFC 7468).
 pub(super) fn to_pem(label: &str, der: &[u8]) -> String {
     let base64 = data_encoding::BASE64.encode(der);
     let mut text = format!("-----BEGIN {label}-----\n");
