@@ -1,9 +1,9 @@
-//! The accept loop: handshakes beside each other, bounded in number and time.
+//! The accept loop, which runs TLS handshakes concurrently and limits their number and duration.
 //!
-//! A connection is handed to the server only after its handshake, so nothing unverified reaches
-//! it. When too many handshakes are in progress, the oldest of the address with most of them is
-//! dropped: an honest one is over in milliseconds, a silent one is not. The loop itself never ends
-//! on an error.
+//! A connection is passed to the server only after its handshake, so the server gets no unverified
+//! connections. When too many handshakes are in progress, the address with the most of them loses
+//! its oldest: a legitimate handshake takes milliseconds, so an old one has stalled. No error
+//! terminates the loop.
 
 use super::connection_limits::{ConnectionLimits, ConnectionPermit, Full};
 use super::stream::{Accepted, Caller};
@@ -11,8 +11,8 @@ use super::{ALPN, ServerTls};
 use crate::fd_limit;
 use crate::identity::Peer;
 use crate::limits::{
-    CONNECTIONS_EACH_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, UNAUTHENTICATED_EACH_MAX,
-    UNAUTHENTICATED_MAX, UNAUTHENTICATED_MS,
+    CONNECTIONS_EACH_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, UNAUTHENTICATED_MAX,
+    UNAUTHENTICATED_MS, UNAUTHENTICATED_PER_ADDRESS_MAX,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::net::sockopt;
@@ -30,56 +30,59 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
-/// How long to wait when there is no descriptor, or no place, for the next connection.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Silence after which the kernel asks whether a peer is still there.
-const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Questions without an answer until it gives the connection up.
+/// The delay before a retry when no descriptor or connection permit is available.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The number of unanswered keepalive probes after which the kernel closes the connection.
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// Bounds of one listener.
+/// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Handshakes in progress.
     pub handshakes_max: usize,
-    /// How long one may take, in milliseconds.
+    /// The handshake timeout, in milliseconds.
     pub handshake_ms: u64,
-    /// Connections of known peers.
+    /// Authenticated connections, in total.
     pub connections_max: usize,
-    /// Those of one of them.
-    pub each_max: usize,
-    /// Connections without a certificate.
+    /// Connections of one authenticated principal.
+    pub per_peer_max: usize,
+    /// Connections without a client certificate, in total.
     pub unauthenticated_max: usize,
-    /// Those of one address.
-    pub unauthenticated_each_max: usize,
-    /// How long one without a certificate may last, in milliseconds.
+    /// Connections without a client certificate from one IP address.
+    pub unauthenticated_per_address_max: usize,
+    /// How long a connection without a client certificate may stay open, in milliseconds.
     pub unauthenticated_ms: u64,
 }
 
 impl Bounds {
-    /// Bounds of a process that listens at one place, after its limit of descriptors was raised.
+    /// Raises the descriptor limit, and returns the limits for a process with a single listener.
     #[must_use]
     pub fn of_process() -> Bounds {
-        Bounds::within(fd_limit::raise())
+        Bounds::for_descriptor_limit(fd_limit::raise())
     }
 
-    /// Bounds that leave a quarter of a process's descriptors to its files: a log that cannot be
-    /// opened ends a member, a connection that waits ends nobody.
+    /// Limits that leave a quarter of the descriptors for files. A coordinator exits if it cannot
+    /// open its log, whereas a connection that has to wait does no harm.
     #[must_use]
-    fn within(descriptors: usize) -> Bounds {
-        let all = Bounds::default();
+    fn for_descriptor_limit(descriptors: usize) -> Bounds {
+        let defaults = Bounds::default();
         let sockets = descriptors - descriptors / 4;
-        let handshakes_max = all.handshakes_max.min(descriptors / 8).max(1);
-        let unauthenticated_max = all.unauthenticated_max.min(descriptors / 8);
+        let handshakes_max = defaults.handshakes_max.min(descriptors / 8).max(1);
+        let unauthenticated_max = defaults.unauthenticated_max.min(descriptors / 8);
         Bounds {
             handshakes_max,
-            connections_max: all
+            connections_max: defaults
                 .connections_max
                 .min(sockets.saturating_sub(handshakes_max + unauthenticated_max)),
-            each_max: all.each_max.min(descriptors / 8).max(1),
+            per_peer_max: defaults.per_peer_max.min(descriptors / 8).max(1),
             unauthenticated_max,
-            unauthenticated_each_max: all.unauthenticated_each_max.min(descriptors / 16).max(1),
-            ..all
+            unauthenticated_per_address_max: defaults
+                .unauthenticated_per_address_max
+                .min(descriptors / 16)
+                .max(1),
+            ..defaults
         }
     }
 }
@@ -90,9 +93,9 @@ impl Default for Bounds {
             handshakes_max: HANDSHAKES_MAX,
             handshake_ms: HANDSHAKE_MS,
             connections_max: CONNECTIONS_MAX,
-            each_max: CONNECTIONS_EACH_MAX,
+            per_peer_max: CONNECTIONS_EACH_MAX,
             unauthenticated_max: UNAUTHENTICATED_MAX,
-            unauthenticated_each_max: UNAUTHENTICATED_EACH_MAX,
+            unauthenticated_per_address_max: UNAUTHENTICATED_PER_ADDRESS_MAX,
             unauthenticated_ms: UNAUTHENTICATED_MS,
         }
     }
@@ -108,15 +111,15 @@ impl Sockets {
     /// Listens at an address.
     ///
     /// # Errors
-    /// If the address is taken, or not one of this machine.
+    /// If the address is in use, or is not local.
     pub async fn bind(address: SocketAddr) -> io::Result<Sockets> {
         Ok(Sockets { listener: TcpListener::bind(address).await? })
     }
 
-    /// Where it listens; the port is real even if 0 was asked for.
+    /// The listening address, with the assigned port if port 0 was requested.
     ///
     /// # Errors
-    /// If the kernel does not say.
+    /// If `getsockname` fails.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -134,43 +137,43 @@ impl Stream for Sockets {
     }
 }
 
-/// Sends at once, and notices a peer that is gone.
+/// Disables Nagle's algorithm, and enables keepalive to detect a dead peer.
 pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
-    sockopt::set_tcp_keepidle(socket, KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(socket, KEEPALIVE)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
     Ok(())
 }
 
-/// Connections that passed their handshake: the stream that a tonic server serves. It yields no
-/// errors. Dropping it ends the handshakes in progress.
+/// The stream of connections that completed their handshake, for a tonic server. It yields no
+/// errors. Dropping it aborts the handshakes in progress.
 pub struct Incoming<S, IO> {
     tls: Arc<ServerTls>,
     bounds: Bounds,
     sockets: S,
-    closed: bool,
+    is_listener_closed: bool,
     handshakes: JoinSet<Option<Accepted<IO>>>,
-    /// Those in progress and where they come from, oldest first; some may have ended.
-    order: VecDeque<(IpAddr, AbortHandle)>,
+    /// The source address and abort handle of each handshake, oldest first. Some may have finished.
+    in_progress: VecDeque<(IpAddr, AbortHandle)>,
     limits: ConnectionLimits,
-    pause: Option<Pin<Box<Sleep>>>,
+    retry_delay: Option<Pin<Box<Sleep>>>,
 }
 
 impl Incoming<Sockets, TcpStream> {
-    /// Listens at an address, with the bounds of the system.
+    /// Listens at an address, with the default limits.
     ///
     /// # Errors
-    /// If the address is taken, or not one of this machine.
+    /// If the address is in use, or is not local.
     pub async fn bind(address: SocketAddr, tls: Arc<ServerTls>) -> io::Result<Self> {
         Ok(Incoming::new(Sockets::bind(address).await?, tls, Bounds::default()))
     }
 
-    /// Where it listens; the port is real even if 0 was asked for.
+    /// The listening address, with the assigned port if port 0 was requested.
     ///
     /// # Errors
-    /// If the kernel does not say.
+    /// If `getsockname` fails.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.sockets.local_addr()
     }
@@ -181,29 +184,31 @@ where
     S: Stream<Item = io::Result<(IO, SocketAddr)>> + Unpin,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    /// Handshakes over connections of any kind, such as those of a simulated network.
+    /// Accepts TLS on any stream of connections, such as those of a simulated network.
     pub fn new(sockets: S, tls: Arc<ServerTls>, bounds: Bounds) -> Self {
         Incoming {
             tls,
             sockets,
-            closed: false,
+            is_listener_closed: false,
             handshakes: JoinSet::new(),
-            order: VecDeque::new(),
+            in_progress: VecDeque::new(),
             limits: ConnectionLimits::new(bounds),
-            pause: None,
+            retry_delay: None,
             bounds,
         }
     }
 
-    fn begin(&mut self, socket: IO, address: SocketAddr) {
-        while self.order.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
-            self.order.pop_front();
+    fn start_handshake(&mut self, socket: IO, address: SocketAddr) {
+        while self.in_progress.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
+            self.in_progress.pop_front();
         }
         if self.handshakes.len() >= self.bounds.handshakes_max {
-            // Behind one that hangs there may be many that ended.
-            self.order.retain(|(_, handshake)| !handshake.is_finished());
-            let from: Vec<IpAddr> = self.order.iter().map(|(from, _)| *from).collect();
-            if let Some((from, oldest)) = crowded(&from).and_then(|at| self.order.remove(at)) {
+            // Many finished handshakes may be queued behind a stalled one.
+            self.in_progress.retain(|(_, handshake)| !handshake.is_finished());
+            let sources: Vec<IpAddr> = self.in_progress.iter().map(|(from, _)| *from).collect();
+            if let Some((from, oldest)) =
+                handshake_to_drop(&sources).and_then(|index| self.in_progress.remove(index))
+            {
                 debug!(%from, "too many TLS handshakes in progress; dropping the oldest from this \
                      source");
                 oldest.abort();
@@ -211,21 +216,21 @@ where
         }
         let acceptor = TlsAcceptor::from(self.tls.config());
         let handshake = handshake(acceptor, socket, address, self.limits.clone(), self.bounds);
-        self.order.push_back((address.ip(), self.handshakes.spawn(handshake)));
+        self.in_progress.push_back((address.ip(), self.handshakes.spawn(handshake)));
     }
 }
 
-/// The place of the oldest handshake from the address that has most of them.
-fn crowded(from: &[IpAddr]) -> Option<usize> {
+/// Returns the index of the oldest handshake from the address that has the most of them.
+fn handshake_to_drop(sources: &[IpAddr]) -> Option<usize> {
     let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for address in from {
+    for address in sources {
         *counts.entry(*address).or_default() += 1;
     }
-    let most = counts.values().max()?;
-    from.iter().position(|address| counts.get(address) == Some(most))
+    let count_max = counts.values().max()?;
+    sources.iter().position(|address| counts.get(address) == Some(count_max))
 }
 
-/// One handshake; `None`: it did not end well.
+/// Performs one handshake. Returns `None` if it fails, or the connection is rejected.
 async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     acceptor: TlsAcceptor,
     socket: IO,
@@ -233,8 +238,8 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     limits: ConnectionLimits,
     bounds: Bounds,
 ) -> Option<Accepted<IO>> {
-    let limit = Duration::from_millis(bounds.handshake_ms);
-    let stream = match timeout(limit, acceptor.accept(socket)).await {
+    let handshake_timeout = Duration::from_millis(bounds.handshake_ms);
+    let stream = match timeout(handshake_timeout, acceptor.accept(socket)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             debug!(%address, %error, "TLS handshake failed");
@@ -252,38 +257,39 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         return None;
     }
     let peer = match connection.peer_certificates().and_then(<[_]>::first) {
-        // Verified in the handshake; only read again here.
+        // The handshake has verified the certificate, so it only needs parsing.
         Some(leaf) => Some(Arc::new(Peer::read(leaf).ok()?)),
         None => None,
     };
     let who = peer
         .as_ref()
         .map_or("a client without a certificate".into(), |peer| peer.principal.to_string());
-    let permit = match permit(&limits, peer.as_deref(), address.ip(), limit).await {
-        Ok(permit) => permit,
-        Err(full) => {
-            warn!(%address, %who, %full, "connection rejected");
-            return None;
-        }
-    };
-    let stay = || Box::pin(sleep(Duration::from_millis(bounds.unauthenticated_ms)));
-    let ends = peer.is_none().then(stay);
-    Some(Accepted::new(stream, Caller::new(peer, address), ends, permit))
+    let permit =
+        match acquire_permit(&limits, peer.as_deref(), address.ip(), handshake_timeout).await {
+            Ok(permit) => permit,
+            Err(full) => {
+                warn!(%address, %who, %full, "connection rejected");
+                return None;
+            }
+        };
+    let start_timer = || Box::pin(sleep(Duration::from_millis(bounds.unauthenticated_ms)));
+    let expiry = peer.is_none().then(start_timer);
+    Some(Accepted::new(stream, Caller::new(peer, address), expiry, permit))
 }
 
-/// A permit for a connection. Whoever is known may wait for one: most connections of users are over
-/// in a moment, and one that is closed tells nobody why.
-async fn permit(
+/// Acquires a connection permit. An authenticated peer may wait up to `wait_max`, since most user
+/// connections are short, and closing the connection would give the client no reason.
+async fn acquire_permit(
     limits: &ConnectionLimits,
     peer: Option<&Peer>,
     address: IpAddr,
-    patience: Duration,
+    wait_max: Duration,
 ) -> Result<ConnectionPermit, Full> {
-    let until = Instant::now() + patience;
+    let deadline = Instant::now() + wait_max;
     loop {
         match limits.take(peer, address) {
-            Err(_) if peer.is_some() && Instant::now() < until => sleep(PAUSE).await,
-            taken => return taken,
+            Err(_) if peer.is_some() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            result => return result,
         }
     }
 }
@@ -300,31 +306,32 @@ where
         loop {
             match this.handshakes.poll_join_next(cx) {
                 Poll::Ready(Some(Ok(Some(accepted)))) => return Poll::Ready(Some(Ok(accepted))),
-                // It failed or was dropped; a panic of the library is no reason to stop either.
+                // The handshake failed, was aborted, or panicked. None of these stops the loop.
                 Poll::Ready(Some(Ok(None) | Err(_))) => continue,
-                Poll::Ready(None) if this.closed => return Poll::Ready(None),
+                Poll::Ready(None) if this.is_listener_closed => return Poll::Ready(None),
                 Poll::Ready(None) | Poll::Pending => {}
             }
-            if this.closed {
+            if this.is_listener_closed {
                 return Poll::Pending;
             }
-            if let Some(pause) = &mut this.pause {
-                ready!(pause.as_mut().poll(cx));
-                this.pause = None;
+            if let Some(retry_delay) = &mut this.retry_delay {
+                ready!(retry_delay.as_mut().poll(cx));
+                this.retry_delay = None;
             }
             match ready!(this.sockets.poll_next_unpin(cx)) {
                 Some(Ok((socket, address))) => {
-                    this.begin(socket, address);
+                    this.start_handshake(socket, address);
                     // Yield, so that a burst of handshakes does not starve existing connections.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
                 Some(Err(error)) => {
-                    // Out of descriptors, or a peer that was gone again: the next may be fine.
+                    // Out of descriptors, or the peer has already disconnected. The next accept may
+                    // succeed.
                     warn!(%error, "cannot accept a connection");
-                    this.pause = Some(Box::pin(sleep(PAUSE)));
+                    this.retry_delay = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
-                None => this.closed = true,
+                None => this.is_listener_closed = true,
             }
         }
     }
@@ -344,20 +351,21 @@ mod tests {
     fn connections_leave_descriptors_to_files() {
         for descriptors in [64, 1_024, 1 << 20] {
             let Bounds { handshakes_max, connections_max, unauthenticated_max, .. } =
-                Bounds::within(descriptors);
+                Bounds::for_descriptor_limit(descriptors);
             let taken = handshakes_max + connections_max + unauthenticated_max;
             assert!(taken <= descriptors - descriptors / 4, "{taken} of {descriptors}");
             assert!(handshakes_max > 0 && connections_max > 0 && unauthenticated_max > 0);
         }
-        assert_eq!(Bounds::within(1 << 20).connections_max, CONNECTIONS_MAX);
+        assert_eq!(Bounds::for_descriptor_limit(1 << 20).connections_max, CONNECTIONS_MAX);
     }
 
     #[test]
-    fn handshakes_make_room_where_most_come_from() {
-        let from =
-            |last: &[u8]| last.iter().map(|last| [10, 0, 0, *last].into()).collect::<Vec<IpAddr>>();
-        assert_eq!(crowded(&from(&[1, 2, 3, 2])), Some(1));
-        assert_eq!(crowded(&from(&[3, 2, 1])), Some(0), "the oldest of all");
-        assert_eq!(crowded(&[]), None);
+    fn the_busiest_address_loses_its_oldest_handshake() {
+        let addresses = |octets: &[u8]| {
+            octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
+        };
+        assert_eq!(handshake_to_drop(&addresses(&[1, 2, 3, 2])), Some(1));
+        assert_eq!(handshake_to_drop(&addresses(&[3, 2, 1])), Some(0), "the oldest of all");
+        assert_eq!(handshake_to_drop(&[]), None);
     }
 }

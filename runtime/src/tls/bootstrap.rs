@@ -1,7 +1,7 @@
-//! The first connection to a cluster of which only a token is known.
+//! The first connection to a cluster, by a client that has only a token.
 //!
-//! **Invariant.** The secret of a token is sent to nobody who has not shown the CAs that the token
-//! names: the connection is there, and the other end has proved itself, before there is a message.
+//! **Invariant.** A token's secret is sent only to a server that has presented the CAs that the
+//! token names. The connection is established and the server verified before any message is sent.
 
 use super::{ClientTls, ConnectError, Connector, Expect, dial, endpoint};
 use crate::identity::{Fingerprint, PrincipalKind};
@@ -10,39 +10,39 @@ use std::io;
 use std::sync::Arc;
 use tonic::transport::Channel;
 
-/// Why there is no first connection.
+/// Why the first connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// Whoever answers there is not of the cluster that the token is for.
+    /// The server does not belong to the token's cluster.
     #[error("{address} does not belong to the token's cluster")]
     Foreign {
-        /// Who was called.
+        /// The address that was dialed.
         address: String,
-        /// What is wrong.
+        /// Why the server was rejected.
         #[source]
         source: Box<ConnectError>,
     },
-    /// Nobody answers there; another time may do.
+    /// The server is unreachable. A retry may succeed.
     #[error("{address}: {why}")]
     Unreachable {
-        /// Who was called.
+        /// The address that was dialed.
         address: String,
-        /// What was heard.
+        /// The error and its causes.
         why: String,
     },
 }
 
-/// Connects to a member that must show the CAs with this fingerprint. What it showed can be asked
-/// of the connection's settings from then on.
+/// Connects to a coordinator, which must present the CAs with this fingerprint. Afterwards,
+/// [`ClientTls::learned`] returns those CAs.
 ///
 /// # Errors
-/// If there is no connection, or it is somebody else's.
+/// If the connection fails, or the server belongs to another cluster.
 pub async fn first_contact(
     address: &str,
     fingerprint: Fingerprint,
 ) -> Result<(Channel, Arc<ClientTls>), BootstrapError> {
     let tls = ClientTls::pinned(fingerprint);
-    // Connected before there is a message: the handshake tells who is there.
+    // Connect eagerly, so that the handshake verifies the server before any message is sent.
     let connector = Connector::new(tls.clone(), Expect::Any(PrincipalKind::Member), dial);
     let endpoint = endpoint(address).map_err(|error| BootstrapError::Unreachable {
         address: address.to_string(),
@@ -50,36 +50,37 @@ pub async fn first_contact(
     })?;
     match endpoint.connect_with_connector(connector).await {
         Ok(channel) => Ok((channel, tls)),
-        Err(error) => Err(unconnected(address, &error)),
+        Err(error) => Err(classify_error(address, &error)),
     }
 }
 
-/// What it means that there is no connection.
-fn unconnected(address: &str, error: &tonic::transport::Error) -> BootstrapError {
+/// Converts a transport error into a [`BootstrapError`].
+fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapError {
     let mut source: Option<&(dyn Error + 'static)> = error.source();
     let mut why = error.to_string();
-    while let Some(found) = source {
-        if let Some(connect) = found.downcast_ref::<ConnectError>() {
-            // A peer that is not believed is told from one that went away.
-            let foreign = match connect {
+    while let Some(cause) = source {
+        if let Some(connect) = cause.downcast_ref::<ConnectError>() {
+            // Distinguish an untrusted server from one that disconnected.
+            let is_foreign = match connect {
                 ConnectError::Handshake(_, error) => error.kind() == io::ErrorKind::InvalidData,
                 ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. } => true,
                 _ => false,
             };
-            if foreign {
-                let (address, source) = (address.to_string(), Box::new(copy(connect)));
+            if is_foreign {
+                let address = address.to_string();
+                let source = Box::new(clone_error(connect));
                 return BootstrapError::Foreign { address, source };
             }
         }
         why.push_str(": ");
-        why.push_str(&found.to_string());
-        source = found.source();
+        why.push_str(&cause.to_string());
+        source = cause.source();
     }
     BootstrapError::Unreachable { address: address.to_string(), why }
 }
 
-/// The error that the transport keeps to itself, for whoever is told.
-fn copy(error: &ConnectError) -> ConnectError {
+/// Copies an error that the transport only lends, so that it can be returned to the caller.
+fn clone_error(error: &ConnectError) -> ConnectError {
     match error {
         ConnectError::OtherPeer { address, found, expected } => {
             ConnectError::OtherPeer { address: address.clone(), found: *found, expected: *expected }
@@ -88,8 +89,8 @@ fn copy(error: &ConnectError) -> ConnectError {
             ConnectError::Distrusted(address.clone(), why.clone())
         }
         ConnectError::Handshake(address, inner) => {
-            let told = inner.get_ref().map_or_else(|| inner.to_string(), ToString::to_string);
-            ConnectError::Handshake(address.clone(), io::Error::new(inner.kind(), told))
+            let message = inner.get_ref().map_or_else(|| inner.to_string(), ToString::to_string);
+            ConnectError::Handshake(address.clone(), io::Error::new(inner.kind(), message))
         }
         other => ConnectError::Address(other.to_string()),
     }

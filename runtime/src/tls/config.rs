@@ -1,6 +1,6 @@
 //! TLS settings of servers and clients, replaced in place when a certificate is renewed.
 
-use super::verify::{Clients, Pinned, Servers};
+use super::verify::{ClusterClientVerifier, ClusterServerVerifier, PinnedServerVerifier};
 use super::{ALPN, ALPN_HTTP1, provider};
 use crate::identity::{Fingerprint, Identity, Trust};
 use arc_swap::ArcSwap;
@@ -15,32 +15,32 @@ use std::sync::{Arc, OnceLock};
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Its certificate has run out, or has not begun.
+    /// The certificate has expired, or is not valid yet.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
-    /// The library does not take it.
+    /// rustls rejects the certificate or key.
     #[error("cannot use the certificate")]
     Unusable(#[source] rustls::Error),
 }
 
-/// Whom a server lets in.
+/// Which clients a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admit {
-    /// Only those who show a certificate.
+    /// Only clients that present a certificate.
     Known,
-    /// Also those without one, for a short time: to join, to log in, or to download the program.
-    /// Only they may use HTTP/1.1.
+    /// Also clients without a certificate, for a short time: to join, to log in, or to download the
+    /// program. Only these clients may use HTTP/1.1.
     Anyone,
 }
 
-/// The server's side of handshakes.
+/// The TLS configuration of a server.
 pub struct ServerTls {
     config: ArcSwap<ServerConfig>,
     admit: Admit,
 }
 
 impl ServerTls {
-    /// Handshakes as this identity.
+    /// Creates the configuration of a server that authenticates as `identity`.
     ///
     /// # Errors
     /// If the identity cannot be used now.
@@ -49,10 +49,10 @@ impl ServerTls {
         Ok(Arc::new(ServerTls { config, admit }))
     }
 
-    /// Uses another certificate from the next handshake on. Open connections go on.
+    /// Uses another certificate for future handshakes. Open connections are not affected.
     ///
     /// # Errors
-    /// If the identity cannot be used now; the old one then stays.
+    /// If the identity cannot be used now. The old identity then stays in use.
     pub fn replace(&self, identity: &Identity) -> Result<(), TlsError> {
         self.config.store(server_config(identity, self.admit)?);
         Ok(())
@@ -69,14 +69,14 @@ impl fmt::Debug for ServerTls {
     }
 }
 
-/// The client's side of handshakes.
+/// The TLS configuration of a client.
 pub struct ClientTls {
     config: ArcSwap<ClientConfig>,
     learned: Arc<OnceLock<Trust>>,
 }
 
 impl ClientTls {
-    /// Handshakes as this identity, with servers of its cluster.
+    /// Creates the configuration of a client that authenticates as `identity` to its cluster.
     ///
     /// # Errors
     /// If the identity cannot be used now.
@@ -85,15 +85,15 @@ impl ClientTls {
         Ok(Arc::new(ClientTls { config, learned: Arc::default() }))
     }
 
-    /// Handshakes of somebody who has nothing but a token: the server must show the CAs with
-    /// this fingerprint, and a certificate of theirs.
+    /// Creates the configuration of a client that has only a token. The server must present the CAs
+    /// with this fingerprint, and a certificate that they issued.
     ///
     /// # Panics
-    /// Never: what is passed to the library is fixed.
+    /// Never: the settings that are passed to rustls are constant.
     #[must_use]
     pub fn pinned(fingerprint: Fingerprint) -> Arc<ClientTls> {
         let learned = Arc::new(OnceLock::new());
-        let verifier = Pinned { fingerprint, learned: learned.clone() };
+        let verifier = PinnedServerVerifier { fingerprint, learned: learned.clone() };
         let config = with_verifier(Arc::new(verifier)).with_no_client_auth();
         let config = ArcSwap::from(finish(config));
         Arc::new(ClientTls { config, learned })
@@ -105,10 +105,10 @@ impl ClientTls {
         self.learned.get().cloned()
     }
 
-    /// Uses another certificate from the next handshake on. Open connections go on.
+    /// Uses another certificate for future handshakes. Open connections are not affected.
     ///
     /// # Errors
-    /// If the identity cannot be used now; the old one then stays.
+    /// If the identity cannot be used now. The old identity then stays in use.
     pub fn replace(&self, identity: &Identity) -> Result<(), TlsError> {
         self.config.store(client_config(identity)?);
         Ok(())
@@ -125,19 +125,19 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// Refuses an identity whose peers would refuse it.
+/// Rejects an identity that peers would reject.
 fn check_current(identity: &Identity) -> Result<(), TlsError> {
-    let found = identity.trust().verify_client(identity.certificate(), UnixTime::now());
-    found.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
+    let verified = identity.trust().verify_client(identity.certificate(), UnixTime::now());
+    verified.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
 }
 
 fn server_config(identity: &Identity, admit: Admit) -> Result<Arc<ServerConfig>, TlsError> {
     check_current(identity)?;
     let trust = identity.trust().clone();
-    // The CAs go along, for those who know only their fingerprint (`ClientTls::pinned`).
+    // Include the CAs, for clients that know only their fingerprint (`ClientTls::pinned`).
     let mut chain = vec![identity.certificate().clone()];
     chain.extend_from_slice(trust.certificates());
-    let verifier = Clients { trust, unauthenticated: admit == Admit::Anyone };
+    let verifier = ClusterClientVerifier { trust, allows_unauthenticated: admit == Admit::Anyone };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Unusable)?
@@ -153,7 +153,7 @@ fn server_config(identity: &Identity, admit: Admit) -> Result<Arc<ServerConfig>,
 
 fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
     check_current(identity)?;
-    let verifier = Servers { trust: identity.trust().clone() };
+    let verifier = ClusterServerVerifier { trust: identity.trust().clone() };
     let chain = vec![identity.certificate().clone()];
     let config = with_verifier(Arc::new(verifier)).with_client_auth_cert(chain, identity.key());
     Ok(finish(config.map_err(TlsError::Unusable)?))
@@ -172,7 +172,7 @@ fn with_verifier(
 fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
-    // The name would tell an observer which member is meant, and no server looks at it.
+    // SNI would reveal the target coordinator to an observer, and no server uses it.
     config.enable_sni = false;
     Arc::new(config)
 }

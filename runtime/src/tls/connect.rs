@@ -1,4 +1,4 @@
-//! Opening connections: the peer must be the expected one before the application sends a byte.
+//! Outgoing connections. The peer's identity is checked before any application data is sent.
 
 use super::accept::tune;
 use super::{ALPN, ClientTls};
@@ -24,21 +24,21 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// How long opening a TCP connection may take.
-const DIAL: Duration = Duration::from_secs(3);
-/// Pings over HTTP/2 when nothing else happens.
-const PING: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between HTTP/2 pings on an idle connection.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an answer to a ping may take.
-const PONG: Duration = Duration::from_secs(5);
-/// Bytes of the headers of one response: members of the first release send up to 32 KiB of details
-/// with a refusal, in Base64.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit on the headers of one response. Coordinators of the first release send up to 32 KiB of
+/// error details, in Base64.
 const HEADERS_BYTES_MAX: u32 = 128 * 1024;
 
-/// Who must be at the other end.
+/// The identity that the server must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// Anybody of this kind.
+    /// Any principal of this kind.
     Any(PrincipalKind),
-    /// This very one.
+    /// Exactly this principal.
     Only(Principal),
 }
 
@@ -60,35 +60,35 @@ impl fmt::Display for Expect {
     }
 }
 
-/// Why there is no connection.
+/// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address has no host or port.
     #[error("{0} is not a valid address; write host:port")]
     Address(String),
-    /// Nobody answers there.
+    /// The TCP connection failed.
     #[error("cannot connect to {0}")]
     Dial(String, #[source] io::Error),
-    /// The other end did not answer in time.
+    /// The TLS handshake timed out.
     #[error("{0} does not answer")]
     TimedOut(String),
-    /// The handshake failed: one side does not believe the other, or does not speak TLS 1.3.
+    /// The handshake failed: one side does not trust the other, or does not support TLS 1.3.
     #[error("the TLS handshake with {0} failed")]
     Handshake(String, #[source] io::Error),
-    /// Its certificate is not believed.
+    /// The server's certificate is not trusted.
     #[error("cannot verify the identity of {0}")]
     Distrusted(String, #[source] Arc<dyn Error + Send + Sync>),
-    /// It does not speak HTTP/2.
+    /// The server does not support HTTP/2.
     #[error("{0} does not support HTTP/2")]
     Protocol(String),
-    /// It is somebody else.
+    /// The server is not the expected principal.
     #[error("{address} is {found}, not {expected}")]
     OtherPeer {
-        /// Who was called.
+        /// The address that was dialed.
         address: String,
-        /// Who it is.
+        /// The server's principal.
         found: Principal,
-        /// Who was expected.
+        /// The expected identity.
         expected: Expect,
     },
 }
@@ -96,10 +96,10 @@ pub enum ConnectError {
 /// Opens a TCP connection, with keepalive and without Nagle's delay.
 ///
 /// # Errors
-/// If nobody listens there, or does not answer within a few seconds.
+/// If the connection is refused, or is not established within a few seconds.
 pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
     let connect = TcpStream::connect((host.as_str(), port));
-    let socket = timeout(DIAL, connect).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let socket = timeout(DIAL_TIMEOUT, connect).await.map_err(|_| io::ErrorKind::TimedOut)??;
     tune(&socket)?;
     Ok(socket)
 }
@@ -119,7 +119,7 @@ where
     F: Future<Output = io::Result<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    /// Connections to whom `expect` names.
+    /// Creates a connector that accepts only servers that match `expect`.
     pub fn new(tls: Arc<ClientTls>, expect: Expect, dial: D) -> Connector<D> {
         Connector { tls, expect, dial }
     }
@@ -127,50 +127,50 @@ where
     /// Opens one connection to `host:port`.
     ///
     /// # Errors
-    /// If there is none, or somebody else answers.
+    /// If the connection fails, or the server is not the expected one.
     pub fn connect(
         &self,
         host: &str,
         port: u16,
     ) -> impl Future<Output = Result<TlsStream<IO>, ConnectError>> + Send + use<D, F, IO> {
-        // The newest certificate at each connection.
+        // Load the configuration for each connection, to use the newest certificate.
         let connector = TlsConnector::from(self.tls.config());
         let expected = self.expect;
         let address = format!("{host}:{port}");
-        // An IPv6 address stands in brackets in a URI, and only there.
+        // Only a URI puts brackets around an IPv6 address.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
         let name = ServerName::try_from(host.clone());
-        let dialled = (self.dial)(host, port);
+        let dialing = (self.dial)(host, port);
         async move {
             let Ok(name) = name else { return Err(ConnectError::Address(address)) };
-            let socket = match dialled.await {
+            let socket = match dialing.await {
                 Ok(socket) => socket,
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
-            let limit = Duration::from_millis(HANDSHAKE_MS);
-            let stream = match timeout(limit, connector.connect(name, socket)).await {
+            let handshake_timeout = Duration::from_millis(HANDSHAKE_MS);
+            let stream = match timeout(handshake_timeout, connector.connect(name, socket)).await {
                 Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => return Err(failed(address, error)),
+                Ok(Err(error)) => return Err(handshake_error(address, error)),
                 Err(_) => return Err(ConnectError::TimedOut(address)),
             };
-            check(&stream, address, expected)?;
+            check_peer(&stream, address, expected)?;
             Ok(stream)
         }
     }
 }
 
-/// What a failed handshake means: the reason of our own verifiers, if they refused.
-fn failed(address: String, error: io::Error) -> ConnectError {
+/// Converts a handshake error. If one of our verifiers rejected the server, keeps its reason.
+fn handshake_error(address: String, error: io::Error) -> ConnectError {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     match cause {
-        Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(why)))) => {
-            ConnectError::Distrusted(address, why.clone())
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(reason)))) => {
+            ConnectError::Distrusted(address, reason.clone())
         }
         _ => ConnectError::Handshake(address, error),
     }
 }
 
-fn check<IO>(
+fn check_peer<IO>(
     stream: &TlsStream<IO>,
     address: String,
     expected: Expect,
@@ -179,7 +179,7 @@ fn check<IO>(
     if connection.alpn_protocol() != Some(ALPN) {
         return Err(ConnectError::Protocol(address));
     }
-    // Verified in the handshake; only read again here.
+    // The handshake has verified the certificate, so it only needs parsing.
     let leaf = connection.peer_certificates().and_then(<[_]>::first);
     let found = leaf.and_then(|leaf| Peer::read(leaf).ok()).map(|peer| peer.principal);
     match found {
@@ -212,30 +212,30 @@ where
     }
 }
 
-/// An endpoint for `host:port` with the settings of the system: pings that notice a dead peer
-/// also when nothing is going on, and bounded headers. Calls have their own deadlines.
+/// An endpoint for `host:port` with the standard settings: pings that detect a dead peer even on an
+/// idle connection, and a header size limit. Calls have their own deadlines.
 ///
 /// # Errors
-/// If the address is no `host:port`.
+/// If the address is not `host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
-    let bad = || ConnectError::Address(address.to_string());
-    // The scheme is only a form: the connector speaks nothing but TLS.
-    let uri: Uri = format!("http://{address}").parse().map_err(|_| bad())?;
+    let invalid_address = || ConnectError::Address(address.to_string());
+    // The scheme is a placeholder: the connector always uses TLS.
+    let uri: Uri = format!("http://{address}").parse().map_err(|_| invalid_address())?;
     if uri.port_u16().is_none() || uri.host().is_none_or(str::is_empty) || uri.path() != "/" {
-        return Err(bad());
+        return Err(invalid_address());
     }
     Ok(Endpoint::from(uri)
-        .connect_timeout(DIAL + Duration::from_millis(HANDSHAKE_MS))
-        .http2_keep_alive_interval(PING)
-        .keep_alive_timeout(PONG)
+        .connect_timeout(DIAL_TIMEOUT + Duration::from_millis(HANDSHAKE_MS))
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .http2_max_header_list_size(HEADERS_BYTES_MAX))
 }
 
-/// A channel to `host:port` over TCP that connects when it is used, and again when it broke.
+/// A channel to `host:port` over TCP, which connects on first use and reconnects after a failure.
 ///
 /// # Errors
-/// If the address is no `host:port`.
+/// If the address is not `host:port`.
 pub fn channel(
     address: &str,
     tls: &Arc<ClientTls>,
@@ -244,10 +244,10 @@ pub fn channel(
     channel_over(address, tls, expect, dial)
 }
 
-/// A channel such as [`channel`], over connections that `dial` opens.
+/// Like [`channel`], but `dial` opens the connections.
 ///
 /// # Errors
-/// If the address is no `host:port`.
+/// If the address is not `host:port`.
 pub fn channel_over<D, F, IO>(
     address: &str,
     tls: &Arc<ClientTls>,

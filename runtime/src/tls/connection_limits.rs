@@ -1,8 +1,8 @@
-//! Limits of connections to one listener, for all and for each peer.
+//! Total and per-peer connection limits of one listener.
 //!
-//! **Invariant.** However many connections users and others open, agents and members find a
-//! place: a node that cannot renew its lease is given up, and members that cannot talk elect
-//! nobody.
+//! **Invariant.** However many connections users and unauthenticated clients open, agents and
+//! coordinators can still connect. A node that cannot renew its lease is marked `Lost`, and
+//! coordinators that cannot communicate elect no leader.
 
 use super::accept::Bounds;
 use crate::identity::{Peer, Principal};
@@ -13,12 +13,12 @@ use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use yard_common::limits::CONNECTIONS_MACHINE_LEAST;
 
-/// Whose connections are counted together.
+/// Identifies the connections that count towards one per-peer limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
-    /// Somebody with a certificate, wherever it connects from.
+enum PeerKey {
+    /// An authenticated principal, from any address.
     Known(Principal),
-    /// All without one at an address.
+    /// All clients without a certificate at one IP address.
     Unauthenticated(IpAddr),
 }
 
@@ -28,17 +28,17 @@ pub(super) struct ConnectionLimits(Arc<Inner>);
 
 struct Inner {
     bounds: Bounds,
-    known: Arc<Semaphore>,
-    /// Those that users may have of them.
+    authenticated: Arc<Semaphore>,
+    /// The share of the authenticated connections that users may have.
     users: Arc<Semaphore>,
     unauthenticated: Arc<Semaphore>,
-    each: Mutex<BTreeMap<Holder, usize>>,
+    count_by_peer: Mutex<BTreeMap<PeerKey, usize>>,
 }
 
-/// The permit of one connection. It is given back when this is dropped.
+/// The permit of one connection, released on drop.
 pub(super) struct ConnectionPermit {
     limits: ConnectionLimits,
-    holder: Holder,
+    peer_key: PeerKey,
     permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
@@ -56,75 +56,83 @@ impl ConnectionLimits {
         let permits = |count: usize| Arc::new(Semaphore::new(count));
         ConnectionLimits(Arc::new(Inner {
             bounds,
-            known: permits(bounds.connections_max),
+            authenticated: permits(bounds.connections_max),
             users: permits(users_max(&bounds)),
             unauthenticated: permits(bounds.unauthenticated_max),
-            each: Mutex::default(),
+            count_by_peer: Mutex::default(),
         }))
     }
 
-    /// A permit for a peer, or for somebody without a certificate at an address.
+    /// Acquires a permit for an authenticated `peer`, or for an unauthenticated client at
+    /// `address`.
     pub(super) fn take(
         &self,
         peer: Option<&Peer>,
         address: IpAddr,
     ) -> Result<ConnectionPermit, Full> {
-        let Inner { bounds, known, users, unauthenticated, .. } = &*self.0;
-        let (known_max, unauthenticated_max) = (bounds.connections_max, bounds.unauthenticated_max);
+        let Inner { bounds, authenticated, users, unauthenticated, .. } = &*self.0;
+        let authenticated_max = bounds.connections_max;
+        let unauthenticated_max = bounds.unauthenticated_max;
         let principal = peer.map(|peer| peer.principal);
-        let holder = principal.map_or(Holder::Unauthenticated(address), Holder::Known);
-        let (each_max, wanted) = match principal {
-            Some(Principal::User(_)) => {
-                (bounds.each_max, [Some((users, users_max(bounds))), Some((known, known_max))])
-            }
-            Some(Principal::Member(_) | Principal::Node(_)) => {
-                (bounds.each_max.max(CONNECTIONS_MACHINE_LEAST), [None, Some((known, known_max))])
-            }
+        let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Known);
+        let (per_peer_max, shared_limits) = match principal {
+            Some(Principal::User(_)) => (
+                bounds.per_peer_max,
+                [Some((users, users_max(bounds))), Some((authenticated, authenticated_max))],
+            ),
+            Some(Principal::Member(_) | Principal::Node(_)) => (
+                bounds.per_peer_max.max(CONNECTIONS_MACHINE_LEAST),
+                [None, Some((authenticated, authenticated_max))],
+            ),
             None => (
-                bounds.unauthenticated_each_max,
+                bounds.unauthenticated_per_address_max,
                 [None, Some((unauthenticated, unauthenticated_max))],
             ),
         };
-        // Counted first: whoever has too many must not take one from others, even for a moment.
-        let mut connection = self.count(holder, each_max).ok_or(Full::Each(each_max))?;
-        for (permit, wanted) in connection.permits.iter_mut().zip(wanted) {
-            let Some((semaphore, max)) = wanted else { continue };
-            let taken = Arc::clone(semaphore).try_acquire_owned();
-            *permit = Some(taken.map_err(|_| Full::All(max))?);
+        // Check the per-peer limit first: a peer that exceeds it must not take a shared permit,
+        // even briefly.
+        let mut connection =
+            self.count_connection(peer_key, per_peer_max).ok_or(Full::Each(per_peer_max))?;
+        for (permit, shared_limit) in connection.permits.iter_mut().zip(shared_limits) {
+            let Some((semaphore, max)) = shared_limit else { continue };
+            let acquired = Arc::clone(semaphore).try_acquire_owned();
+            *permit = Some(acquired.map_err(|_| Full::All(max))?);
         }
         Ok(connection)
     }
 
-    fn count(&self, holder: Holder, max: usize) -> Option<ConnectionPermit> {
-        let mut each = self.0.each.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = each.entry(holder).or_default();
+    fn count_connection(&self, peer_key: PeerKey, max: usize) -> Option<ConnectionPermit> {
+        let mut count_by_peer = self.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = count_by_peer.entry(peer_key).or_default();
         if *count >= max {
             return None;
         }
         *count += 1;
-        Some(ConnectionPermit { limits: self.clone(), holder, permits: [None, None] })
+        Some(ConnectionPermit { limits: self.clone(), peer_key, permits: [None, None] })
     }
 }
 
-/// A quarter is for agents and members alone.
+/// The limit for all users together. A quarter is reserved for agents and coordinators.
 fn users_max(bounds: &Bounds) -> usize {
     bounds.connections_max - bounds.connections_max / 4
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut each = self.limits.0.each.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = each.get(&self.holder).map_or(0, |count| count.saturating_sub(1));
-        match left {
-            0 => each.remove(&self.holder),
-            left => each.insert(self.holder, left),
+        let mut count_by_peer =
+            self.limits.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let remaining =
+            count_by_peer.get(&self.peer_key).map_or(0, |count| count.saturating_sub(1));
+        match remaining {
+            0 => count_by_peer.remove(&self.peer_key),
+            remaining => count_by_peer.insert(self.peer_key, remaining),
         };
     }
 }
 
 impl std::fmt::Debug for ConnectionPermit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ConnectionPermit({:?})", self.holder)
+        write!(f, "ConnectionPermit({:?})", self.peer_key)
     }
 }
 
@@ -143,33 +151,33 @@ mod tests {
         }
     }
 
-    fn at(last: u8) -> IpAddr {
-        IpAddr::from([127, 0, 0, last])
+    fn loopback(last_octet: u8) -> IpAddr {
+        IpAddr::from([127, 0, 0, last_octet])
     }
 
     #[test]
-    fn users_leave_places_to_agents_and_members() {
-        let bounds = Bounds { connections_max: 8, each_max: 4, ..Bounds::default() };
+    fn users_leave_capacity_for_agents_and_coordinators() {
+        let bounds = Bounds { connections_max: 8, per_peer_max: 4, ..Bounds::default() };
         let limits = ConnectionLimits::new(bounds);
-        let user = |id| limits.take(Some(&peer(Principal::User(PrincipalId(id)))), at(1));
+        let user = |id| limits.take(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
         let mut held: Vec<ConnectionPermit> = (0..4).map(|_| user(1).unwrap()).collect();
         assert_eq!(user(1).unwrap_err(), Full::Each(4));
         held.extend((0..2).map(|_| user(2).unwrap()));
         assert_eq!(user(3).unwrap_err(), Full::All(6));
         for principal in [Principal::Node(NodeId(1)), Principal::Member(MemberId(1))] {
-            held.push(limits.take(Some(&peer(principal)), at(1)).unwrap());
+            held.push(limits.take(Some(&peer(principal)), loopback(1)).unwrap());
         }
         held.remove(0);
         held.push(user(1).unwrap());
         drop(held);
-        assert!(limits.0.each.lock().unwrap().is_empty(), "nothing is left of those who went");
+        assert!(limits.0.count_by_peer.lock().unwrap().is_empty(), "no counts remain");
     }
 
     #[test]
-    fn a_node_that_answers_many_still_renews_its_lease() {
-        let bounds = Bounds { each_max: 2, ..Bounds::default() };
+    fn nodes_have_a_higher_per_peer_limit_than_users() {
+        let bounds = Bounds { per_peer_max: 2, ..Bounds::default() };
         let limits = ConnectionLimits::new(bounds);
-        let take = |principal| limits.take(Some(&peer(principal)), at(1));
+        let take = |principal| limits.take(Some(&peer(principal)), loopback(1));
         let node = || take(Principal::Node(NodeId(1)));
         let held: Vec<_> = (0..CONNECTIONS_MACHINE_LEAST).map(|_| node().unwrap()).collect();
         assert_eq!(node().unwrap_err(), Full::Each(held.len()));
@@ -179,13 +187,17 @@ mod tests {
     }
 
     #[test]
-    fn one_address_is_not_all_strangers() {
-        let bounds =
-            Bounds { unauthenticated_max: 3, unauthenticated_each_max: 2, ..Bounds::default() };
+    fn one_address_cannot_take_all_unauthenticated_permits() {
+        let bounds = Bounds {
+            unauthenticated_max: 3,
+            unauthenticated_per_address_max: 2,
+            ..Bounds::default()
+        };
         let limits = ConnectionLimits::new(bounds);
-        let _held = [limits.take(None, at(1)).unwrap(), limits.take(None, at(1)).unwrap()];
-        assert_eq!(limits.take(None, at(1)).unwrap_err(), Full::Each(2));
-        let _other = limits.take(None, at(2)).unwrap();
-        assert_eq!(limits.take(None, at(3)).unwrap_err(), Full::All(3));
+        let _held =
+            [limits.take(None, loopback(1)).unwrap(), limits.take(None, loopback(1)).unwrap()];
+        assert_eq!(limits.take(None, loopback(1)).unwrap_err(), Full::Each(2));
+        let _other = limits.take(None, loopback(2)).unwrap();
+        assert_eq!(limits.take(None, loopback(3)).unwrap_err(), Full::All(3));
     }
 }

@@ -1,15 +1,16 @@
-//! Connections between principals: TLS 1.3, each side known by a certificate from the CA of its
-//! kind.
+//! Connections between principals: TLS 1.3, where each side authenticates with a certificate from
+//! the CA of its kind.
 //!
-//! - [`ServerTls`] and [`ClientTls`] hold what a handshake needs, and change it in place: open
-//!   connections go on, new ones use the new certificate. There is no resumption of sessions, so
-//!   every connection was checked against certificates of its own time.
-//! - [`Incoming`] accepts, with bounds: a peer that sends nothing, rubbish, or plain text costs a
-//!   slot for a few seconds, and its neighbours nothing. Nobody takes all places, and users none of
-//!   those of agents and members.
-//! - [`Connector`] opens connections for tonic, and refuses any peer but the expected one before
-//!   a byte of the application is sent.
-//! - [`Tunnel`] is a connection within a call, for those who do not reach each other.
+//! - [`ServerTls`] and [`ClientTls`] hold the TLS configuration, and can replace it: open
+//!   connections continue, and new ones use the new certificate. Session resumption is disabled, so
+//!   every connection is verified against current certificates.
+//! - [`Incoming`] accepts connections within limits. A client that sends nothing, garbage or plain
+//!   text occupies a handshake slot for a few seconds, and does not affect other clients. No peer
+//!   can take all connections, and users cannot take those reserved for agents and coordinators.
+//! - [`Connector`] opens connections for tonic, and rejects any peer but the expected one before
+//!   application data is sent.
+//! - [`Tunnel`] carries a connection inside a streaming call, for peers that cannot reach each
+//!   other directly.
 
 mod accept;
 mod bootstrap;
@@ -37,7 +38,7 @@ const ALPN: &[u8] = b"h2";
 /// The protocol in which a new machine downloads the program, with the tools of a stock image.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// The cryptography of the whole system. Passed on explicitly: no global default is installed.
+/// The cryptography provider for all TLS. It is passed explicitly: no global default is installed.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())).clone()

@@ -1,4 +1,4 @@
-//! An accepted connection, and who is at its other end.
+//! An accepted connection, and the identity of its client.
 
 use super::connection_limits::ConnectionPermit;
 use crate::identity::Peer;
@@ -12,27 +12,29 @@ use tokio::time::{Instant, Sleep};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// Who calls: in the extensions of every request.
+/// The client of a connection. It is in the extensions of every request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The verified peer; `None`: it has shown no certificate, and may only join or log in.
+    /// The verified peer. `None` if the client presented no certificate, and may only join or log
+    /// in.
     pub peer: Option<Arc<Peer>>,
-    /// Where it calls from, for audit.
+    /// The client's address, for audit records.
     pub address: SocketAddr,
-    /// The extended time limit of its connection.
-    extended: Arc<Mutex<Option<Instant>>>,
+    /// The deadline that [`Caller::extend`] set for the connection.
+    extended_deadline: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Caller {
     pub(super) fn new(peer: Option<Arc<Peer>>, address: SocketAddr) -> Caller {
-        Caller { peer, address, extended: Arc::default() }
+        Caller { peer, address, extended_deadline: Arc::default() }
     }
 
-    /// Keeps a connection without a certificate open until then, even beyond its usual time limit.
-    /// For a caller that has proved in another way that it may use the connection.
+    /// Keeps a connection without a certificate open until `until`, even beyond its usual time
+    /// limit. For a caller that has proved in another way that it may use the connection.
     pub fn extend(&self, until: Instant) {
-        let mut extended = self.extended.lock().unwrap_or_else(PoisonError::into_inner);
-        *extended = Some(until).max(*extended);
+        let mut extended_deadline =
+            self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        *extended_deadline = Some(until).max(*extended_deadline);
     }
 }
 
@@ -41,9 +43,9 @@ impl Caller {
 pub struct Accepted<IO> {
     inner: TlsStream<IO>,
     caller: Caller,
-    /// When the time without a certificate is over.
-    ends: Option<Pin<Box<Sleep>>>,
-    /// Its place among the connections of the listener.
+    /// The timer that closes a connection without a certificate.
+    expiry: Option<Pin<Box<Sleep>>>,
+    /// Counts the connection towards the listener's limits until it is dropped.
     _permit: ConnectionPermit,
 }
 
@@ -51,29 +53,30 @@ impl<IO> Accepted<IO> {
     pub(super) fn new(
         inner: TlsStream<IO>,
         caller: Caller,
-        ends: Option<Pin<Box<Sleep>>>,
+        expiry: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> Accepted<IO> {
-        Accepted { inner, caller, ends, _permit: permit }
+        Accepted { inner, caller, expiry, _permit: permit }
     }
 
-    /// Who is at the other end.
+    /// The client of this connection.
     #[must_use]
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    fn check_time(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let Some(ends) = &mut self.ends else { return Ok(()) };
-        while ends.as_mut().poll(cx).is_ready() {
-            let extended = *self.caller.extended.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(until) = extended.filter(|until| *until > ends.deadline()) else {
+    fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some(expiry) = &mut self.expiry else { return Ok(()) };
+        while expiry.as_mut().poll(cx).is_ready() {
+            let extended_deadline =
+                *self.caller.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(until) = extended_deadline.filter(|until| *until > expiry.deadline()) else {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "the time limit for a connection without a certificate has expired",
                 ));
             };
-            ends.as_mut().reset(until);
+            expiry.as_mut().reset(until);
         }
         Ok(())
     }
@@ -93,7 +96,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
@@ -104,7 +107,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -113,7 +116,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<IO> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         Pin::new(&mut self.inner).poll_write_vectored(cx, slices)
     }
 

@@ -1,4 +1,5 @@
-//! Handshakes over real sockets: who gets in, who does not, and what that costs the others.
+//! Tests of handshakes over real sockets: which peers are accepted, which are rejected, and that
+//! rejected peers do not affect others.
 
 use super::*;
 use crate::identity::{
@@ -18,8 +19,8 @@ const NODE: Principal = Principal::Node(NodeId(7));
 const USER: Principal = Principal::User(PrincipalId(3));
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    u64::try_from(since_epoch.as_millis()).unwrap()
 }
 
 fn authority() -> Authority {
@@ -27,13 +28,13 @@ fn authority() -> Authority {
 }
 
 fn identity(authority: &Authority, principal: Principal) -> Identity {
-    identity_of(authority, principal, now_ms())
+    identity_issued_at(authority, principal, now_ms())
 }
 
-fn identity_of(authority: &Authority, principal: Principal, issued_ms: u64) -> Identity {
+fn identity_issued_at(authority: &Authority, principal: Principal, issued_ms: u64) -> Identity {
     let request = KeyRequest::new().unwrap();
-    let life_ms = CERTIFICATE_LIFE_MS;
-    let issued = authority.issue(request.der(), principal, &[], issued_ms, life_ms).unwrap();
+    let lifetime_ms = CERTIFICATE_LIFE_MS;
+    let issued = authority.issue(request.der(), principal, &[], issued_ms, lifetime_ms).unwrap();
     request.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
@@ -45,13 +46,14 @@ async fn listen(tls: &Arc<ServerTls>, bounds: Bounds) -> (Listener, SocketAddr) 
     (Incoming::new(sockets, tls.clone(), bounds), address)
 }
 
-/// A server that tells who called and echoes; it ends when the handle is aborted.
+/// Starts a server that sends the caller's name and then echoes. It runs until its handle is
+/// aborted.
 async fn serve(tls: &Arc<ServerTls>, bounds: Bounds) -> (SocketAddr, JoinHandle<()>) {
     let (mut incoming, address) = listen(tls, bounds).await;
     let server = tokio::spawn(async move {
-        let mut open = tokio::task::JoinSet::new();
+        let mut connections = tokio::task::JoinSet::new();
         while let Some(Ok(mut stream)) = incoming.next().await {
-            open.spawn(async move {
+            connections.spawn(async move {
                 let peer = stream.caller().peer.clone();
                 let name = peer.map_or("stranger".into(), |peer| peer.principal.to_string());
                 let _ = stream.write_all(format!("{name}\n").as_bytes()).await;
@@ -78,8 +80,8 @@ async fn connect(
     connector.connect("127.0.0.1", address.port()).await
 }
 
-/// The first line that the server says; `None`: it hung up.
-async fn line(stream: &mut Client) -> Option<String> {
+/// Reads the next line from the server. Returns `None` if the server closed the connection.
+async fn read_line(stream: &mut Client) -> Option<String> {
     let mut text = Vec::new();
     loop {
         match stream.read_u8().await {
@@ -91,19 +93,19 @@ async fn line(stream: &mut Client) -> Option<String> {
 }
 
 #[tokio::test]
-async fn both_sides_know_each_other() {
+async fn both_sides_authenticate() {
     let authority = authority();
     let server = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
     let (address, _server) = serve(&server, Bounds::default()).await;
     for principal in [MEMBER, NODE, USER] {
         let client = ClientTls::new(&identity(&authority, principal)).unwrap();
         let mut stream = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-        assert_eq!(line(&mut stream).await.unwrap(), principal.to_string());
+        assert_eq!(read_line(&mut stream).await.unwrap(), principal.to_string());
     }
 }
 
 #[tokio::test]
-async fn somebody_else_is_refused_before_anything_is_sent() {
+async fn an_unexpected_server_is_rejected_before_data_is_sent() {
     let authority = authority();
     let server = ServerTls::new(&identity(&authority, NODE), Admit::Known).unwrap();
     let (address, _server) = serve(&server, Bounds::default()).await;
@@ -120,11 +122,11 @@ async fn a_server_without_the_right_certificate_is_refused() {
     let authority = authority();
     let client = ClientTls::new(&identity(&authority, USER)).unwrap();
     let forger = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
-    let elsewhere = Authority::create(ClusterId::from_u128(2), now_ms()).unwrap();
+    let other_cluster = Authority::create(ClusterId::from_u128(2), now_ms()).unwrap();
     let impostors = [
         identity(&forger, MEMBER),
-        identity(&elsewhere, MEMBER),
-        // A user's certificate is real, but serves nothing.
+        identity(&other_cluster, MEMBER),
+        // A user's certificate is authentic, but not valid for a server.
         identity(&authority, USER),
     ];
     for impostor in &impostors {
@@ -137,55 +139,58 @@ async fn a_server_without_the_right_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn strangers_come_in_only_where_they_may() {
+async fn unauthenticated_clients_are_admitted_only_where_allowed() {
     let authority = authority();
-    let stranger = ClientTls::pinned(authority.trust().fingerprint());
+    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
     let member = identity(&authority, MEMBER);
-    let closed = ServerTls::new(&member, Admit::Known).unwrap();
-    let (address, _closed) = serve(&closed, Bounds::default()).await;
-    // In TLS 1.3 the client is done first; the refusal comes with the first read.
+    let strict_tls = ServerTls::new(&member, Admit::Known).unwrap();
+    let (address, _strict_server) = serve(&strict_tls, Bounds::default()).await;
+    // In TLS 1.3 the client finishes the handshake first, so the rejection arrives on the first
+    // read.
     let mut refused =
-        connect(address, &stranger, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(line(&mut refused).await, None);
-    let open = ServerTls::new(&member, Admit::Anyone).unwrap();
+        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut refused).await, None);
+    let permissive_tls = ServerTls::new(&member, Admit::Anyone).unwrap();
     let bounds =
         Bounds { unauthenticated_max: 1, unauthenticated_ms: 600_000, ..Bounds::default() };
-    let (address, _open) = serve(&open, bounds).await;
-    let mut first = connect(address, &stranger, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(line(&mut first).await.unwrap(), "stranger");
-    let mut second = connect(address, &stranger, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(line(&mut second).await, None, "one stranger at a time");
+    let (address, _permissive_server) = serve(&permissive_tls, bounds).await;
+    let mut first = connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut first).await.unwrap(), "stranger");
+    let mut second =
+        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut second).await, None, "one stranger at a time");
     let known = ClientTls::new(&identity(&authority, NODE)).unwrap();
     let mut known = connect(address, &known, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(line(&mut known).await.unwrap(), "node/7", "others are not in the way");
+    assert_eq!(read_line(&mut known).await.unwrap(), "node/7", "others are not in the way");
 }
 
 #[tokio::test]
-async fn a_user_with_too_many_connections_waits_for_one_to_end() {
+async fn a_user_at_the_connection_limit_waits_for_a_permit() {
     let authority = authority();
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let bounds = Bounds { each_max: 1, handshake_ms: 600_000, ..Bounds::default() };
+    let bounds = Bounds { per_peer_max: 1, handshake_ms: 600_000, ..Bounds::default() };
     let (address, _server) = serve(&tls, bounds).await;
     let client = ClientTls::new(&identity(&authority, USER)).unwrap();
     let mut first = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(line(&mut first).await.unwrap(), "user/3");
+    assert_eq!(read_line(&mut first).await.unwrap(), "user/3");
     let mut second = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    let waits = tokio::time::timeout(Duration::from_millis(1), line(&mut second)).await;
-    assert!(waits.is_err(), "{waits:?}");
+    let early_read = tokio::time::timeout(Duration::from_millis(1), read_line(&mut second)).await;
+    assert!(early_read.is_err(), "{early_read:?}");
     drop(first);
-    assert_eq!(line(&mut second).await.unwrap(), "user/3");
+    assert_eq!(read_line(&mut second).await.unwrap(), "user/3");
 }
 
 #[tokio::test]
-async fn the_time_of_a_stranger_ends() {
+async fn an_unauthenticated_connection_times_out() {
     let authority = authority();
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
     let (address, _server) =
         serve(&tls, Bounds { unauthenticated_ms: 1, ..Bounds::default() }).await;
-    let stranger = ClientTls::pinned(authority.trust().fingerprint());
-    let mut stream = connect(address, &stranger, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    // It may get a word in or not; then the server hangs up.
-    while line(&mut stream).await.is_some() {}
+    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
+    let mut stream =
+        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    // The greeting may or may not arrive before the server closes the connection.
+    while read_line(&mut stream).await.is_some() {}
 }
 
 #[tokio::test]
@@ -194,8 +199,8 @@ async fn the_time_limit_of_a_connection_can_be_extended() {
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
     let bounds = Bounds { unauthenticated_ms: 1, ..Bounds::default() };
     let (mut incoming, address) = listen(&tls, bounds).await;
-    let stranger = ClientTls::pinned(authority.trust().fingerprint());
-    let connecting = connect(address, &stranger, Expect::Any(PrincipalKind::Member));
+    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
+    let connecting = connect(address, &anonymous, Expect::Any(PrincipalKind::Member));
     let (_client, accepted) = tokio::join!(connecting, incoming.next());
     let mut accepted = accepted.unwrap().unwrap();
     let until = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
@@ -205,28 +210,29 @@ async fn the_time_limit_of_a_connection_can_be_extended() {
 }
 
 #[tokio::test]
-async fn a_joiner_learns_the_cas_from_the_fingerprint_alone() {
+async fn a_joining_client_learns_the_cas_from_the_fingerprint() {
     let authority = authority();
     let server = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
     let (address, _server) = serve(&server, Bounds::default()).await;
     let joiner = ClientTls::pinned(authority.trust().fingerprint());
     assert!(joiner.learned().is_none());
     let mut stream = connect(address, &joiner, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(line(&mut stream).await.unwrap(), "stranger");
+    assert_eq!(read_line(&mut stream).await.unwrap(), "stranger");
     let learned = joiner.learned().unwrap();
     assert_eq!(learned.fingerprint(), authority.trust().fingerprint());
 }
 
-/// Takes one connection with these certificates, and returns all that the application sent.
-async fn in_the_middle(
+/// Accepts one connection with this certificate chain. The task returns all application data that
+/// the client sent.
+async fn spawn_impostor(
     chain: Vec<rustls::pki_types::CertificateDer<'static>>,
-    of: &Identity,
+    key_owner: &Identity,
 ) -> (SocketAddr, JoinHandle<Vec<u8>>) {
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(chain, of.key());
+        .with_single_cert(chain, key_owner.key());
     let mut config = config.unwrap();
     config.alpn_protocols = vec![ALPN.to_vec()];
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -234,50 +240,52 @@ async fn in_the_middle(
     let task = tokio::spawn(async move {
         let (socket, _) = listener.accept().await.unwrap();
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         if let Ok(mut stream) = acceptor.accept(socket).await {
-            let _ = stream.read_to_end(&mut heard).await;
+            let _ = stream.read_to_end(&mut received).await;
         }
-        heard
+        received
     });
     (address, task)
 }
 
 #[tokio::test]
-async fn somebody_in_the_middle_gets_nothing_of_a_joiner() {
+async fn a_joining_client_sends_nothing_to_an_impostor() {
     let authority = authority();
     let forger = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
-    let (real, forged) = (authority.trust().certificates(), forger.trust().certificates());
-    let evil = identity(&forger, MEMBER);
-    // A user, and a node, who turn on their own cluster with their own real certificates.
-    let (user, node) = (identity(&authority, USER), identity(&authority, NODE));
-    let with = |leaf: &Identity, cas: &[rustls::pki_types::CertificateDer<'static>]| {
+    let real = authority.trust().certificates();
+    let forged = forger.trust().certificates();
+    let impostor = identity(&forger, MEMBER);
+    // A user and a node that impersonate a coordinator with their own authentic certificates.
+    let user = identity(&authority, USER);
+    let node = identity(&authority, NODE);
+    let chain_of = |leaf: &Identity, cas: &[rustls::pki_types::CertificateDer<'static>]| {
         let mut chain = vec![leaf.certificate().clone()];
         chain.extend_from_slice(cas);
         chain
     };
     let cases = [
-        (with(&evil, forged), &evil, "CAs of its own"),
-        (with(&evil, real), &evil, "the real CAs behind a forged certificate"),
-        (with(&evil, &[]), &evil, "no CAs"),
-        (with(&user, real), &user, "the certificate of a user"),
-        (with(&node, real), &node, "the certificate of a node"),
+        (chain_of(&impostor, forged), &impostor, "CAs of its own"),
+        (chain_of(&impostor, real), &impostor, "the real CAs behind a forged certificate"),
+        (chain_of(&impostor, &[]), &impostor, "no CAs"),
+        (chain_of(&user, real), &user, "the certificate of a user"),
+        (chain_of(&node, real), &node, "the certificate of a node"),
     ];
     for (chain, key, case) in cases {
-        let (address, heard) = in_the_middle(chain, key).await;
+        let (address, received) = spawn_impostor(chain, key).await;
         let joiner = ClientTls::pinned(authority.trust().fingerprint());
         let connected = connect(address, &joiner, Expect::Any(PrincipalKind::Member)).await;
-        // What a joiner does next, if it believes that it is connected.
+        // A joining client would send its secret as soon as it is connected.
         if let Ok(mut stream) = connected {
             stream.write_all(b"the secret").await.unwrap();
             panic!("{case}: the joiner was deceived");
         }
-        assert!(heard.await.unwrap().is_empty(), "{case}");
+        assert!(received.await.unwrap().is_empty(), "{case}");
     }
 }
 
 #[tokio::test]
-async fn certificates_change_while_connections_go_on() {
+async fn replacing_certificates_keeps_open_connections() {
     let authority = authority();
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
     let (address, _server) = serve(&tls, Bounds::default()).await;
@@ -287,48 +295,48 @@ async fn certificates_change_while_connections_go_on() {
         crate::identity::Peer::read(leaf).unwrap().serial
     };
     let mut old = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(line(&mut old).await.unwrap(), "user/3");
+    assert_eq!(read_line(&mut old).await.unwrap(), "user/3");
     let renewed = identity(&authority, MEMBER);
     tls.replace(&renewed).unwrap();
     client.replace(&identity(&authority, NODE)).unwrap();
     let mut new = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(line(&mut new).await.unwrap(), "node/7");
+    assert_eq!(read_line(&mut new).await.unwrap(), "node/7");
     assert_eq!(serial(&new), renewed.peer().serial);
     assert_ne!(serial(&old), serial(&new));
     old.write_all(b"x").await.unwrap();
-    assert_eq!(old.read_u8().await.unwrap(), b'x', "the old connection goes on");
-    // One that has run out is refused, and the present one stays.
-    let ended = identity_of(&authority, MEMBER, now_ms() - 2 * CERTIFICATE_LIFE_MS);
-    assert!(matches!(tls.replace(&ended), Err(TlsError::NotCurrent(_))));
-    assert!(matches!(client.replace(&ended), Err(TlsError::NotCurrent(_))));
-    let mut again = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(line(&mut again).await.unwrap(), "node/7");
+    assert_eq!(old.read_u8().await.unwrap(), b'x', "the old connection stays open");
+    // An expired certificate is rejected, and the current one stays in use.
+    let expired = identity_issued_at(&authority, MEMBER, now_ms() - 2 * CERTIFICATE_LIFE_MS);
+    assert!(matches!(tls.replace(&expired), Err(TlsError::NotCurrent(_))));
+    assert!(matches!(client.replace(&expired), Err(TlsError::NotCurrent(_))));
+    let mut after_rejection = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
+    assert_eq!(read_line(&mut after_rejection).await.unwrap(), "node/7");
 }
 
 #[tokio::test]
-async fn silent_and_loud_peers_cost_their_neighbours_nothing() {
+async fn stalled_and_malformed_handshakes_do_not_block_others() {
     let authority = authority();
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
     let bounds = Bounds { handshakes_max: 8, handshake_ms: 600_000, ..Bounds::default() };
     let (address, _server) = serve(&tls, bounds).await;
-    let mut silent = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..40 {
-        silent.push(TcpStream::connect(address).await.unwrap());
+        stalled.push(TcpStream::connect(address).await.unwrap());
     }
-    for rubbish in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"\x16\x03\x01\xff\xff", b"PRI * HTTP/2.0\r\n"]
+    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"\x16\x03\x01\xff\xff", b"PRI * HTTP/2.0\r\n"]
     {
         let mut socket = TcpStream::connect(address).await.unwrap();
-        socket.write_all(rubbish).await.unwrap();
-        silent.push(socket);
+        socket.write_all(garbage).await.unwrap();
+        stalled.push(socket);
     }
     let client = ClientTls::new(&identity(&authority, USER)).unwrap();
     for _ in 0..3 {
         let mut stream = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-        assert_eq!(line(&mut stream).await.unwrap(), "user/3");
+        assert_eq!(read_line(&mut stream).await.unwrap(), "user/3");
     }
-    // The oldest silent one had to go.
+    // The oldest stalled handshake was dropped.
     let mut byte = [0];
-    let read = tokio::time::timeout(Duration::from_secs(60), silent[0].read(&mut byte)).await;
+    let read = tokio::time::timeout(Duration::from_secs(60), stalled[0].read(&mut byte)).await;
     assert!(matches!(read.unwrap(), Ok(0) | Err(_)));
 }
 
@@ -337,9 +345,9 @@ async fn a_handshake_has_a_time_limit() {
     let authority = authority();
     let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
     let (address, _server) = serve(&tls, Bounds { handshake_ms: 1, ..Bounds::default() }).await;
-    let mut silent = TcpStream::connect(address).await.unwrap();
+    let mut stalled = TcpStream::connect(address).await.unwrap();
     let mut byte = [0];
-    assert!(matches!(silent.read(&mut byte).await, Ok(0) | Err(_)));
+    assert!(matches!(stalled.read(&mut byte).await, Ok(0) | Err(_)));
 }
 
 #[tokio::test]
@@ -348,14 +356,14 @@ async fn a_peer_with_a_certificate_must_use_http2() {
     let member = identity(&authority, MEMBER);
     let tls = ServerTls::new(&member, Admit::Anyone).unwrap();
     let (address, _server) = serve(&tls, Bounds::default()).await;
-    let verifier = verify::Servers { trust: authority.trust().clone() };
+    let verifier = verify::ClusterServerVerifier { trust: authority.trust().clone() };
     let user = identity(&authority, USER);
     for alpn in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verify::Servers {
+            .with_custom_certificate_verifier(Arc::new(verify::ClusterServerVerifier {
                 trust: verifier.trust.clone(),
             }))
             .with_client_auth_cert(vec![user.certificate().clone()], user.key())
@@ -365,7 +373,7 @@ async fn a_peer_with_a_certificate_must_use_http2() {
         let socket = TcpStream::connect(address).await.unwrap();
         let name = "127.0.0.1".try_into().unwrap();
         if let Ok(mut stream) = connector.connect(name, socket).await {
-            assert_eq!(line(&mut stream).await, None);
+            assert_eq!(read_line(&mut stream).await, None);
         }
     }
 }

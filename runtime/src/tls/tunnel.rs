@@ -1,5 +1,5 @@
-//! A connection that is tunnelled through the messages of a call, where there is no way for one of
-//! its own.
+//! A connection that is tunneled through the messages of a streaming call, for peers that cannot
+//! connect directly.
 
 use bytes::{Buf, Bytes};
 use futures_util::Stream;
@@ -11,22 +11,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_util::sync::PollSender;
 
-/// Bytes of one message.
-const PIECE_BYTES_MAX: usize = 16 * 1024;
+/// The largest payload of one message.
+const CHUNK_BYTES_MAX: usize = 16 * 1024;
 
-/// One end of it: what comes in is read from a stream of pieces, and what goes out is put into a
-/// queue of them. It ends when either does.
+/// One end of a tunnel. It reads from a stream of chunks, and writes chunks to a channel. Reads
+/// return EOF when the stream finishes, and writes fail when the channel closes.
 pub struct Tunnel<S> {
-    pieces: S,
-    /// What was not read yet of the last piece.
-    rest: Bytes,
-    out: PollSender<Bytes>,
+    incoming: S,
+    /// The unread part of the last chunk.
+    unread: Bytes,
+    outgoing: PollSender<Bytes>,
 }
 
 impl<S> Tunnel<S> {
-    /// The end that reads these pieces, and writes into this queue.
-    pub fn new(pieces: S, out: mpsc::Sender<Bytes>) -> Tunnel<S> {
-        Tunnel { pieces, rest: Bytes::new(), out: PollSender::new(out) }
+    /// Creates an end that reads from `incoming` and writes to `outgoing`.
+    pub fn new(incoming: S, outgoing: mpsc::Sender<Bytes>) -> Tunnel<S> {
+        Tunnel { incoming, unread: Bytes::new(), outgoing: PollSender::new(outgoing) }
     }
 }
 
@@ -40,15 +40,15 @@ where
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.rest.is_empty() {
-            match ready!(Pin::new(&mut self.pieces).poll_next(cx)) {
-                Some(piece) => self.rest = piece.map_err(io::Error::other)?,
+        while self.unread.is_empty() {
+            match ready!(Pin::new(&mut self.incoming).poll_next(cx)) {
+                Some(chunk) => self.unread = chunk.map_err(io::Error::other)?,
                 None => return Poll::Ready(Ok(())),
             }
         }
-        let len = self.rest.len().min(buffer.remaining());
-        buffer.put_slice(&self.rest[..len]);
-        self.rest.advance(len);
+        let len = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..len]);
+        self.unread.advance(len);
         Poll::Ready(Ok(()))
     }
 }
@@ -59,20 +59,20 @@ impl<S: Unpin> AsyncWrite for Tunnel<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-        ready!(self.out.poll_reserve(cx)).map_err(|_| gone())?;
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
-        self.out.send_item(Bytes::copy_from_slice(piece)).map_err(|_| gone())?;
-        Poll::Ready(Ok(piece.len()))
+        let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
+        ready!(self.outgoing.poll_reserve(cx)).map_err(|_| broken_pipe())?;
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
+        self.outgoing.send_item(Bytes::copy_from_slice(chunk)).map_err(|_| broken_pipe())?;
+        Poll::Ready(Ok(chunk.len()))
     }
 
-    /// The queue is emptied by whoever sends it.
+    /// There is nothing to flush: the channel's receiver sends the queued chunks.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.out.close();
+        self.outgoing.close();
         Poll::Ready(Ok(()))
     }
 }
@@ -89,31 +89,32 @@ mod tests {
     use futures_util::stream::unfold;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    type Pieces = Pin<Box<dyn Stream<Item = Result<Bytes, io::Error>> + Send>>;
+    type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, io::Error>> + Send>>;
 
-    fn pair() -> (Tunnel<Pieces>, Tunnel<Pieces>) {
-        let ((near_out, far_in), (far_out, near_in)) = (mpsc::channel(2), mpsc::channel(2));
-        let pieces = |queue: mpsc::Receiver<Bytes>| -> Pieces {
+    fn pair() -> (Tunnel<Chunks>, Tunnel<Chunks>) {
+        let (near_out, far_in) = mpsc::channel(2);
+        let (far_out, near_in) = mpsc::channel(2);
+        let to_stream = |queue: mpsc::Receiver<Bytes>| -> Chunks {
             Box::pin(unfold(queue, |mut queue| async { Some((Ok(queue.recv().await?), queue)) }))
         };
-        (Tunnel::new(pieces(near_in), near_out), Tunnel::new(pieces(far_in), far_out))
+        (Tunnel::new(to_stream(near_in), near_out), Tunnel::new(to_stream(far_in), far_out))
     }
 
     #[tokio::test]
-    async fn everything_arrives_in_order_and_then_the_end() {
+    async fn data_arrives_in_order_followed_by_eof() {
         let (mut near, mut far) = pair();
-        // More than the queue holds, in pieces that fit no buffer.
-        let sent: Vec<u8> = (0..200_000u32).map(|at| (at % 251) as u8).collect();
+        // More than the channel holds, and not a multiple of the chunk size.
+        let sent: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
         let expected = sent.clone();
         let writing = async move {
             near.write_all(&sent).await.unwrap();
             near.shutdown().await.unwrap();
             near
         };
-        let mut found = Vec::new();
-        let (mut near, read) = tokio::join!(writing, far.read_to_end(&mut found));
+        let mut received = Vec::new();
+        let (mut near, read) = tokio::join!(writing, far.read_to_end(&mut received));
         assert_eq!(read.unwrap(), expected.len());
-        assert!(found == expected);
+        assert!(received == expected);
         // The other direction is still open.
         far.write_all(b"yes").await.unwrap();
         drop(far);
@@ -123,10 +124,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writing_to_nobody_fails() {
+    async fn writing_fails_after_the_other_end_is_dropped() {
         let (mut near, far) = pair();
         drop(far);
-        let failed = near.write_all(b"lost").await.unwrap_err();
-        assert_eq!(failed.kind(), io::ErrorKind::BrokenPipe);
+        let error = near.write_all(b"lost").await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     }
 }

@@ -1,7 +1,7 @@
-//! Whose certificates are believed, on either side of a handshake.
+//! Certificate verifiers for both sides of a handshake.
 //!
-//! Chains are verified here. Whether a verified peer is the one that was wanted is asked right
-//! after the handshake, before the application sends anything.
+//! These verify only the certificate chain. Whether the peer is the expected principal is checked
+//! right after the handshake, before any application data is sent.
 
 use super::provider;
 use crate::identity::{Fingerprint, PeerError, Trust};
@@ -14,11 +14,11 @@ use rustls::{
 };
 use std::sync::{Arc, OnceLock};
 
-fn refused(error: PeerError) -> Error {
+fn certificate_error(error: PeerError) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
 }
 
-/// TLS 1.2 is not configured, so nothing ever asks.
+/// TLS 1.2 is not enabled, so rustls never requests a TLS 1.2 signature check.
 fn no_tls12() -> Error {
     Error::General("TLS 1.2 is not supported".into())
 }
@@ -33,7 +33,7 @@ fn check_signature(
 }
 
 /// The methods that are the same in every verifier.
-macro_rules! signatures {
+macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -59,17 +59,17 @@ macro_rules! signatures {
     };
 }
 
-/// A server's view of its clients: members, nodes and users, each of their own tree.
+/// Verifies clients: coordinators, nodes and users, each against the CA of its kind.
 #[derive(Debug)]
-pub(super) struct Clients {
+pub(super) struct ClusterClientVerifier {
     pub(super) trust: Trust,
-    /// Whether a client may come without a certificate, to join or to log in.
-    pub(super) unauthenticated: bool,
+    /// Whether a client may connect without a certificate, to join or to log in.
+    pub(super) allows_unauthenticated: bool,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClusterClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        !self.unauthenticated
+        !self.allows_unauthenticated
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -82,20 +82,20 @@ impl ClientCertVerifier for Clients {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trust.verify_client(leaf, now).map_err(refused)?;
+        self.trust.verify_client(leaf, now).map_err(certificate_error)?;
         Ok(ClientCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
-/// A client's view of servers whose cluster it knows.
+/// Verifies servers against the known CAs of a cluster.
 #[derive(Debug)]
-pub(super) struct Servers {
+pub(super) struct ClusterServerVerifier {
     pub(super) trust: Trust,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ClusterServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -104,23 +104,23 @@ impl ServerCertVerifier for Servers {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.trust.verify_server(leaf, now).map_err(refused)?;
+        self.trust.verify_server(leaf, now).map_err(certificate_error)?;
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
-/// A client's view of a server of which it knows nothing but the fingerprint of the CAs: the
-/// server shows its CAs behind its certificate, and they are trusted if the fingerprint is right.
+/// Verifies a server when only the fingerprint of the CAs is known. The server sends the CAs after
+/// its own certificate, and they are trusted if their fingerprint matches.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(super) struct PinnedServerVerifier {
     pub(super) fingerprint: Fingerprint,
-    /// What was learned from a server that passed.
+    /// The CAs of the first server that passed verification.
     pub(super) learned: Arc<OnceLock<Trust>>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -134,15 +134,15 @@ impl ServerCertVerifier for Pinned {
         if trust.fingerprint() != self.fingerprint {
             let found = trust.fingerprint();
             let expected = self.fingerprint;
-            let other = crate::identity::IdentityError::Fingerprint { found, expected };
-            let other = OtherError(Arc::new(other));
-            return Err(Error::InvalidCertificate(CertificateError::Other(other)));
+            let mismatch = crate::identity::IdentityError::Fingerprint { found, expected };
+            let mismatch = OtherError(Arc::new(mismatch));
+            return Err(Error::InvalidCertificate(CertificateError::Other(mismatch)));
         }
-        trust.verify_server(leaf, now).map_err(refused)?;
-        // A second server of the same CAs teaches nothing new.
+        trust.verify_server(leaf, now).map_err(certificate_error)?;
+        // If the value is already set, it holds the same CAs.
         let _ = self.learned.set(trust);
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
