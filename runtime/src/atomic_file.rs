@@ -1,5 +1,5 @@
-//! Atomic creation of a file, which has no name before it is whole: whatever ends the process,
-//! nothing of it is left.
+//! Atomic file creation. The file has no name until it is complete, so a crash leaves no partial
+//! file behind, unless the file system lacks unnamed files.
 
 use crate::files::{FileError, flush_folder};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat};
@@ -10,43 +10,43 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// A new file, to be written and then put in its place.
+/// A new file that gets its final name from [`AtomicFile::put`], after it has been written.
 #[derive(Debug)]
 pub struct AtomicFile {
     file: File,
-    folder: PathBuf,
-    /// The name that it has meanwhile, where the file system makes no file without one.
-    name: Option<Temporary>,
+    directory: PathBuf,
+    /// The temporary name, if the file system does not support unnamed files.
+    name: Option<TemporaryPath>,
 }
 
 impl AtomicFile {
-    /// Makes one in a folder.
+    /// Creates an empty file in `directory`.
     ///
     /// # Errors
-    /// If it cannot be made there.
-    pub fn create(folder: &Path, mode: u32) -> Result<AtomicFile, FileError> {
+    /// If the file cannot be created.
+    pub fn create(directory: &Path, mode: u32) -> Result<AtomicFile, FileError> {
         let flags = OFlags::RDWR | OFlags::CLOEXEC;
         #[cfg(target_os = "linux")]
         let flags = flags | OFlags::TMPFILE;
-        match openat(CWD, folder, flags, Mode::from_raw_mode(mode as _)) {
+        match openat(CWD, directory, flags, Mode::from_raw_mode(mode as _)) {
             Ok(file) => {
-                Ok(AtomicFile { file: file.into(), folder: folder.to_path_buf(), name: None })
+                Ok(AtomicFile { file: file.into(), directory: directory.to_path_buf(), name: None })
             }
             // Without support for unnamed files, as on macOS, the directory itself is opened.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL) => {
-                AtomicFile::with_a_name(folder, mode)
+                AtomicFile::create_named(directory, mode)
             }
-            Err(error) => Err(FileError::Open(folder.to_path_buf(), error.into())),
+            Err(error) => Err(FileError::Open(directory.to_path_buf(), error.into())),
         }
     }
 
-    /// Makes one with a hidden name.
-    fn with_a_name(folder: &Path, mode: u32) -> Result<AtomicFile, FileError> {
-        let path = folder.join(format!(".new.{:016x}", rand::random::<u64>()));
+    /// Creates a file with a hidden temporary name.
+    fn create_named(directory: &Path, mode: u32) -> Result<AtomicFile, FileError> {
+        let path = directory.join(format!(".new.{:016x}", rand::random::<u64>()));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(mode);
         let file = options.open(&path).map_err(|error| FileError::Open(path.clone(), error))?;
-        Ok(AtomicFile { file, folder: folder.to_path_buf(), name: Some(Temporary(path)) })
+        Ok(AtomicFile { file, directory: directory.to_path_buf(), name: Some(TemporaryPath(path)) })
     }
 
     /// The file, which is open for writing and reading.
@@ -54,37 +54,38 @@ impl AtomicFile {
         &mut self.file
     }
 
-    /// Whether a signal that ends the process would leave it behind.
+    /// Whether the file has a temporary name, and so would be left behind if the process is killed.
     #[must_use]
     pub fn has_a_name(&self) -> bool {
         self.name.is_some()
     }
 
-    /// Gives it its name in the folder, once all of it is on the disk. Replaces nothing.
+    /// Flushes the file, and links it as `path`, which must be in its directory. Never replaces an
+    /// existing file.
     ///
     /// # Errors
-    /// The step that failed, and if there is something of that name.
+    /// If flushing or linking fails, or `path` exists.
     pub fn put(self, path: &Path) -> Result<(), FileError> {
-        let AtomicFile { file, folder, name } = self;
+        let AtomicFile { file, directory, name } = self;
         file.sync_all().map_err(|error| FileError::Flush(path.to_path_buf(), error))?;
         let linked = match &name {
-            Some(Temporary(name)) => std::fs::hard_link(name, path),
+            Some(TemporaryPath(name)) => std::fs::hard_link(name, path),
             None => {
-                let own = format!("/proc/self/fd/{}", file.as_raw_fd());
-                linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from)
+                let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+                linkat(CWD, fd_path, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from)
             }
         };
         linked.map_err(|error| FileError::Rename(path.to_path_buf(), error))?;
         drop(name);
-        flush_folder(&folder)
+        flush_folder(&directory)
     }
 }
 
-/// A name that goes, whether or not the file got another one.
+/// A temporary name that is removed on drop, whether or not the file got its final name.
 #[derive(Debug)]
-struct Temporary(PathBuf);
+struct TemporaryPath(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TemporaryPath {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
@@ -97,42 +98,42 @@ mod tests {
     use std::io::Write;
     use std::os::unix::fs::MetadataExt;
 
-    type Make = fn(&Path, u32) -> Result<AtomicFile, FileError>;
+    type Constructor = fn(&Path, u32) -> Result<AtomicFile, FileError>;
 
-    fn count(folder: &Path) -> usize {
-        std::fs::read_dir(folder).unwrap().count()
+    fn entry_count(directory: &Path) -> usize {
+        std::fs::read_dir(directory).unwrap().count()
     }
 
     #[test]
-    fn a_file_is_there_when_it_is_whole() {
+    fn a_file_appears_only_when_it_is_complete() {
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path();
-        let ways: [Make; 2] = [AtomicFile::create, AtomicFile::with_a_name];
-        for (nth, make) in ways.into_iter().enumerate() {
-            let path = folder.join(format!("file-{nth}"));
-            let mut fresh = make(folder, PRIVATE).unwrap();
-            fresh.file().write_all(b"whole").unwrap();
+        let directory = root.path();
+        let constructors: [Constructor; 2] = [AtomicFile::create, AtomicFile::create_named];
+        for (index, create_file) in constructors.into_iter().enumerate() {
+            let path = directory.join(format!("file-{index}"));
+            let mut new_file = create_file(directory, PRIVATE).unwrap();
+            new_file.file().write_all(b"whole").unwrap();
             assert!(!path.exists());
-            fresh.put(&path).unwrap();
+            new_file.put(&path).unwrap();
             assert_eq!(std::fs::read(&path).unwrap(), b"whole");
             assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-            // It replaces nothing, and one that is dropped leaves nothing.
-            let taken = make(folder, PRIVATE).unwrap().put(&path);
-            assert!(matches!(taken, Err(FileError::Rename(..))), "{taken:?}");
-            drop(make(folder, PRIVATE).unwrap());
-            assert_eq!(count(folder), nth + 1);
+            // An existing file is not replaced, and a dropped `AtomicFile` leaves nothing behind.
+            let second_put = create_file(directory, PRIVATE).unwrap().put(&path);
+            assert!(matches!(second_put, Err(FileError::Rename(..))), "{second_put:?}");
+            drop(create_file(directory, PRIVATE).unwrap());
+            assert_eq!(entry_count(directory), index + 1);
         }
         assert!(matches!(
-            AtomicFile::create(&folder.join("absent"), PRIVATE),
+            AtomicFile::create(&directory.join("absent"), PRIVATE),
             Err(FileError::Open(..))
         ));
     }
 
     #[test]
-    fn nothing_is_seen_of_it_before() {
+    fn an_unnamed_file_is_not_visible_in_its_directory() {
         let root = tempfile::tempdir().unwrap();
-        let mut fresh = AtomicFile::create(root.path(), PRIVATE).unwrap();
-        fresh.file().write_all(b"keys").unwrap();
-        assert_eq!(count(root.path()), usize::from(fresh.has_a_name()));
+        let mut new_file = AtomicFile::create(root.path(), PRIVATE).unwrap();
+        new_file.file().write_all(b"keys").unwrap();
+        assert_eq!(entry_count(root.path()), usize::from(new_file.has_a_name()));
     }
 }

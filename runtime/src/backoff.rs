@@ -1,43 +1,43 @@
-//! Delays between retries: doubling, bounded, and spread out, so that those who failed together do
-//! not come back together.
+//! Capped exponential backoff with jitter, so that clients that failed together do not retry
+//! together.
 //!
-//! Randomness is an argument: under a simulator it comes from the seed.
+//! Randomness is an argument, so that a simulator can derive it from its seed.
 
 use std::time::Duration;
 
-/// Waits between tries of one thing.
+/// The delays between the retries of one operation.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     first_ms: u64,
-    most_ms: u64,
+    max_ms: u64,
     tries: u32,
 }
 
 impl Backoff {
-    /// Waits of about `first_ms`, then twice that, and so on up to `most_ms`.
+    /// Creates a backoff whose step starts at `first_ms` and doubles up to `max_ms`.
     #[must_use]
-    pub const fn new(first_ms: u64, most_ms: u64) -> Backoff {
-        Backoff { first_ms, most_ms, tries: 0 }
+    pub const fn new(first_ms: u64, max_ms: u64) -> Backoff {
+        Backoff { first_ms, max_ms, tries: 0 }
     }
 
-    /// The next wait: between half of the present step and all of it, by `random`, of which any
-    /// value is as likely as any other.
+    /// Returns the next delay, between half of the current step and the full step. `random` must be
+    /// uniformly distributed.
     pub fn next(&mut self, random: u64) -> Duration {
         let factor = 1u64.checked_shl(self.tries).unwrap_or(u64::MAX);
-        let step = self.first_ms.saturating_mul(factor).min(self.most_ms);
+        let step = self.first_ms.saturating_mul(factor).min(self.max_ms);
         self.tries = self.tries.saturating_add(1);
         let half = step / 2;
-        // The upper half of the product spreads evenly over 0 ..= step - half.
-        let part = (u128::from(random) * u128::from(step - half + 1)) >> 64;
-        Duration::from_millis(half + u64::try_from(part).unwrap_or(0))
+        // The upper 64 bits of the product are uniform over `0..=step - half`.
+        let jitter = (u128::from(random) * u128::from(step - half + 1)) >> 64;
+        Duration::from_millis(half + u64::try_from(jitter).unwrap_or(0))
     }
 
-    /// The next try is the first one again: the last one worked.
+    /// Returns to the first step. Call this after a success.
     pub fn reset(&mut self) {
         self.tries = 0;
     }
 
-    /// Tries since the last success.
+    /// The number of delays returned since the last reset.
     #[must_use]
     pub fn tries(&self) -> u32 {
         self.tries
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_the_most() {
+    fn delays_double_up_to_the_maximum() {
         let mut backoff = Backoff::new(100, 1_000);
         let longest: Vec<u128> = (0..6).map(|_| backoff.next(u64::MAX).as_millis()).collect();
         assert_eq!(longest, [100, 200, 400, 800, 1_000, 1_000]);
@@ -68,9 +68,10 @@ mod tests {
     }
 
     #[test]
-    fn waits_are_spread() {
-        let waits: std::collections::BTreeSet<u128> =
-            (0..64u64).map(|i| Backoff::new(1_000, 1_000).next(i << 58).as_millis()).collect();
-        assert!(waits.len() > 60, "{} different waits", waits.len());
+    fn delays_have_jitter() {
+        let delays: std::collections::BTreeSet<u128> = (0..64u64)
+            .map(|index| Backoff::new(1_000, 1_000).next(index << 58).as_millis())
+            .collect();
+        assert!(delays.len() > 60, "{} different waits", delays.len());
     }
 }

@@ -1,8 +1,8 @@
 //! Configuration files of the daemons: TOML, read key by key.
 //!
-//! A reader asks for each key with its type, default and range. Every problem of a file is told
-//! at once, with place, value and fix. A key that nobody asked for is refused, with the nearest
-//! one that exists: a misspelt setting that is silently ignored costs a night.
+//! The caller requests each key with its type, default and range. All problems in a file are
+//! reported together, each with its position, value and fix. A key that was never requested is
+//! rejected, with the most similar valid key: a misspelled setting must not be silently ignored.
 //!
 //! ```
 //! let text = "listen = \"127.0.0.1:7100\"\n[lease]\nretries = 4\n";
@@ -14,8 +14,8 @@
 //! assert_eq!(settings.unwrap(), ("127.0.0.1:7100".parse().unwrap(), 4));
 //! ```
 //!
-//! The same reader says which settings there are ([`settings`]), from which [`template`] makes a
-//! file for people: so no list of settings is kept apart from the code that reads them.
+//! The same reading code also lists the available settings ([`settings`]), from which [`template`]
+//! generates a commented file. So there is no separate list of settings to maintain.
 
 mod template;
 
@@ -40,7 +40,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration")]
     File(#[from] FileError),
-    /// The file is no TOML.
+    /// The file is not valid TOML.
     #[error("{file}:{line}:{column}: {message}")]
     Syntax {
         /// Name of the file.
@@ -49,21 +49,21 @@ pub enum ConfigError {
         line: u32,
         /// Column, from 1.
         column: u32,
-        /// What is wrong.
+        /// The description of the error.
         message: String,
     },
-    /// Values are wrong, or keys unknown.
-    #[error("{}", listed(.file, .problems))]
+    /// Values are invalid or missing, or keys are unknown.
+    #[error("{}", format_problems(.file, .problems))]
     Problems {
         /// Name of the file.
         file: String,
-        /// All that is wrong, at most `CONFIG_PROBLEMS_MAX`.
+        /// The problems, at most `CONFIG_PROBLEMS_MAX`.
         problems: Vec<Problem>,
     },
 }
 
 impl ConfigError {
-    /// What is wrong with single values.
+    /// The problems with individual settings. Empty for read and syntax errors.
     #[must_use]
     pub fn problems(&self) -> &[Problem] {
         match self {
@@ -73,12 +73,13 @@ impl ConfigError {
     }
 }
 
-fn listed(file: &str, problems: &[Problem]) -> String {
-    let lines: Vec<String> = problems.iter().map(|one| format!("{file}:{one}")).collect();
+fn format_problems(file: &str, problems: &[Problem]) -> String {
+    let lines: Vec<String> = problems.iter().map(|problem| format!("{file}:{problem}")).collect();
     lines.join("\n")
 }
 
-/// Reads a file. `build` asks for every key and returns `None` only if a required one was missing.
+/// Reads a configuration file. `build` must request every valid key, and may return `None` only if
+/// a required key is missing or invalid.
 ///
 /// # Errors
 /// If the file cannot be read, or has problems.
@@ -86,9 +87,10 @@ pub fn read<T>(
     path: &Path,
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
-    let (bytes, file) = (files::read(path, CONFIG_FILE_BYTES_MAX)?, path.display().to_string());
-    let text = decode::text(&bytes).map_err(|found| {
-        let NoText { line, column, message, fix } = found;
+    let bytes = files::read(path, CONFIG_FILE_BYTES_MAX)?;
+    let file = path.display().to_string();
+    let text = decode::text(&bytes).map_err(|error| {
+        let NoText { line, column, message, fix } = error;
         ConfigError::Syntax {
             file: file.clone(),
             line,
@@ -99,17 +101,17 @@ pub fn read<T>(
     parse(&text, &file, build)
 }
 
-/// Reads a text, as [`read`] does. `file` is its name in messages.
+/// Like [`read`], but parses `text`. `file` is the file name for error messages.
 ///
 /// # Errors
-/// If it has problems.
+/// If the text has a syntax error or invalid settings.
 pub fn parse<T>(
     text: &str,
     file: &str,
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
     let table = DeTable::parse(text).map_err(|error| {
-        let at = place(text, error.span().map_or(0, |span| span.start));
+        let at = position_of(text, error.span().map_or(0, |span| span.start));
         let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
         let (column, message) = match decode::look_alike(line) {
             Some(LookAlike { column, name, plain }) => {
@@ -119,19 +121,20 @@ pub fn parse<T>(
         };
         ConfigError::Syntax { file: file.into(), line: at.line, column, message }
     })?;
-    let (mut problems, mut settings) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut settings = Vec::new();
     let mut root = Section {
         text,
         table: Some(table.get_ref()),
         start: 0,
         prefix: String::new(),
-        asked: Vec::new(),
+        requested_keys: Vec::new(),
         about: "",
         settings: &mut settings,
         problems: &mut problems,
     };
     let built = build(&mut root);
-    root.refuse_unknown();
+    root.reject_unknown_keys();
     if !problems.is_empty() {
         problems.iter_mut().for_each(|problem| explain_misplaced(problem, &settings));
         problems.sort_by_key(|problem| (problem.at.line, problem.at.column));
@@ -140,27 +143,28 @@ pub fn parse<T>(
     Ok(built.expect("a builder gives up only where a key is missing, and that is a problem"))
 }
 
-/// Every setting that a reader asks for, in its order, with its default. Tables with names of the
-/// user's are left out.
+/// Lists every setting that `build` requests, in order, with its default. Tables with user-chosen
+/// names are omitted.
 pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
-    let (mut problems, mut settings) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut settings = Vec::new();
     let mut root = Section {
         text: "",
         table: None,
         start: 0,
         prefix: String::new(),
-        asked: Vec::new(),
+        requested_keys: Vec::new(),
         about: "",
         settings: &mut settings,
         problems: &mut problems,
     };
-    // What it makes of nothing is of no interest, nor which keys it misses.
+    // Only the requests matter here, not the result or the problems about missing keys.
     let _ = build(&mut root);
     settings
 }
 
-/// Rewords the problem of an unknown key that is a setting of another table. A line that is
-/// appended to a file belongs to its last table.
+/// Rewords the problem of an unknown key that is a setting of another table. This mistake is
+/// common, since a line that is appended to a file belongs to the last table.
 fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
     if problem.code != ErrorCode::UnknownField {
         return;
@@ -179,202 +183,230 @@ fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
     problem.nearest = None;
 }
 
-fn place(text: &str, offset: usize) -> At {
+fn position_of(text: &str, offset: usize) -> At {
     let before = text.get(..offset).unwrap_or(text);
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or(before).chars().count() + 1;
-    let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    At { line: number(line), column: number(column), origin: Origin::File }
+    let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    At { line: to_u32(line), column: to_u32(column), origin: Origin::File }
 }
 
-/// A table of the file, or one that is not there and has its defaults.
+/// A table of the file. If the table is absent, all its keys have their defaults.
 #[derive(Debug)]
 pub struct Section<'a> {
     text: &'a str,
     table: Option<&'a DeTable<'a>>,
-    /// Where it begins: the place of what is missing.
+    /// The byte offset of the table, at which missing keys are reported.
     start: usize,
     prefix: String,
-    asked: Vec<&'static str>,
-    /// What the next key is for.
+    requested_keys: Vec<&'static str>,
+    /// The description of the next key that is requested.
     about: &'static str,
     settings: &'a mut Vec<Setting>,
     problems: &'a mut Vec<Problem>,
 }
 
 impl<'a> Section<'a> {
-    /// A table below this one.
-    fn below<'b>(
+    /// Creates the section of a nested table.
+    fn subsection<'b>(
         &'b mut self,
         name: &str,
         table: Option<&'b DeTable<'a>>,
         start: usize,
     ) -> Section<'b> {
         let prefix = format!("{}{name}.", self.prefix);
-        let (text, problems) = (self.text, &mut *self.problems);
+        let text = self.text;
+        let problems = &mut *self.problems;
         let settings = &mut *self.settings;
-        Section { text, table, start, prefix, asked: Vec::new(), about: "", settings, problems }
+        Section {
+            text,
+            table,
+            start,
+            prefix,
+            requested_keys: Vec::new(),
+            about: "",
+            settings,
+            problems,
+        }
     }
 
-    /// Says what the key is for that is asked for next.
+    /// Sets the description of the next key that is requested.
     pub fn about(&mut self, about: &'static str) -> &mut Section<'a> {
         self.about = about;
         self
     }
 
-    /// Takes down that there is such a setting; `default` is TOML.
-    fn note(&mut self, key: &str, what: &str, default: Option<String>) {
+    /// Records a setting for [`settings`]. `default` is in TOML syntax.
+    fn record_setting(&mut self, key: &str, expected: &str, default: Option<String>) {
         let about = std::mem::take(&mut self.about);
         let key = format!("{}{key}", self.prefix);
-        self.settings.push(Setting { key, about, what: what.into(), default });
+        self.settings.push(Setting { key, about, what: expected.into(), default });
     }
 
-    /// A value that is read from a string; `default` when the key is not there. `what` says what
-    /// a good value is, with an example.
+    /// Parses a string value, or returns `default` if the key is absent. `expected` describes a
+    /// valid value, with an example.
     pub fn value<T: FromStr<Err: Display> + Display>(
         &mut self,
         key: &'static str,
         default: T,
-        what: &str,
+        expected: &str,
     ) -> T {
-        self.note(key, what, Some(template::quoted(&default.to_string())));
-        self.found(key, what).unwrap_or(default)
+        self.record_setting(key, expected, Some(template::quoted(&default.to_string())));
+        self.parse_key(key, expected).unwrap_or(default)
     }
 
-    /// A value that is read from a string, if the key is there.
+    /// Parses a string value, if the key is present.
     pub fn optional<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
-        what: &str,
+        expected: &str,
     ) -> Option<T> {
-        self.note(key, what, None);
-        self.found(key, what)
+        self.record_setting(key, expected, None);
+        self.parse_key(key, expected)
     }
 
-    fn found<T: FromStr<Err: Display>>(&mut self, key: &'static str, what: &str) -> Option<T> {
+    fn parse_key<T: FromStr<Err: Display>>(
+        &mut self,
+        key: &'static str,
+        expected: &str,
+    ) -> Option<T> {
         let value = self.take(key)?;
-        self.text_of(key, value, what)
+        self.parse_string(key, value, expected)
     }
 
-    /// A value that is read from a string, and must be there.
+    /// Parses a string value, and reports a problem if the key is absent.
     pub fn required<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
-        what: &str,
+        expected: &str,
     ) -> Option<T> {
-        self.note(key, what, None);
+        self.record_setting(key, expected, None);
         if self.table.is_none_or(|table| !table.contains_key(key)) {
-            self.asked.push(key);
-            let at = place(self.text, self.start);
-            let fix = format!("add {key} = {what}");
-            self.complain(ErrorCode::FieldMissing, at, key, "", "this setting is required", &fix);
+            self.requested_keys.push(key);
+            let at = position_of(self.text, self.start);
+            let fix = format!("add {key} = {expected}");
+            self.report_problem(
+                ErrorCode::FieldMissing,
+                at,
+                key,
+                "",
+                "this setting is required",
+                &fix,
+            );
             return None;
         }
-        self.found(key, what)
+        self.parse_key(key, expected)
     }
 
-    /// A path; a relative one starts at the folder of the process.
+    /// Reads a path. A relative path is relative to the working directory of the process.
     pub fn path(&mut self, key: &'static str, default: &Path) -> PathBuf {
-        let what = "a path";
-        self.note(key, what, Some(template::quoted(&default.display().to_string())));
-        self.found(key, what).unwrap_or_else(|| default.to_path_buf())
+        let expected = "a path";
+        self.record_setting(key, expected, Some(template::quoted(&default.display().to_string())));
+        self.parse_key(key, expected).unwrap_or_else(|| default.to_path_buf())
     }
 
-    /// A list of values that are read from strings.
+    /// Parses a list of strings. The list is empty if the key is absent.
     pub fn list<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
         count_max: usize,
-        what: &str,
+        expected: &str,
     ) -> Vec<T> {
-        self.note(key, &format!("a list of {what}"), Some("[]".into()));
-        self.entries(key, count_max, what).unwrap_or_default()
+        self.record_setting(key, &format!("a list of {expected}"), Some("[]".into()));
+        self.entries(key, count_max, expected).unwrap_or_default()
     }
 
-    /// A list of values that are read from strings, which is not empty unless it is said to be.
+    /// Parses a list of strings, or returns `default` if the key is absent.
     pub fn list_or<T: FromStr<Err: Display> + Display>(
         &mut self,
         key: &'static str,
         default: Vec<T>,
         count_max: usize,
-        what: &str,
+        expected: &str,
     ) -> Vec<T> {
         let entries: Vec<_> = default.iter().map(|entry| format!("\"{entry}\"")).collect();
         let entries = format!("[{}]", entries.join(", "));
-        self.note(key, &format!("a list of {what}"), Some(entries));
-        self.entries(key, count_max, what).unwrap_or(default)
+        self.record_setting(key, &format!("a list of {expected}"), Some(entries));
+        self.entries(key, count_max, expected).unwrap_or(default)
     }
 
-    /// A list of values that are read from strings, if the key is there.
+    /// Parses a list of strings, if the key is present.
     pub fn optional_list<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
         count_max: usize,
-        what: &str,
+        expected: &str,
     ) -> Option<Vec<T>> {
-        self.note(key, &format!("a list of {what}"), None);
-        self.entries(key, count_max, what)
+        self.record_setting(key, &format!("a list of {expected}"), None);
+        self.entries(key, count_max, expected)
     }
 
-    /// What is in a list; none: it is not there.
+    /// Parses the entries of a list. Returns `None` if the key is absent.
     fn entries<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
         count_max: usize,
-        what: &str,
+        expected: &str,
     ) -> Option<Vec<T>> {
         let value = self.take(key)?;
-        let at = place(self.text, value.span().start);
+        let at = position_of(self.text, value.span().start);
         let Some(list) = value.get_ref().as_array() else {
-            self.wrong_type(key, value, &format!("a list of {what}"));
+            self.report_wrong_type(key, value, &format!("a list of {expected}"));
             return Some(Vec::new());
         };
         if list.len() > count_max {
             let count = list.len().to_string();
             let message = format!("more than {count_max} entries");
             let fix = format!("keep at most {count_max}");
-            self.complain(ErrorCode::OutOfRange, at, key, &count, &message, &fix);
+            self.report_problem(ErrorCode::OutOfRange, at, key, &count, &message, &fix);
             return Some(Vec::new());
         }
-        Some(list.iter().filter_map(|entry| self.text_of(key, entry, what)).collect())
+        Some(list.iter().filter_map(|entry| self.parse_string(key, entry, expected)).collect())
     }
 
-    /// A whole number within a range.
+    /// Reads an integer within `range`, or returns `default` if the key is absent.
     pub fn number(&mut self, key: &'static str, default: u64, range: RangeInclusive<u64>) -> u64 {
-        let what = format!("a whole number from {} to {}", range.start(), range.end());
-        self.note(key, &what, Some(default.to_string()));
+        let expected = format!("a whole number from {} to {}", range.start(), range.end());
+        self.record_setting(key, &expected, Some(default.to_string()));
         let Some(value) = self.take(key) else { return default };
         let Some(number) = value.get_ref().as_integer() else {
-            self.wrong_type(key, value, "a whole number");
+            self.report_wrong_type(key, value, "a whole number");
             return default;
         };
-        let found = u64::from_str_radix(number.as_str(), number.radix()).ok();
-        match found.filter(|found| range.contains(found)) {
-            Some(found) => found,
+        let parsed = u64::from_str_radix(number.as_str(), number.radix()).ok();
+        match parsed.filter(|parsed| range.contains(parsed)) {
+            Some(parsed) => parsed,
             None => {
-                let at = place(self.text, value.span().start);
+                let at = position_of(self.text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
-                let (code, text) = (ErrorCode::OutOfRange, number.as_str());
-                self.complain(code, at, key, text, "the value is out of range", &fix);
+                let text = number.as_str();
+                self.report_problem(
+                    ErrorCode::OutOfRange,
+                    at,
+                    key,
+                    text,
+                    "the value is out of range",
+                    &fix,
+                );
                 default
             }
         }
     }
 
-    /// Yes or no.
+    /// Reads a boolean, or returns `default` if the key is absent.
     pub fn flag(&mut self, key: &'static str, default: bool) -> bool {
-        self.note(key, "true or false", Some(default.to_string()));
+        self.record_setting(key, "true or false", Some(default.to_string()));
         let Some(value) = self.take(key) else { return default };
         match value.get_ref().as_bool() {
             Some(flag) => flag,
             None => {
-                self.wrong_type(key, value, "true or false");
+                self.report_wrong_type(key, value, "true or false");
                 default
             }
         }
     }
 
-    /// A table below this one; its keys have their defaults when it is not there.
+    /// Reads a nested table with `build`. If the table is absent, its keys have their defaults.
     pub fn section<R>(
         &mut self,
         key: &'static str,
@@ -384,30 +416,30 @@ impl<'a> Section<'a> {
         let table = value.and_then(|value| {
             let table = value.get_ref().as_table();
             if table.is_none() {
-                self.wrong_type(key, value, "a table");
+                self.report_wrong_type(key, value, "a table");
             }
             table
         });
         let start = value.map_or(self.start, |value| value.span().start);
-        let mut below = self.below(key, table, start);
-        let built = build(&mut below);
-        below.refuse_unknown();
+        let mut nested = self.subsection(key, table, start);
+        let built = build(&mut nested);
+        nested.reject_unknown_keys();
         built
     }
 
     /// Accepts a key without reading it, because its meaning depends on a value that was refused.
     pub fn skip(&mut self, key: &'static str) {
-        self.asked.push(key);
+        self.requested_keys.push(key);
     }
 
-    /// Refuses a value that was read: it does not go with another one.
+    /// Rejects a value that was read, because it conflicts with another setting.
     pub fn refuse(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
-        let found = self.table.and_then(|table| table.get(key));
-        let at = place(self.text, found.map_or(self.start, |value| value.span().start));
-        self.complain(ErrorCode::Conflict, at, key, value, message, fix);
+        let entry = self.table.and_then(|table| table.get(key));
+        let at = position_of(self.text, entry.map_or(self.start, |value| value.span().start));
+        self.report_problem(ErrorCode::Conflict, at, key, value, message, fix);
     }
 
-    /// Tables with names that the user chose, such as `[contexts.prod]`, by name.
+    /// Reads tables with user-chosen names, such as `[contexts.prod]`, sorted by name.
     pub fn named<R>(
         &mut self,
         key: &'static str,
@@ -416,65 +448,67 @@ impl<'a> Section<'a> {
     ) -> Vec<R> {
         let Some(value) = self.take(key) else { return Vec::new() };
         let Some(tables) = value.get_ref().as_table() else {
-            self.wrong_type(key, value, "tables");
+            self.report_wrong_type(key, value, "tables");
             return Vec::new();
         };
         let mut built = Vec::new();
         for (name, value) in tables.iter().take(count_max) {
             let name = name.get_ref().as_ref();
             let Some(table) = value.get_ref().as_table() else {
-                self.wrong_type(&format!("{key}.{name}"), value, "a table");
+                self.report_wrong_type(&format!("{key}.{name}"), value, "a table");
                 continue;
             };
             let start = value.span().start;
-            let mut below = self.below(&format!("{key}.{name}"), Some(table), start);
-            built.push(build(name, &mut below));
-            below.refuse_unknown();
+            let mut nested = self.subsection(&format!("{key}.{name}"), Some(table), start);
+            built.push(build(name, &mut nested));
+            nested.reject_unknown_keys();
         }
         if tables.len() > count_max {
-            let (at, count) = (place(self.text, value.span().start), tables.len().to_string());
+            let at = position_of(self.text, value.span().start);
+            let count = tables.len().to_string();
             let fix = format!("keep at most {count_max}");
-            self.complain(ErrorCode::OutOfRange, at, key, &count, "too many tables", &fix);
+            self.report_problem(ErrorCode::OutOfRange, at, key, &count, "too many tables", &fix);
         }
         built
     }
 
+    /// Marks `key` as valid, and returns its value if present.
     fn take(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
-        self.asked.push(key);
+        self.requested_keys.push(key);
         self.table?.get(key)
     }
 
-    fn text_of<T: FromStr<Err: Display>>(
+    fn parse_string<T: FromStr<Err: Display>>(
         &mut self,
         key: &str,
         value: &Spanned<DeValue<'_>>,
-        what: &str,
+        expected: &str,
     ) -> Option<T> {
         let Some(text) = value.get_ref().as_str() else {
-            self.wrong_type(key, value, &format!("{what}, in quotes"));
+            self.report_wrong_type(key, value, &format!("{expected}, in quotes"));
             return None;
         };
         match text.parse() {
-            Ok(found) => Some(found),
+            Ok(parsed) => Some(parsed),
             Err(error) => {
-                let at = place(self.text, value.span().start);
-                let fix = format!("write {what}");
+                let at = position_of(self.text, value.span().start);
+                let fix = format!("write {expected}");
                 let message = error.to_string();
-                self.complain(ErrorCode::UnknownValue, at, key, text, &message, &fix);
+                self.report_problem(ErrorCode::UnknownValue, at, key, text, &message, &fix);
                 None
             }
         }
     }
 
-    fn wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, what: &str) {
-        let at = place(self.text, value.span().start);
+    fn report_wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
+        let at = position_of(self.text, value.span().start);
         let raw = self.text.get(value.span()).unwrap_or_default();
         let message = format!("wrong value type: {}", value.get_ref().type_str());
-        let fix = format!("write {what}");
-        self.complain(ErrorCode::WrongType, at, key, raw, &message, &fix);
+        let fix = format!("write {expected}");
+        self.report_problem(ErrorCode::WrongType, at, key, raw, &message, &fix);
     }
 
-    fn complain(
+    fn report_problem(
         &mut self,
         code: ErrorCode,
         at: At,
@@ -496,24 +530,24 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Refuses every key that was not asked for.
-    fn refuse_unknown(&mut self) {
+    /// Reports every key that was not requested.
+    fn reject_unknown_keys(&mut self) {
         let Some(table) = self.table else { return };
-        let asked = std::mem::take(&mut self.asked);
+        let requested_keys = std::mem::take(&mut self.requested_keys);
         for (key, _) in table.iter() {
             let name = key.get_ref().as_ref();
-            if asked.contains(&name) || self.problems.len() >= CONFIG_PROBLEMS_MAX {
+            if requested_keys.contains(&name) || self.problems.len() >= CONFIG_PROBLEMS_MAX {
                 continue;
             }
-            let nearest = yard_common::spec::nearest(name, asked.iter().copied());
-            let known = asked.join(", ");
+            let nearest = yard_common::spec::nearest(name, requested_keys.iter().copied());
+            let known = requested_keys.join(", ");
             let fix = match nearest {
                 Some(nearest) => format!("write {nearest}"),
                 None => format!("remove it; valid settings are {known}"),
             };
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
-                at: place(self.text, key.span().start),
+                at: position_of(self.text, key.span().start),
                 field: format!("{}{}", self.prefix, shown(name)),
                 value: String::new(),
                 message: "there is no such setting".into(),
@@ -562,16 +596,16 @@ mod tests {
     fn values_and_defaults_are_read() {
         let text = "listen = \"127.0.0.1:7100\"\npeers = [\"10.0.0.1:1\"]\n[lease]\n\
                     time = \"5s\"\n[contexts.dev]\nca = \"/x\"\n[contexts.prod]\n";
-        let found = settings(text).unwrap();
-        assert_eq!(found.listen, "127.0.0.1:7100".parse().unwrap());
-        assert_eq!(found.data, Path::new("/var/lib/yard"));
-        assert_eq!((found.lease_ms, found.retries, found.strict), (5_000, 3, false));
-        assert_eq!(found.peers.len(), 1);
-        assert_eq!(found.contexts, [("dev".into(), Some("/x".into())), ("prod".into(), None)]);
+        let parsed = settings(text).unwrap();
+        assert_eq!(parsed.listen, "127.0.0.1:7100".parse().unwrap());
+        assert_eq!(parsed.data, Path::new("/var/lib/yard"));
+        assert_eq!((parsed.lease_ms, parsed.retries, parsed.strict), (5_000, 3, false));
+        assert_eq!(parsed.peers.len(), 1);
+        assert_eq!(parsed.contexts, [("dev".into(), Some("/x".into())), ("prod".into(), None)]);
     }
 
     #[test]
-    fn every_problem_is_told_with_place_and_fix() {
+    fn every_problem_is_reported_with_position_and_fix() {
         let text = "lisen = \"127.0.0.1:7100\"\npeers = [\"here\"]\nstrict = 1\n[lease]\n\
                     time = \"long\"\nretries = 11\n";
         let error = settings(text).unwrap_err();
@@ -603,42 +637,42 @@ mod tests {
     }
 
     #[test]
-    fn bad_toml_is_told_with_its_place() {
+    fn a_syntax_error_is_reported_with_its_position() {
         let error = settings("listen = \n").unwrap_err().to_string();
         assert!(error.starts_with("yard.toml:1:"), "{error}");
-        for (text, told) in [
+        for (text, expected) in [
             ("strict\u{a0} = true", "yard.toml:1:7: found a no-break space"),
             ("strict = true\ndata_dir =\u{a0}\"/x\"", "yard.toml:2:11: found a no-break space"),
             ("data_dir = “/x”", "yard.toml:1:12: found a typographic quote; write \""),
         ] {
             let error = settings(text).unwrap_err().to_string();
-            assert!(error.starts_with(told), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
-    fn a_file_is_read_however_it_was_saved() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.toml");
-        let all = |root: &mut Section<'_>| Some(root.flag("strict", false));
+    fn byte_order_marks_and_utf16_are_accepted() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.toml");
+        let read_strict = |root: &mut Section<'_>| Some(root.flag("strict", false));
         let utf16: Vec<u8> =
             "\u{feff}strict = true\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in ["\u{feff}strict = true\r\n".as_bytes(), &utf16] {
             std::fs::write(&path, bytes).unwrap();
-            assert!(read(&path, all).unwrap());
+            assert!(read(&path, read_strict).unwrap());
         }
         std::fs::write(&path, b"strict = true\n# gr\xfcn\n").unwrap();
-        let error = read(&path, all).unwrap_err().to_string();
+        let error = read(&path, read_strict).unwrap_err().to_string();
         assert!(error.contains("a.toml:2:5: the file is not UTF-8 here: gr\\xfcn"), "{error}");
     }
 
     #[test]
-    fn lists_and_problems_are_bounded() {
+    fn lists_and_problems_are_limited() {
         let many =
             "listen = \"127.0.0.1:1\"\npeers = [\"1.1.1.1:1\", \"1.1.1.1:1\", \"1.1.1.1:1\"]";
         let error = settings(many).unwrap_err();
         assert_eq!(error.problems()[0].fix, "keep at most 2");
-        let unknown: String = (0..500).map(|i| format!("key{i} = 1\n")).collect();
+        let unknown: String = (0..500).map(|index| format!("key{index} = 1\n")).collect();
         let error = settings(&unknown).unwrap_err();
         assert_eq!(error.problems().len(), CONFIG_PROBLEMS_MAX);
     }

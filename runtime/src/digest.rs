@@ -1,18 +1,18 @@
-//! SHA-256 of data that comes piece by piece.
+//! Incremental SHA-256.
 
 use ring::digest::{Context, SHA256};
 use std::fmt;
 
-/// What SHA-256 makes of any bytes.
+/// A SHA-256 digest.
 pub type Hash = [u8; 32];
 
-/// A hash as people read it.
+/// Formats a hash as lowercase hexadecimal.
 #[must_use]
 pub fn hex(hash: &Hash) -> String {
     data_encoding::HEXLOWER.encode(hash)
 }
 
-/// A hash that goes on.
+/// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub struct Sha256(Context);
 
@@ -29,16 +29,16 @@ impl fmt::Debug for Sha256 {
 }
 
 impl Sha256 {
-    /// Takes more bytes in.
+    /// Adds bytes to the hashed data.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The hash of all of them.
+    /// Returns the hash of all bytes that were added.
     #[must_use]
     pub fn finish(self) -> Hash {
         let mut hash = [0; 32];
-        // SHA-256 has 32 bytes, on all machines.
+        // A SHA-256 digest always has 32 bytes, so the lengths match.
         hash.copy_from_slice(self.0.finish().as_ref());
         hash
     }
@@ -49,11 +49,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_as_the_whole() {
+    fn incremental_hashing_matches_the_known_digest() {
         let mut hash = Sha256::default();
         hash.update(b"a");
         hash.update(b"bc");
-        let known = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(hex(&hash.finish()), known);
+        let expected = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(hex(&hash.finish()), expected);
     }
 }

@@ -1,24 +1,22 @@
-//! The limit of open files and connections: as many as this process may have.
+//! Raises the limit on open file descriptors (`RLIMIT_NOFILE`).
 //!
-//! Outside of our own unit the usual limit is 1,024, which a coordinator of some hundred machines
-//! uses up. It is a soft one: whoever asks gets more.
+//! Outside our own systemd unit the soft limit is usually 1,024, which the coordinator of a few
+//! hundred nodes exhausts. A process may raise its soft limit up to the hard limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// More than that no process of ours has use for, and some systems allow 10^9.
-const ENOUGH: u64 = 1 << 20;
+/// None of our processes needs more descriptors, although some systems allow 10^9.
+const DESCRIPTORS_MAX: u64 = 1 << 20;
 
-/// Raises the limit as far as the system lets us, and returns it.
+/// Raises the soft limit to the hard limit, but not above 2^20, and returns the limit in effect.
 pub fn raise() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.unwrap_or(ENOUGH).min(ENOUGH);
-    let have = current.unwrap_or(ENOUGH);
+    let wanted = maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX);
+    let soft_limit = current.unwrap_or(DESCRIPTORS_MAX);
     let raised = Rlimit { current: Some(wanted), maximum };
-    let now = match have < wanted && setrlimit(Resource::Nofile, raised).is_ok() {
-        true => wanted,
-        false => have,
-    };
-    usize::try_from(now).unwrap_or(usize::MAX)
+    let is_raised = soft_limit < wanted && setrlimit(Resource::Nofile, raised).is_ok();
+    let new_limit = if is_raised { wanted } else { soft_limit };
+    usize::try_from(new_limit).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -28,11 +26,11 @@ mod tests {
     #[test]
     fn the_limit_is_raised_and_not_lowered() {
         let before = getrlimit(Resource::Nofile);
-        let now = raise() as u64;
+        let new_limit = raise() as u64;
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        assert_eq!(current, Some(now));
+        assert_eq!(current, Some(new_limit));
         assert_eq!(maximum, before.maximum);
-        assert!(now >= before.current.unwrap().min(ENOUGH));
-        assert!(now >= maximum.unwrap_or(ENOUGH).min(ENOUGH));
+        assert!(new_limit >= before.current.unwrap().min(DESCRIPTORS_MAX));
+        assert!(new_limit >= maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX));
     }
 }

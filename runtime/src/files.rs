@@ -1,10 +1,10 @@
-//! Small files that must be there after a crash, whole, and private ones.
+//! Durable, atomic writes of small files; private files and directories; directory locks.
 //!
-//! A file is written beside its place, flushed, and renamed; then its folder is flushed. So a
-//! reader sees the old content or the new one, never a part, and a reported write outlasts a
-//! crash. An error of a flush is final: the kernel may have dropped the data (ARCHITECTURE.md,
-//! rule 9), so nothing here tries again. Where the disk is full, the file beside it is one that was
-//! kept for that, if there is one: see [`crate::reserved_space`].
+//! A file is written under a temporary name, flushed and renamed, and then its directory is
+//! flushed. So a reader gets the old content or the new content, never a mix, and a successful
+//! write survives a crash. A failed flush is never retried, since the kernel may have dropped the
+//! data (ARCHITECTURE.md, invariant 9). If the disk is full, a preallocated spare file serves as
+//! the temporary file, if there is one: see [`crate::reserved_space`].
 
 use crate::reserved_space;
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
@@ -14,54 +14,54 @@ use std::path::{Path, PathBuf};
 
 /// Mode of files that hold a key.
 pub const PRIVATE: u32 = 0o600;
-/// The file of a folder that [`FolderLock`] locks.
+/// The name of the file that [`FolderLock`] locks in its directory.
 pub const LOCK_FILE: &str = "lock";
-/// Mode of files that everybody may read.
+/// Mode of world-readable files.
 pub const PUBLIC: u32 = 0o644;
 
-/// What went wrong with a file, and in which step.
+/// A failed file operation, by the step that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It could not be opened.
+    /// The file could not be opened.
     #[error("cannot open {}", .0.display())]
     Open(PathBuf, #[source] io::Error),
-    /// It could not be read.
+    /// The file could not be read.
     #[error("cannot read {}", .0.display())]
     Read(PathBuf, #[source] io::Error),
-    /// It is larger than anything that belongs there.
+    /// The file exceeds the size limit.
     #[error("{} is larger than {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, usize),
-    /// It is not UTF-8.
+    /// The file is not UTF-8.
     #[error("{} is not UTF-8", .0.display())]
     NotText(PathBuf),
-    /// Others than its owner may read or write it.
+    /// The group or other users have access to the file or directory.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
-    /// It belongs to somebody else.
+    /// The directory belongs to another user.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
     NotOurs(PathBuf, u32, u32),
-    /// The path has no folder to write in.
+    /// The path has no file name.
     #[error("{} is not a file path", .0.display())]
     NoFolder(PathBuf),
     /// The new content could not be written.
     #[error("cannot write {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
-    /// The new content could not be flushed. Never tried again.
+    /// The new content could not be flushed. This is never retried.
     #[error("cannot flush {}", .0.display())]
     Flush(PathBuf, #[source] io::Error),
-    /// The new content could not be put in place.
+    /// The new file could not be given its final name.
     #[error("cannot rename {} into place", .0.display())]
     Rename(PathBuf, #[source] io::Error),
-    /// The folder could not be made.
+    /// The directory could not be created.
     #[error("cannot create the directory {}", .0.display())]
     MakeFolder(PathBuf, #[source] io::Error),
-    /// Another process works in the folder.
-    #[error("{} is in use by another process{}", .0.display(), pid(.1))]
+    /// Another process holds the lock on the directory.
+    #[error("{} is in use by another process{}", .0.display(), pid_suffix(.1))]
     Locked(PathBuf, String),
 }
 
 impl FileError {
-    /// Whether there was no room on the disk.
+    /// Whether the operation failed because the disk is full or a quota is exceeded.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -81,31 +81,31 @@ impl FileError {
     }
 }
 
-fn pid(text: &str) -> String {
+fn pid_suffix(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!(" (pid {text})") }
 }
 
-/// Replaces the content of a file, durably: once this returns, a crash does not undo it, and at
-/// no moment is there a part of it.
+/// Replaces the content of a file atomically and durably: once this returns, a crash does not undo
+/// the write, and the file is never partially written.
 ///
 /// # Errors
 /// The step that failed. The file then holds the old content or the new one.
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = folder.unwrap_or(Path::new("."));
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    let directory = directory.unwrap_or(Path::new("."));
     let name = path.file_name().ok_or_else(|| FileError::NoFolder(path.to_path_buf()))?;
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{:016x}", rand::random::<u64>()));
-    let temporary = folder.join(temporary);
+    let temporary = directory.join(temporary);
     let result = write_new(&temporary, content, mode)
         .and_then(|()| {
             let failed = |error| FileError::Rename(path.to_path_buf(), error);
             std::fs::rename(&temporary, path).map_err(failed)
         })
-        .and_then(|()| flush_folder(folder));
+        .and_then(|()| flush_folder(directory));
     if result.is_err() {
-        // Best effort: what is left carries a random name and harms nobody.
+        // Best effort: a leftover file has a random name and is harmless.
         let _ = std::fs::remove_file(&temporary);
     }
     match result {
@@ -121,101 +121,102 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     options.write(true).create_new(true).mode(mode);
     let mut file =
         options.open(path).map_err(|error| FileError::Open(path.to_path_buf(), error))?;
-    // The umask may have taken bits away that were asked for.
+    // The umask may have cleared some of the requested bits.
     let permissions = std::fs::Permissions::from_mode(mode);
-    let write = |error| FileError::Write(path.to_path_buf(), error);
-    file.set_permissions(permissions).map_err(write)?;
-    file.write_all(content).map_err(write)?;
+    let write_error = |error| FileError::Write(path.to_path_buf(), error);
+    file.set_permissions(permissions).map_err(write_error)?;
+    file.write_all(content).map_err(write_error)?;
     file.sync_all().map_err(|error| FileError::Flush(path.to_path_buf(), error))
 }
 
-/// Makes what was created, renamed or removed in a folder outlast a crash.
+/// Flushes a directory, so that creations, renames and removals in it survive a crash.
 ///
 /// # Errors
-/// If the folder cannot be opened or flushed.
-pub fn flush_folder(folder: &Path) -> Result<(), FileError> {
-    let file = File::open(folder).map_err(|error| FileError::Open(folder.to_path_buf(), error))?;
-    file.sync_all().map_err(|error| FileError::Flush(folder.to_path_buf(), error))
+/// If the directory cannot be opened or flushed.
+pub fn flush_folder(directory: &Path) -> Result<(), FileError> {
+    let file =
+        File::open(directory).map_err(|error| FileError::Open(directory.to_path_buf(), error))?;
+    file.sync_all().map_err(|error| FileError::Flush(directory.to_path_buf(), error))
 }
 
 /// Reads a file of at most `bytes_max` bytes.
 ///
 /// # Errors
-/// If it cannot be read, or is larger.
+/// If the file cannot be read, or is too large.
 pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, FileError> {
     let file = File::open(path).map_err(|error| FileError::Open(path.to_path_buf(), error))?;
-    read_open(path, &file, bytes_max)
+    read_from_file(path, &file, bytes_max)
 }
 
-/// Reads a text of at most `bytes_max` bytes.
+/// Reads a text file of at most `bytes_max` bytes.
 ///
 /// # Errors
-/// If it cannot be read, is larger, or is not UTF-8.
+/// If the file cannot be read, is too large, or is not UTF-8.
 pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, FileError> {
     let bytes = read(path, bytes_max)?;
     String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
-/// Reads a text that only its owner may get at, such as a key.
+/// Reads a text file that only its owner may access, such as a key.
 ///
 /// # Errors
 /// As [`read_text`], and if others may read or write the file.
 pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> {
     let failed = |error| FileError::Open(path.to_path_buf(), error);
     let file = File::open(path).map_err(failed)?;
-    // Asked of the open file, so that nobody can put another in its place meanwhile.
+    // Check the open file rather than the path, so that the file cannot be swapped after the check.
     let mode = file.metadata().map_err(failed)?.mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
-    let bytes = read_open(path, &file, bytes_max)?;
+    let bytes = read_from_file(path, &file, bytes_max)?;
     String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
-fn read_open(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
+fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
-    let mut bounded = file.take(bytes_max as u64 + 1);
+    let mut limited = file.take(bytes_max as u64 + 1);
     let failed = |error| FileError::Read(path.to_path_buf(), error);
-    bounded.read_to_end(&mut bytes).map_err(failed)?;
+    limited.read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() > bytes_max {
         return Err(FileError::TooLarge(path.to_path_buf(), bytes_max));
     }
     Ok(bytes)
 }
 
-/// Makes a folder that only its owner may enter, with the folders above it; one that is there
-/// must be ours, and closed to others.
+/// Creates a directory with mode 0700, and its parents. An existing directory must belong to this
+/// user and be inaccessible to others.
 ///
 /// # Errors
-/// If it cannot be made, belongs to another user, or is open to others.
+/// If the directory cannot be created, belongs to another user, or is accessible to others.
 pub fn private_folder(path: &Path) -> Result<(), FileError> {
     let failed = |error| FileError::MakeFolder(path.to_path_buf(), error);
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
-    let found = std::fs::metadata(path).map_err(failed)?;
+    let metadata = std::fs::metadata(path).map_err(failed)?;
     let uid = rustix::process::geteuid().as_raw();
-    if found.uid() != uid {
-        return Err(FileError::NotOurs(path.to_path_buf(), found.uid(), uid));
+    if metadata.uid() != uid {
+        return Err(FileError::NotOurs(path.to_path_buf(), metadata.uid(), uid));
     }
-    let mode = found.mode() & 0o777;
+    let mode = metadata.mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
     Ok(())
 }
 
-/// Holds a folder for this process, until it is dropped or the process ends in any way.
+/// An exclusive lock on a directory, held until it is dropped or the process exits or is killed.
 #[derive(Debug)]
 pub struct FolderLock {
     file: File,
 }
 
 impl FolderLock {
-    /// Takes the folder.
+    /// Locks the directory without waiting.
     ///
     /// # Errors
-    /// If another process holds it; its pid is named where known.
-    pub fn take(folder: &Path) -> Result<FolderLock, FileError> {
-        let path = folder.join(LOCK_FILE);
+    /// If another process holds the lock. The error includes its pid, if known.
+    pub fn take(directory: &Path) -> Result<FolderLock, FileError> {
+        let path = directory.join(LOCK_FILE);
         let failed = |error| FileError::Open(path.clone(), error);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
@@ -223,14 +224,14 @@ impl FolderLock {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let holder = read_open(&path, &file, 32).unwrap_or_default();
-                let holder = String::from_utf8_lossy(&holder).trim().to_string();
-                return Err(FileError::Locked(folder.to_path_buf(), holder));
+                let holder_pid = read_from_file(&path, &file, 32).unwrap_or_default();
+                let holder_pid = String::from_utf8_lossy(&holder_pid).trim().to_string();
+                return Err(FileError::Locked(directory.to_path_buf(), holder_pid));
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        // Only for the message above; the lock itself is the kernel's, also on a full disk. What is
-        // there is written over: a file that was cut off would have to get its room back.
+        // The pid only serves the message above; the kernel holds the lock, even on a full disk.
+        // Overwrite in place: a truncated file would have to allocate its space again.
         let pid = std::process::id().to_string();
         let _ = file.write_all_at(pid.as_bytes(), 0).and_then(|()| file.set_len(pid.len() as u64));
         Ok(FolderLock { file })
@@ -238,7 +239,7 @@ impl FolderLock {
 }
 
 impl Drop for FolderLock {
-    /// Gives it back also where a process that was forked just now has a copy of the file.
+    /// Unlocks explicitly, since a child that was just forked may still share the descriptor.
     fn drop(&mut self) {
         let _ = self.file.unlock();
     }
@@ -253,32 +254,32 @@ mod tests {
     }
 
     #[test]
-    fn a_write_replaces_all_and_leaves_nothing_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a");
+    fn a_write_replaces_the_file_and_leaves_no_temporary() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a");
         write_durably(&path, b"first, and longer", PUBLIC).unwrap();
         write_durably(&path, b"second", PRIVATE).unwrap();
         assert_eq!(read_text(&path, 100).unwrap(), "second");
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn a_write_that_fails_keeps_the_old_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("taken");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("taken");
         std::fs::create_dir(&path).unwrap();
         let error = write_durably(&path, b"x", PUBLIC).unwrap_err();
         assert!(matches!(error, FileError::Rename(..)), "{error}");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
-        let lost = folder.path().join("no/such/folder");
-        assert!(matches!(write_durably(&lost, b"x", PUBLIC), Err(FileError::Open(..))));
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+        let without_parent = directory.path().join("no/such/folder");
+        assert!(matches!(write_durably(&without_parent, b"x", PUBLIC), Err(FileError::Open(..))));
     }
 
     #[test]
     fn a_file_that_is_too_large_is_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a");
         write_durably(&path, &[b'x'; 10], PUBLIC).unwrap();
         assert_eq!(read(&path, 10).unwrap().len(), 10);
         assert!(matches!(read(&path, 9), Err(FileError::TooLarge(_, 9))));
@@ -288,8 +289,8 @@ mod tests {
 
     #[test]
     fn a_key_that_others_can_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         write_durably(&path, b"secret", PRIVATE).unwrap();
         assert_eq!(read_private(&path, 100).unwrap(), "secret");
         write_durably(&path, b"secret", 0o640).unwrap();
@@ -297,9 +298,9 @@ mod tests {
     }
 
     #[test]
-    fn a_private_folder_is_made_or_checked() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a/b");
+    fn a_private_directory_is_created_or_checked() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a/b");
         private_folder(&path).unwrap();
         private_folder(&path).unwrap();
         assert_eq!(mode(&path), 0o700);
@@ -308,12 +309,12 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_one_holder() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = FolderLock::take(folder.path()).unwrap();
-        let error = FolderLock::take(folder.path()).unwrap_err().to_string();
+    fn a_directory_lock_is_exclusive() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = FolderLock::take(directory.path()).unwrap();
+        let error = FolderLock::take(directory.path()).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
-        drop(held);
-        FolderLock::take(folder.path()).unwrap();
+        drop(lock);
+        FolderLock::take(directory.path()).unwrap();
     }
 }

@@ -1,26 +1,26 @@
-//! What the processes of Trainyard share and the pure crates must not have: identity and TLS,
-//! configuration files, telemetry, durable files, and how a process ends.
+//! Code that the processes of Trainyard share, and that the pure crates must not depend on:
+//! identity and TLS, configuration files, telemetry, durable files, and shutdown.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
 //! | [`identity`] | CAs, certificates, join and login tokens |
-//! | [`tls`] | accepting and opening connections between principals; certificates change in place |
-//! | [`files`] | small files that outlast a crash; private folders; locks |
-//! | [`atomic_file`] | a file that has no name before it is whole |
-//! | [`archive`] | directories as one stream of bytes |
+//! | [`tls`] | mutual TLS between principals, with certificate reloading |
+//! | [`files`] | durable small files; private directories; locks |
+//! | [`atomic_file`] | atomic creation of a file |
+//! | [`archive`] | a directory as one byte stream |
 //! | [`download`] | merges the directories of several nodes into one local tree |
 //! | `limits` | the limits that this crate enforces |
-//! | [`digest`] | SHA-256 over what comes piece by piece |
-//! | [`config`] | configuration files that tell every problem at once |
-//! | [`fd_limit`] | how many files may be open |
-//! | [`telemetry`] | logs of a process |
-//! | [`backoff`] | waits between tries |
-//! | [`sd_notify`] | what the service manager is told |
-//! | [`passphrase`] | keys that are made of a passphrase |
-//! | [`seal`] | secrets that are stored where others may read |
+//! | [`digest`] | incremental SHA-256 |
+//! | [`config`] | configuration files, with all problems reported together |
+//! | [`fd_limit`] | the limit on open file descriptors |
+//! | [`telemetry`] | logging |
+//! | [`backoff`] | delays between retries |
+//! | [`sd_notify`] | notifications to systemd |
+//! | [`passphrase`] | key derivation from a passphrase |
+//! | [`seal`] | encryption of stored secrets |
 //! | [`mask`] | masking of secret values in logs |
-//! | [`shutdown`] | signals, and tasks that have an owner |
-//! | [`reserved_space`] | room that is kept for small files while the disk is full |
+//! | [`shutdown`] | signal handling and supervised tasks |
+//! | [`reserved_space`] | disk space that is reserved for small files when the disk is full |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

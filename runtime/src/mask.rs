@@ -1,4 +1,4 @@
-//! Masks the values of secrets in a job's output.
+//! Masks the values of secrets in a job's logs.
 //!
 //! Values are matched line by line, so that a key stays masked when only some of its lines are
 //! quoted or each line gets a prefix. An encoded value (base64, URL encoding) is not recognized.
@@ -7,14 +7,14 @@ use aho_corasick::{AhoCorasick, MatchKind};
 use std::fmt;
 use std::sync::Arc;
 
-/// What replaces a value.
+/// The replacement for a secret value.
 const MASK: &[u8] = b"***";
 /// Shorter values would mask ordinary text.
 const VALUE_BYTES_MIN: usize = 3;
 /// Shorter lines of a multi-line value are syntax, such as the braces of JSON.
 const LINE_BYTES_MIN: usize = 8;
 
-/// The secret values of one job.
+/// Finds and masks the secret values of one job.
 pub struct Masker {
     patterns: Vec<Vec<u8>>,
     searcher: AhoCorasick,
@@ -28,7 +28,7 @@ pub struct MaskedStream {
 }
 
 impl Masker {
-    /// A masker for these values.
+    /// Creates a masker for these secret values.
     #[must_use]
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Masker {
         let patterns: Vec<Vec<u8>> = values.into_iter().flat_map(patterns_of).collect();
@@ -46,26 +46,26 @@ impl Masker {
             let mut lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
             lens.find(|len| pattern.ends_with(&text[..*len]))
         };
-        let cut = self.patterns.iter().filter_map(overlap).max().unwrap_or(0);
-        let mut masked = if cut > 0 { MASK.to_vec() } else { Vec::new() };
-        self.mask_before(&text[cut..], text.len() - cut, &mut masked);
+        let partial_len = self.patterns.iter().filter_map(overlap).max().unwrap_or(0);
+        let mut masked = if partial_len > 0 { MASK.to_vec() } else { Vec::new() };
+        self.mask_before(&text[partial_len..], text.len() - partial_len, &mut masked);
         masked
     }
 
     /// Appends the text before `end` to `masked`, including a value that starts before `end` and
     /// reaches beyond it. Returns the number of bytes consumed.
     fn mask_before(&self, text: &[u8], end: usize, masked: &mut Vec<u8>) -> usize {
-        let mut done = 0;
-        for found in self.searcher.find_iter(text).take_while(|found| found.start() < end) {
-            masked.extend_from_slice(&text[done..found.start()]);
+        let mut consumed = 0;
+        for secret in self.searcher.find_iter(text).take_while(|secret| secret.start() < end) {
+            masked.extend_from_slice(&text[consumed..secret.start()]);
             masked.extend_from_slice(MASK);
-            done = found.end();
+            consumed = secret.end();
         }
-        masked.extend_from_slice(&text[done..end.max(done)]);
-        end.max(done)
+        masked.extend_from_slice(&text[consumed..end.max(consumed)]);
+        end.max(consumed)
     }
 
-    /// The length of the longest end of `text` that more bytes could turn into a value.
+    /// The length of the longest suffix of `text` that more bytes could turn into a secret value.
     fn incomplete_len(&self, text: &[u8]) -> usize {
         let overlap = |pattern: &Vec<u8>| {
             (1..pattern.len().min(text.len() + 1))
@@ -77,7 +77,7 @@ impl Masker {
 }
 
 impl MaskedStream {
-    /// The beginning of a stream.
+    /// Starts masking a new stream.
     #[must_use]
     pub fn new(masker: Arc<Masker>) -> MaskedStream {
         MaskedStream { masker, pending: Vec::new() }
@@ -98,8 +98,8 @@ impl MaskedStream {
 
     fn release(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
-        let done = self.masker.mask_before(&self.pending, end, &mut masked);
-        self.pending.drain(..done);
+        let consumed = self.masker.mask_before(&self.pending, end, &mut masked);
+        self.pending.drain(..consumed);
         masked
     }
 }
@@ -137,7 +137,8 @@ mod tests {
         let text = b"1 hf_token_longer hf_token\n[rank0] second-line-of-key }\nhf_tok hf_token";
         for size in 1..=text.len() {
             let mut stream = MaskedStream::new(masker());
-            let mut masked: Vec<u8> = text.chunks(size).flat_map(|it| stream.push(it)).collect();
+            let mut masked: Vec<u8> =
+                text.chunks(size).flat_map(|chunk| stream.push(chunk)).collect();
             masked.extend(stream.finish());
             let masked = String::from_utf8(masked).unwrap();
             assert_eq!(masked, "1 *** ***\n[rank0] *** }\nhf_tok ***", "chunks of {size}");

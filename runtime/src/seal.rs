@@ -1,10 +1,10 @@
-//! Sealing of small secrets: what is stored and replicated is of no use without a key that lies
-//! elsewhere.
+//! Sealing (encryption) of small secrets. The stored and replicated data is useless without the
+//! sealing key, which is stored elsewhere.
 //!
-//! Each value has a key of its own, derived by HKDF from the sealing key and 16 random bytes, and
-//! is encrypted with AES-256-GCM. What it belongs to is authenticated with it, so that nobody can
-//! put one value in the place of another. No key is used twice, whatever happens to counters when a
-//! backup is restored.
+//! Each value has its own key, derived by HKDF from the sealing key and 16 random bytes, and is
+//! encrypted with AES-256-GCM. The value's context, the object that it belongs to, is authenticated
+//! as associated data, so that one value cannot be substituted for another. No key is used twice,
+//! even after a restore from a backup, since no counter is involved.
 //!
 //! ```text
 //! format (1) | id of the sealing key (8) | random (16) | ciphertext and tag
@@ -22,22 +22,22 @@ use zeroize::Zeroizing;
 const KEY_BYTES: usize = 32;
 const ID_BYTES: usize = 8;
 const RANDOM_BYTES: usize = 16;
-const HEAD_BYTES: usize = 1 + ID_BYTES + RANDOM_BYTES;
+const HEADER_BYTES: usize = 1 + ID_BYTES + RANDOM_BYTES;
 /// The only format so far.
 const FORMAT: u8 = 1;
-/// What sealing adds to a value, in bytes.
-pub const SEAL_BYTES: usize = HEAD_BYTES + 16;
+/// The bytes that sealing adds to a value: the header and the authentication tag.
+pub const SEAL_BYTES: usize = HEADER_BYTES + 16;
 
-/// Why something is not sealed or opened.
+/// Why a key could not be parsed, or sealed data could not be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SealError {
-    /// A text that is no key.
+    /// The text is not a sealing key.
     #[error("this is not a valid sealing key")]
     Key,
-    /// It was sealed by a later version, or is damaged.
+    /// The data was sealed by a newer version, or is damaged.
     #[error("the sealed data is damaged, or was sealed by a newer version")]
     Format,
-    /// It was sealed with another key, for something else, or is damaged.
+    /// The data was sealed with another key or for another context, or is damaged.
     #[error("cannot decrypt the sealed data: it is damaged, or belongs to another key or object")]
     Refused,
 }
@@ -49,14 +49,14 @@ pub struct SealingKey {
 }
 
 impl fmt::Debug for SealingKey {
-    /// Shows nothing of the key.
+    /// Shows only the id, never the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SealingKey({:016x})", self.id)
     }
 }
 
 impl SealingKey {
-    /// A new one.
+    /// Generates a random key.
     ///
     /// # Panics
     /// If the kernel gives no random bytes.
@@ -64,80 +64,80 @@ impl SealingKey {
     pub fn generate() -> SealingKey {
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
         SystemRandom::new().fill(bytes.as_mut()).expect("the kernel gives random bytes");
-        SealingKey::of(bytes)
+        SealingKey::new(bytes)
     }
 
-    /// One that somebody else has made.
+    /// Wraps existing key material.
     #[must_use]
     pub fn from_bytes(bytes: Zeroizing<[u8; KEY_BYTES]>) -> SealingKey {
-        SealingKey::of(bytes)
+        SealingKey::new(bytes)
     }
 
-    /// The key of a text that [`SealingKey::to_text`] gave.
+    /// Parses the output of [`SealingKey::to_text`].
     ///
     /// # Errors
-    /// If it is none.
+    /// If the text is not a key.
     pub fn from_text(text: &str) -> Result<SealingKey, SealError> {
-        let found = HEXLOWER.decode(text.trim().as_bytes()).map(Zeroizing::new);
-        let found = found.map_err(|_| SealError::Key)?;
+        let decoded = HEXLOWER.decode(text.trim().as_bytes()).map(Zeroizing::new);
+        let decoded = decoded.map_err(|_| SealError::Key)?;
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-        if found.len() != KEY_BYTES {
+        if decoded.len() != KEY_BYTES {
             return Err(SealError::Key);
         }
-        bytes.copy_from_slice(&found);
-        Ok(SealingKey::of(bytes))
+        bytes.copy_from_slice(&decoded);
+        Ok(SealingKey::new(bytes))
     }
 
-    /// As a text: for a file that nobody else can read, and for the other coordinators.
+    /// The key in hexadecimal, only for a private file or for the other coordinators.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
         Zeroizing::new(HEXLOWER.encode(self.bytes.as_ref()))
     }
 
-    /// What it is known by. It follows from the key, and tells nothing of it.
+    /// The id of the key. It is derived from the key, but reveals nothing about it.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    fn of(bytes: Zeroizing<[u8; KEY_BYTES]>) -> SealingKey {
+    fn new(bytes: Zeroizing<[u8; KEY_BYTES]>) -> SealingKey {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes.as_ref()), b"yard key id");
         let mut id = [0; ID_BYTES];
         id.copy_from_slice(&tag.as_ref()[..ID_BYTES]);
         SealingKey { bytes, id: u64::from_be_bytes(id) }
     }
 
-    /// Seals a value. `of`: what it belongs to.
+    /// Encrypts a value. `context` identifies the object that the value belongs to.
     ///
     /// # Panics
     /// If the kernel gives no random bytes.
     #[must_use]
-    pub fn seal(&self, value: &[u8], of: &[u8]) -> Vec<u8> {
+    pub fn seal(&self, value: &[u8], context: &[u8]) -> Vec<u8> {
         let mut random = [0; RANDOM_BYTES];
         SystemRandom::new().fill(&mut random).expect("the kernel gives random bytes");
         let mut sealed = Vec::with_capacity(value.len() + SEAL_BYTES);
         sealed.push(FORMAT);
         sealed.extend_from_slice(&self.id.to_be_bytes());
         sealed.extend_from_slice(&random);
-        let aad = Aad::from([&sealed[..], of].concat());
+        let aad = Aad::from([&sealed[..], context].concat());
         let mut body = value.to_vec();
-        let key = self.key_of(&random);
+        let key = self.value_key(&random);
         key.seal_in_place_append_tag(nonce(), aad, &mut body).expect("a secret is short");
         sealed.append(&mut body);
         sealed
     }
 
-    /// Opens what was sealed for the same.
+    /// Decrypts a value that was sealed with the same `context`.
     ///
     /// # Errors
-    /// If it is damaged, of another key, or of something else.
-    pub fn open(&self, sealed: &[u8], of: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
+    /// If the data is damaged, or was sealed with another key or context.
+    pub fn open(&self, sealed: &[u8], context: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
         if sealing_key_of(sealed)? != self.id {
             return Err(SealError::Refused);
         }
-        let (head, body) = sealed.split_at(HEAD_BYTES);
-        let aad = Aad::from([head, of].concat());
-        let key = self.key_of(&head[1 + ID_BYTES..]);
+        let (header, body) = sealed.split_at(HEADER_BYTES);
+        let aad = Aad::from([header, context].concat());
+        let key = self.value_key(&header[1 + ID_BYTES..]);
         let mut body = Zeroizing::new(body.to_vec());
         let opened = key.open_in_place(nonce(), aad, &mut body).map_err(|_| SealError::Refused)?;
         let len = opened.len();
@@ -145,23 +145,23 @@ impl SealingKey {
         Ok(body)
     }
 
-    /// The key of one value.
-    fn key_of(&self, random: &[u8]) -> LessSafeKey {
+    /// Derives the encryption key of one value.
+    fn value_key(&self, random: &[u8]) -> LessSafeKey {
         let derived = Salt::new(HKDF_SHA256, random).extract(self.bytes.as_ref());
         let key = derived.expand(&[b"yard secret"], &AES_256_GCM);
         LessSafeKey::new(UnboundKey::from(key.expect("a key is shorter than HKDF's limit")))
     }
 }
 
-/// Each key seals one value, so that there is one nonce.
+/// Each derived key encrypts only one value, so a fixed nonce is safe.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// The id of the key that something was sealed with.
+/// The id of the key that `sealed` was encrypted with.
 ///
 /// # Errors
-/// If it is of no format that this version knows.
+/// If the data is not in a format that this version knows.
 pub fn sealing_key_of(sealed: &[u8]) -> Result<u64, SealError> {
     let id = sealed.get(1..=ID_BYTES).and_then(|id| id.try_into().ok());
     match (sealed.first(), id) {
@@ -175,17 +175,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_opens_that_was_changed_anywhere() {
+    fn tampered_data_does_not_decrypt() {
         let key = SealingKey::generate();
         let sealed = key.seal(b"hunter2", b"default/db/1");
         assert_eq!(&**key.open(&sealed, b"default/db/1").unwrap(), b"hunter2");
         assert_eq!(sealing_key_of(&sealed), Ok(key.id()));
         assert_eq!(sealed.len(), b"hunter2".len() + SEAL_BYTES);
-        for at in 0..sealed.len() {
-            let mut other = sealed.clone();
-            other[at] ^= 1;
-            assert!(key.open(&other, b"default/db/1").is_err(), "byte {at}");
-            assert!(key.open(&sealed[..at], b"default/db/1").is_err(), "{at} bytes");
+        for offset in 0..sealed.len() {
+            let mut tampered = sealed.clone();
+            tampered[offset] ^= 1;
+            assert!(key.open(&tampered, b"default/db/1").is_err(), "byte {offset}");
+            assert!(key.open(&sealed[..offset], b"default/db/1").is_err(), "{offset} bytes");
         }
         assert!(key.open(&sealed, b"default/db/2").is_err());
         assert!(SealingKey::generate().open(&sealed, b"default/db/1").is_err());
@@ -193,11 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_reads_back_and_shows_nothing() {
+    fn a_key_round_trips_and_is_hidden_in_debug_output() {
         let key = SealingKey::generate();
         let text = key.to_text();
-        let again = SealingKey::from_text(&format!("{}\n", *text)).unwrap();
-        assert_eq!(again.id(), key.id());
+        let parsed = SealingKey::from_text(&format!("{}\n", *text)).unwrap();
+        assert_eq!(parsed.id(), key.id());
         assert!(!format!("{key:?}").contains(&text[..8]));
         assert_eq!(SealingKey::from_text("ab").unwrap_err(), SealError::Key);
     }

@@ -1,6 +1,7 @@
-//! Graceful shutdown: a signal asks, every task is told, and somebody waits for each of them.
+//! Graceful shutdown: a signal requests it, every task is cancelled, and each task's owner waits
+//! for the task to finish.
 //!
-//! Nothing runs detached. A task has a name and an owner; one that panics is noticed at once.
+//! No task runs detached. Each has a name and an owner, which detects a panic immediately.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -10,12 +11,12 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::task::{Id, JoinError, JoinSet};
 pub use tokio_util::sync::CancellationToken;
 
-/// What a signal asks for.
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// End in an orderly way: SIGTERM or SIGINT.
+    /// Shut down gracefully: SIGTERM or SIGINT.
     Stop,
-    /// Read certificates and log filter again: SIGHUP.
+    /// Reload the certificates and the log filter: SIGHUP.
     Reload,
 }
 
@@ -28,10 +29,10 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Takes the signals over: from now on they no longer end the process by themselves.
+    /// Installs the signal handlers. From now on, these signals no longer terminate the process.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If a handler cannot be installed.
     pub fn install() -> io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
@@ -40,7 +41,7 @@ impl Signals {
         })
     }
 
-    /// The next signal.
+    /// Waits for the next signal.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::Stop,
@@ -50,27 +51,27 @@ impl Signals {
     }
 }
 
-/// How a task ended.
+/// A finished task.
 #[derive(Debug)]
 pub struct Ended {
-    /// Its name.
+    /// The name of the task.
     pub name: &'static str,
-    /// What became of it.
+    /// How the task finished.
     pub outcome: Outcome,
 }
 
-/// What became of a task.
+/// How a task finished.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It returned.
+    /// The task returned.
     Returned,
-    /// It panicked, with this message.
+    /// The task panicked, with this message.
     Panicked(String),
-    /// It was stopped from outside.
+    /// The task was aborted.
     Aborted,
 }
 
-/// The tasks of one owner. Dropping it stops them all.
+/// The tasks of one owner. Dropping the set aborts them all.
 #[derive(Debug, Default)]
 pub struct Tasks {
     stop: CancellationToken,
@@ -79,13 +80,13 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// An owner whose tasks stop when `stop` is cancelled.
+    /// Creates an empty set, whose tasks should return when `stop` is cancelled.
     #[must_use]
     pub fn new(stop: CancellationToken) -> Tasks {
         Tasks { stop, running: JoinSet::new(), names: HashMap::new() }
     }
 
-    /// What the tasks shall watch.
+    /// The cancellation token that the tasks should watch.
     #[must_use]
     pub fn token(&self) -> CancellationToken {
         self.stop.clone()
@@ -97,19 +98,19 @@ impl Tasks {
         self.names.insert(handle.id(), name);
     }
 
-    /// How many run.
+    /// The number of tasks that have not been joined yet.
     #[must_use]
     pub fn len(&self) -> usize {
         self.running.len()
     }
 
-    /// Whether none runs.
+    /// Whether all tasks have been joined.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.running.is_empty()
     }
 
-    /// The next task that ends; `None`: none runs. May be dropped and called again.
+    /// Waits for the next task to finish. Returns `None` if there are no tasks. Cancel-safe.
     pub async fn next_ended(&mut self) -> Option<Ended> {
         let (id, outcome) = match self.running.join_next_with_id().await? {
             Ok((id, ())) => (id, Outcome::Returned),
@@ -119,19 +120,19 @@ impl Tasks {
         Some(Ended { name, outcome })
     }
 
-    /// Tells every task to stop and waits for them; after `grace`, stops them where they are.
-    /// Returns those that did not return by themselves.
+    /// Cancels the token and waits for all tasks, aborting those that still run after `grace`.
+    /// Returns the tasks that panicked or were aborted.
     pub async fn stop(mut self, grace: Duration) -> Vec<Ended> {
         self.stop.cancel();
         let mut unclean = Vec::new();
         let deadline = tokio::time::sleep(grace);
         tokio::pin!(deadline);
-        let mut late = false;
+        let mut is_grace_over = false;
         loop {
             let ended = tokio::select! {
                 ended = self.next_ended() => ended,
-                () = &mut deadline, if !late => {
-                    late = true;
+                () = &mut deadline, if !is_grace_over => {
+                    is_grace_over = true;
                     self.running.abort_all();
                     continue;
                 }
@@ -162,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tasks_are_told_to_stop_and_awaited() {
+    async fn tasks_are_cancelled_and_awaited() {
         let mut tasks = Tasks::new(CancellationToken::new());
         let token = tasks.token();
         let (send, receive) = tokio::sync::oneshot::channel();
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_does_not_listen_is_stopped_and_named() {
+    async fn a_task_that_ignores_cancellation_is_aborted_and_reported() {
         let mut tasks = Tasks::default();
         tasks.spawn("deaf", std::future::pending());
         let unclean = tasks.stop(Duration::from_secs(5)).await;
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_noticed_with_its_message() {
+    async fn a_panic_is_reported_with_its_message() {
         let mut tasks = Tasks::default();
         tasks.spawn("planner", async { panic!("invariant {}", 7) });
         let ended = tasks.next_ended().await.unwrap();
@@ -194,12 +195,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn signals_are_told_apart() {
+    async fn sighup_reloads_and_sigterm_stops() {
         let mut signals = Signals::install().unwrap();
-        let me = rustix::process::getpid();
-        rustix::process::kill_process(me, rustix::process::Signal::HUP).unwrap();
+        let own_pid = rustix::process::getpid();
+        rustix::process::kill_process(own_pid, rustix::process::Signal::HUP).unwrap();
         assert_eq!(signals.next().await, Signal::Reload);
-        rustix::process::kill_process(me, rustix::process::Signal::TERM).unwrap();
+        rustix::process::kill_process(own_pid, rustix::process::Signal::TERM).unwrap();
         assert_eq!(signals.next().await, Signal::Stop);
     }
 }

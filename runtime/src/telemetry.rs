@@ -1,7 +1,6 @@
-//! Logs of a process: to standard error, as text for people or as JSON lines for machines.
+//! Logging to standard error, as human-readable text or as JSON lines.
 //!
-//! Secrets are kept out by their types, which have no `Debug` that shows them; nothing here
-//! filters.
+//! This module does not redact secrets. Their types keep them out of `Debug` output instead.
 
 use std::io::IsTerminal;
 use tracing_subscriber::filter::ParseError;
@@ -12,76 +11,76 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 /// Environment variable with a filter, such as `info` or `yard_agent=debug,info`.
 pub const FILTER_VARIABLE: &str = "YARD_LOG";
 
-/// What a filter is when nobody says otherwise.
+/// The filter that applies if neither the options nor the environment set one.
 const DEFAULT_FILTER: &str = "info,openraft=warn";
 
-/// How lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// What to log, and how.
+/// Logging options.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// How lines look.
+    /// The format of log lines.
     pub format: Format,
-    /// What is logged; [`FILTER_VARIABLE`] when `None`, else `info`, without the consensus
-    /// library's own talk.
+    /// The log filter. Defaults to [`FILTER_VARIABLE`], or else to `info`, with only warnings and
+    /// errors from the Raft library.
     pub filter: Option<String>,
 }
 
-/// Why there is no log.
+/// Why logging could not be initialized or reconfigured.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The filter cannot be read.
+    /// The filter is invalid.
     #[error("{0:?} is not a valid log filter; write for example info, or yard_agent=debug,info")]
     Filter(String, #[source] ParseError),
-    /// The process has a log already.
+    /// Logging is already initialized.
     #[error("logging is already initialized")]
     Twice(#[source] TryInitError),
-    /// The log is gone.
+    /// The subscriber has been dropped.
     #[error("logging has shut down")]
     Gone(#[source] reload::Error),
 }
 
-/// Changes the filter of a running process.
+/// A handle for changing the log filter of a running process.
 #[derive(Clone)]
 pub struct Telemetry {
     filter: reload::Handle<EnvFilter, Registry>,
 }
 
 impl Telemetry {
-    /// Sets up the log of this process.
+    /// Initializes logging for this process.
     ///
     /// # Errors
-    /// If the filter cannot be read, or the process has a log already.
+    /// If the filter is invalid, or logging is already initialized.
     pub fn start(options: &Options) -> Result<Telemetry, TelemetryError> {
         let text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
         let filter = parse(text.as_deref().unwrap_or(DEFAULT_FILTER))?;
         let (filter, handle) = reload::Layer::new(filter);
-        let lines = match options.format {
+        let output_layer = match options.format {
             Format::Text => {
-                let colours = std::io::stderr().is_terminal() && !no_color();
-                fmt::layer().with_writer(std::io::stderr).with_ansi(colours).boxed()
+                let use_color = std::io::stderr().is_terminal() && !no_color();
+                fmt::layer().with_writer(std::io::stderr).with_ansi(use_color).boxed()
             }
             Format::Json => {
                 fmt::layer().json().flatten_event(true).with_writer(std::io::stderr).boxed()
             }
         };
-        let registry = tracing_subscriber::registry().with(filter).with(lines);
+        let registry = tracing_subscriber::registry().with(filter).with(output_layer);
         registry.try_init().map_err(TelemetryError::Twice)?;
         Ok(Telemetry { filter: handle })
     }
 
-    /// Logs something else from now on.
+    /// Replaces the log filter.
     ///
     /// # Errors
-    /// If the filter cannot be read; the old one then stays.
+    /// If the filter is invalid. The old filter then stays in effect.
     pub fn set_filter(&self, text: &str) -> Result<(), TelemetryError> {
         self.filter.reload(parse(text)?).map_err(TelemetryError::Gone)
     }

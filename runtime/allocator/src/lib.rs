@@ -1,8 +1,8 @@
 //! The global allocator of every program that links this crate.
 //!
-//! mimalloc is faster than glibc's allocator, but takes 4 MiB from its first allocation on. That
-//! suits a coordinator, and not a short command or a thousand shims. Since they are all one
-//! executable, a process starts with the system's allocator and may call [`use_mimalloc`].
+//! mimalloc is faster than glibc's allocator, but uses 4 MiB from its first allocation on. That
+//! suits a coordinator, but not a short command or a thousand shims. Since they are all one
+//! executable, a process starts with the system allocator and may call [`use_mimalloc`].
 //!
 //! **Invariant:** a block is resized and freed by the allocator that returned it.
 #![allow(unsafe_code)]
@@ -14,10 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[global_allocator]
 static ALLOCATOR: Switchable = Switchable;
 
-/// Never reset. A thread that receives a block also sees the value that its allocation saw.
+/// Never reset. A thread that receives a block also observes the value that was read when the block
+/// was allocated.
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
-/// Takes all further allocations of this process from mimalloc.
+/// Serves all further allocations of this process from mimalloc.
 pub fn use_mimalloc() {
     USES_MIMALLOC.store(true, Ordering::Relaxed);
 }
@@ -35,9 +36,10 @@ unsafe impl GlobalAlloc for Switchable {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: both allocators accept any such layout.
         unsafe {
-            match USES_MIMALLOC.load(Ordering::Relaxed) {
-                true => mi::mi_malloc_aligned(layout.size(), layout.align()).cast(),
-                false => System.alloc(layout),
+            if USES_MIMALLOC.load(Ordering::Relaxed) {
+                mi::mi_malloc_aligned(layout.size(), layout.align()).cast()
+            } else {
+                System.alloc(layout)
             }
         }
     }
@@ -46,31 +48,34 @@ unsafe impl GlobalAlloc for Switchable {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: both allocators accept any such layout.
         unsafe {
-            match USES_MIMALLOC.load(Ordering::Relaxed) {
-                true => mi::mi_zalloc_aligned(layout.size(), layout.align()).cast(),
-                false => System.alloc_zeroed(layout),
+            if USES_MIMALLOC.load(Ordering::Relaxed) {
+                mi::mi_zalloc_aligned(layout.size(), layout.align()).cast()
+            } else {
+                System.alloc_zeroed(layout)
             }
         }
     }
 
     // SAFETY: the caller guarantees a live block of this layout.
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: it goes to the allocator that returned it.
+        // SAFETY: the block is passed to the allocator that returned it.
         unsafe {
-            match is_from_mimalloc(block) {
-                true => mi::mi_realloc_aligned(block.cast(), size, layout.align()).cast(),
-                false => System.realloc(block, layout, size),
+            if is_from_mimalloc(block) {
+                mi::mi_realloc_aligned(block.cast(), size, layout.align()).cast()
+            } else {
+                System.realloc(block, layout, size)
             }
         }
     }
 
     // SAFETY: the caller guarantees a live block of this layout.
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: it goes to the allocator that returned it.
+        // SAFETY: the block is passed to the allocator that returned it.
         unsafe {
-            match is_from_mimalloc(block) {
-                true => mi::mi_free(block.cast()),
-                false => System.dealloc(block, layout),
+            if is_from_mimalloc(block) {
+                mi::mi_free(block.cast());
+            } else {
+                System.dealloc(block, layout);
             }
         }
     }

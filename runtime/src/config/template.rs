@@ -1,33 +1,33 @@
-//! A file of settings for people: every setting is there, as a comment with its default.
+//! Generates a configuration file that lists every setting as a comment, with its default.
 
 use std::fmt::Write;
 
-/// The widest line of a file.
-const COLUMNS: usize = 90;
+/// The width at which comments are wrapped.
+const COLUMNS_MAX: usize = 90;
 
 /// One setting of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Its key, with those of the tables around it.
+    /// The dotted key, including the names of the enclosing tables.
     pub key: String,
-    /// What it is for.
+    /// The purpose of the setting.
     pub about: &'static str,
-    /// What a good value is.
+    /// A description of the valid values.
     pub what: String,
-    /// What it is when nobody says otherwise, as TOML; none: it is not set then, or must be.
+    /// The default in TOML syntax. `None` if the setting is required, or unset by default.
     pub default: Option<String>,
 }
 
-/// A text as TOML.
+/// Formats `text` as a TOML string.
 pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
-/// A file in which each setting is a comment with its default, but for those that are `given`
-/// another value.
+/// Returns a file in which each setting is a comment with its default, except for the settings that
+/// have a value in `overrides`.
 #[must_use]
-pub fn template(head: &str, settings: &[Setting], given: &[(&str, &str)]) -> String {
-    let mut text = comment(head);
+pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) -> String {
+    let mut text = comment(header);
     for setting in settings {
         text.push('\n');
         let about = match setting.about {
@@ -35,8 +35,8 @@ pub fn template(head: &str, settings: &[Setting], given: &[(&str, &str)]) -> Str
             about => format!("{about}: {}.", setting.what),
         };
         text.push_str(&comment(&about));
-        let value = given.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
-        // A string takes everything, so writing cannot fail.
+        let value = overrides.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
+        // Writing to a `String` cannot fail.
         let _ = match (value, &setting.default) {
             (Some(value), _) => writeln!(text, "{} = {}", setting.key, quoted(value)),
             (None, Some(default)) => writeln!(text, "#{} = {default}", setting.key),
@@ -46,13 +46,13 @@ pub fn template(head: &str, settings: &[Setting], given: &[(&str, &str)]) -> Str
     text
 }
 
-/// Words as lines of a comment.
-fn comment(words: &str) -> String {
+/// Wraps `prose` into comment lines.
+fn comment(prose: &str) -> String {
     let mut text = String::new();
-    for paragraph in words.lines() {
+    for paragraph in prose.lines() {
         let mut line = String::from("#");
         for word in paragraph.split_whitespace() {
-            if line.len() + 1 + word.len() > COLUMNS && line.len() > 1 {
+            if line.len() + 1 + word.len() > COLUMNS_MAX && line.len() > 1 {
                 text.push_str(&line);
                 text.push('\n');
                 line = String::from("#");
@@ -72,20 +72,20 @@ mod tests {
     use crate::config::{Section, parse, settings};
     use std::path::{Path, PathBuf};
 
-    type All = (String, PathBuf, u64, bool, Option<String>, u64);
+    type Values = (String, PathBuf, u64, bool, Option<String>, u64);
 
-    fn build(root: &mut Section<'_>) -> Option<All> {
+    fn build(root: &mut Section<'_>) -> Option<Values> {
         let name = root.about("Its name").value("name", "a \"b\"".to_string(), "a word");
         let path = root.about("Where it lies").path("path", Path::new("/var/x"));
         let number = root.about("How many").number("number", 7, 1..=9);
         let flag = root.about("Whether it does").flag("flag", true);
         let none = root.about("Who it is; nobody if not set").optional("none", "a name");
-        let below = root.section("part", |part| part.about("Of a part").number("size", 3, 0..=5));
-        Some((name, path, number, flag, none, below))
+        let nested = root.section("part", |part| part.about("Of a part").number("size", 3, 0..=5));
+        Some((name, path, number, flag, none, nested))
     }
 
     #[test]
-    fn every_setting_is_there_with_its_default() {
+    fn every_setting_is_listed_with_its_default() {
         let text = template("Settings.\nMore of it.", &settings(build), &[]);
         let expected = "\
 # Settings.
@@ -110,26 +110,29 @@ mod tests {
 #part.size = 3
 ";
         assert_eq!(text, expected);
-        // Without its marks it says the same as an empty file.
-        let bare: Vec<&str> = text
+        // Uncommenting the defaults gives the same values as an empty file.
+        let uncommented: Vec<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix('#'))
             .filter(|line| !line.starts_with(' ') && !line.ends_with('='))
             .collect();
-        assert_eq!(parse(&bare.join("\n"), "x", build).unwrap(), parse("", "x", build).unwrap());
+        assert_eq!(
+            parse(&uncommented.join("\n"), "x", build).unwrap(),
+            parse("", "x", build).unwrap()
+        );
     }
 
     #[test]
-    fn what_is_given_counts() {
+    fn an_override_is_written_uncommented() {
         let text = template("x", &settings(build), &[("none", "ann")]);
         assert!(text.contains("\nnone = \"ann\"\n"), "{text}");
         assert_eq!(parse(&text, "x", build).unwrap().4.as_deref(), Some("ann"));
     }
 
     #[test]
-    fn long_words_are_broken_into_lines() {
+    fn long_comments_are_wrapped() {
         let text = comment(&"word ".repeat(40));
-        assert!(text.lines().all(|line| line.len() <= COLUMNS && line.starts_with("# word")));
+        assert!(text.lines().all(|line| line.len() <= COLUMNS_MAX && line.starts_with("# word")));
         assert_eq!(text.matches("word").count(), 40);
     }
 }
