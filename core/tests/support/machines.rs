@@ -18,7 +18,8 @@ pub fn provisioning(provider: PrincipalId) -> Provisioning {
         gpu_memory: Bytes(0),
         ..Resources::default()
     };
-    let (resources, price_micros) = (Some(resources), Some(3_600_000));
+    let resources = Some(resources);
+    let price_micros = Some(3_600_000);
     Provisioning {
         provider,
         shapes: vec![ShapeChoice {
@@ -43,7 +44,8 @@ pub fn provisioning(provider: PrincipalId) -> Provisioning {
 
 /// Creates a managed pool, or changes a pool.
 pub fn configure(pool: &str, create: bool, settings: Provisioning, initial: u32) -> Command {
-    let (create, settings) = (create.then(Box::default), Box::new(settings));
+    let create = create.then(Box::default);
+    let settings = Box::new(settings);
     Command::Provision(ProvisionCommand::Configure {
         pool: pool.into(),
         create,
@@ -53,16 +55,17 @@ pub fn configure(pool: &str, create: bool, settings: Provisioning, initial: u32)
     })
 }
 
-/// What the agent of a machine with 4 CPUs and so many GPUs reports. It is an arbiter.
+/// The inventory of a machine with 4 CPUs and `gpus` GPUs, which can act as an arbiter.
 pub fn machine_inventory(name: &str, gpus: usize) -> Inventory {
-    let can = [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, "7101")];
-    let one = |(name, found): (&str, &str)| Capability {
+    let capabilities =
+        [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, "7101")];
+    let to_capability = |(name, found): (&str, &str)| Capability {
         name: name.into(),
         found: found.into(),
         lacks: None,
     };
     let facts = inventory(name, 4, &vec!["h100"; gpus], 1);
-    Inventory { capabilities: Some(can.map(one).into()), ..facts }
+    Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..facts }
 }
 
 impl Lab {
@@ -83,16 +86,16 @@ impl Lab {
         }
     }
 
-    /// A command of the leader that must be accepted.
+    /// Applies a provisioning command as the leader. The command must be accepted.
     #[track_caller]
     pub fn provision(&mut self, command: ProvisionCommand) -> Reply {
         self.ok(Actor::Leader, Command::Provision(command))
     }
 
-    /// An order of the pool's offering at a position.
+    /// An order for `count` machines of the pool's offering with the index `offering`.
     pub fn order_of(&self, pool: PoolId, offering: usize, count: u64) -> Order {
         let last = self.state.machine_last;
-        let new = |number: u64| NewMachine {
+        let new_machine = |number: u64| NewMachine {
             name: machine_name(&self.state.pools[pool].name, number),
             token: TokenId::from_u128(u128::from(number) << 64),
             secret_sha256: MACHINE_SECRET,
@@ -103,7 +106,7 @@ impl Lab {
             gang: None,
             workspace: None,
             bootstrap: Bootstrap::default(),
-            machines: (last + 1..=last + count).map(new).collect(),
+            machines: (last + 1..=last + count).map(new_machine).collect(),
             after: MachineId(last),
         }
     }
@@ -117,15 +120,15 @@ impl Lab {
         (first..first + count).map(MachineId).collect()
     }
 
-    /// The provider of a machine reports something about it.
+    /// Reports an observation as the machine's provider. `observation` gets the machine's name.
     #[track_caller]
-    pub fn observe(&mut self, id: MachineId, what: impl FnOnce(Box<str>) -> Observation) {
+    pub fn observe(&mut self, id: MachineId, observation: impl FnOnce(Box<str>) -> Observation) {
         let machine = &self.state.machines[id];
-        let observe = ProvisionCommand::Observe(vec![what(machine.name.clone())]);
+        let observe = ProvisionCommand::Observe(vec![observation(machine.name.clone())]);
         self.ok(Actor::User(machine.provider), Command::Provision(observe));
     }
 
-    /// The join of a machine, which carries no capabilities.
+    /// The command with which a machine joins. Its inventory has no capabilities.
     pub fn join_of(&self, id: MachineId) -> Command {
         let Machine { name, token, .. } = &self.state.machines[id];
         Command::Node(NodeCommand::Join {
@@ -136,18 +139,19 @@ impl Lab {
         })
     }
 
-    /// A machine is created and joins, and its agent connects with so many GPUs.
+    /// Reports a machine as created, joins it, and connects its agent with `gpus` GPUs.
     #[track_caller]
     pub fn boot_machine(&mut self, id: MachineId, gpus: usize) -> NodeId {
         self.observe(id, Observation::Created);
         self.ok(Actor::Bearer, self.join_of(id));
         let machine = &self.state.machines[id];
-        let (node, facts) = (machine.node.unwrap(), machine_inventory(&machine.name, gpus));
+        let node = machine.node.unwrap();
+        let facts = machine_inventory(&machine.name, gpus);
         self.update_facts(node, |old| *old = facts);
         node
     }
 
-    /// The agent of a node reports a changed inventory.
+    /// Reports a changed inventory as the node's agent.
     #[track_caller]
     pub fn update_facts(&mut self, node: NodeId, change: impl FnOnce(&mut Inventory)) {
         let mut inventory = (*self.state.nodes[node].facts).clone();
@@ -155,11 +159,11 @@ impl Lab {
         self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     }
 
-    /// The agent of a machine answers its current drain.
+    /// Reports, as the machine's agent, the result of the evacuation for the current drain.
     #[track_caller]
     pub fn evacuate(&mut self, id: MachineId, unsaved: Option<Unsaved>) {
         let machine = &self.state.machines[id];
-        let answer = Evacuation { drain: machine.drains, unsaved };
-        self.update_facts(machine.node.unwrap(), |facts| facts.evacuation = Some(answer));
+        let evacuation = Evacuation { drain: machine.drains, unsaved };
+        self.update_facts(machine.node.unwrap(), |facts| facts.evacuation = Some(evacuation));
     }
 }

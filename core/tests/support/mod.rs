@@ -1,4 +1,5 @@
-//! A cluster in one value: applies commands the way a log would, and audits the state after each.
+//! A test cluster without I/O: applies commands to a `State` as a coordinator would, and audits the
+//! state after each command.
 
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
 
@@ -20,28 +21,30 @@ use yard_core::state::State;
 pub const GIB: u64 = 1 << 30;
 const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
-/// A raise of the feature level in a cluster without members.
+/// A request to raise the feature level, for a cluster without coordinators.
 pub fn raise_to(level: u32) -> Raise {
     let level = FeatureLevel(level);
     Raise { level, version: "0.1.0".into(), understood_by: Default::default() }
 }
 
+/// A cluster's state and clock. The test acts as the leader, the users and the agents.
 pub struct Lab {
     pub state: State,
     pub now_ms: u64,
-    /// How far the calendar is ahead of the cluster's time.
+    /// How far the wall clock is ahead of the cluster time.
     pub wall_offset_ms: u64,
     pub admin: PrincipalId,
     pub pool: PoolId,
     pub queue: QueueId,
     pub workspace: WorkspaceId,
     pub leader: LeaderId,
+    /// The result of the last command.
     pub last: Option<Applied>,
     /// Whether the whole state is audited after each command.
     pub audit: bool,
-    /// What was applied, if it is recorded.
+    /// If `Some`, each applied command is appended to it.
     pub log: Option<Vec<(LogIndex, Envelope, Command)>>,
-    requests: u128,
+    last_request_id: u128,
     sequences: BTreeMap<NodeId, u64>,
 }
 
@@ -51,7 +54,7 @@ impl Lab {
         Lab::at_level(FEATURE_LEVEL_MAX)
     }
 
-    /// The same at a feature level.
+    /// A fresh cluster at the given feature level.
     pub fn at_level(level: FeatureLevel) -> Lab {
         let mut lab = Lab {
             state: State::default(),
@@ -65,7 +68,7 @@ impl Lab {
             last: None,
             audit: true,
             log: None,
-            requests: 1,
+            last_request_id: 1,
             sequences: BTreeMap::new(),
         };
         lab.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
@@ -79,10 +82,12 @@ impl Lab {
         lab
     }
 
-    /// Goes on from a state.
+    /// Continues from an existing state.
     pub fn of(state: State, now_ms: u64) -> Lab {
         let leader = state.leader.expect("the state has a leader");
-        let (pool, queue, workspace) = (PoolId(0), QueueId(0), WorkspaceId(0));
+        let pool = PoolId(0);
+        let queue = QueueId(0);
+        let workspace = WorkspaceId(0);
         Lab {
             state,
             now_ms,
@@ -95,7 +100,7 @@ impl Lab {
             last: None,
             audit: true,
             log: None,
-            requests: 1 << 64,
+            last_request_id: 1 << 64,
             sequences: BTreeMap::new(),
         }
     }
@@ -133,7 +138,7 @@ impl Lab {
     pub fn ok(&mut self, actor: Actor, command: Command) -> Reply {
         match self.apply_to_state(actor, None, &command) {
             Ok(reply) => reply,
-            Err(why) => panic!("{command:?} was refused: {why}"),
+            Err(rejection) => panic!("{command:?} was refused: {rejection}"),
         }
     }
 
@@ -142,21 +147,22 @@ impl Lab {
     pub fn refused(&mut self, actor: Actor, command: Command) -> Rejection {
         match self.apply_to_state(actor, None, &command) {
             Ok(reply) => panic!("{command:?} was accepted: {reply:?}"),
-            Err(why) => why,
+            Err(rejection) => rejection,
         }
     }
 
+    /// The cluster's administrator.
     pub fn user(&self) -> Actor {
         Actor::User(self.admin)
     }
 
-    /// Lets time pass, and timers fire.
+    /// Advances the clock, and applies a tick so that due timers fire.
     pub fn wait(&mut self, ms: u64) {
         self.now_ms += ms;
         self.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
     }
 
-    /// A machine joins the default pool.
+    /// Adds a node to the default pool. `gpus` has the model of each GPU.
     pub fn join(&mut self, name: &str, cpus: u64, gpus: &[&str]) -> NodeId {
         let secret = [7; 32];
         let token = TokenId::from_u128(self.state.nodes.records().next_id().0 as u128 + 1);
@@ -172,17 +178,18 @@ impl Lab {
         }
     }
 
-    /// The agent of a node reports one capability.
+    /// Makes a node report `name` as its only capability.
     pub fn enable(&mut self, node: NodeId, name: &str) {
-        let can = Capability { name: name.into(), found: "".into(), lacks: None };
+        let capability = Capability { name: name.into(), found: "".into(), lacks: None };
         let facts = (*self.state.nodes[node].facts).clone();
-        let inventory = Inventory { capabilities: Some([can].into()), ..facts };
+        let inventory = Inventory { capabilities: Some([capability].into()), ..facts };
         self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     }
 
+    /// A new request id.
     pub fn request(&mut self) -> RequestId {
-        self.requests += 1;
-        RequestId::from_u128(self.requests)
+        self.last_request_id += 1;
+        RequestId::from_u128(self.last_request_id)
     }
 
     /// Submits a job that must be accepted.
@@ -197,7 +204,7 @@ impl Lab {
         }
     }
 
-    /// Submits a job of another user, which must be accepted.
+    /// Submits a job as `actor`. The job must be accepted.
     #[track_caller]
     pub fn submit_as(&mut self, actor: Actor, plan: JobPlan) -> JobId {
         let request = self.request();
@@ -208,7 +215,7 @@ impl Lab {
         }
     }
 
-    /// A new user with these roles.
+    /// Adds a user with these roles.
     #[track_caller]
     pub fn add_user(&mut self, name: &str, grants: Vec<Grant>) -> Actor {
         let add = Access::AddUser { name: name.into(), unix: None, grants };
@@ -218,11 +225,14 @@ impl Lab {
         }
     }
 
+    /// A submission of `plan` to the lab's workspace and queue.
     pub fn submission(&self, plan: JobPlan) -> Submit {
-        let (workspace, queue) = (self.workspace, self.queue);
+        let workspace = self.workspace;
+        let queue = self.queue;
         Submit { workspace, queue, experiment: None, plan, spec: "{}".into() }
     }
 
+    /// Applies a job command as the administrator. The command must be accepted.
     #[track_caller]
     pub fn job(&mut self, command: JobCommand) -> Reply {
         self.ok(self.user(), Command::Job(command))
@@ -233,7 +243,7 @@ impl Lab {
         self.job(JobCommand::Cancel { job, tasks, reason: String::new() });
     }
 
-    /// Places tasks of a job on nodes, one share each of group 0, without GPUs.
+    /// Places tasks of a job, with one share of group 0 on each node and no GPUs.
     #[track_caller]
     pub fn place(&mut self, job: JobId, tasks: TaskRange, nodes: &[NodeId]) -> AllocationId {
         let share = |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: GpuGrant::NONE };
@@ -249,22 +259,23 @@ impl Lab {
         }
     }
 
-    /// A node reports something of group 0.
+    /// Applies a node's report about its assignment in group 0.
     #[track_caller]
-    pub fn report(&mut self, node: NodeId, allocation: AllocationId, what: ReportKind) -> Reply {
-        let command = self.report_of(node, allocation, what);
+    pub fn report(&mut self, node: NodeId, allocation: AllocationId, kind: ReportKind) -> Reply {
+        let command = self.report_of(node, allocation, kind);
         self.ok(Actor::Node(node), command)
     }
 
+    /// Builds the command for [`Lab::report`], with the node's next sequence number.
     pub fn report_of(
         &mut self,
         node: NodeId,
         allocation: AllocationId,
-        what: ReportKind,
+        kind: ReportKind,
     ) -> Command {
         let sequence = self.next_sequence(node);
         let assignment = AssignmentId { allocation, group: 0 };
-        let reports = vec![Report { sequence, assignment, what }];
+        let reports = vec![Report { sequence, assignment, what: kind }];
         Command::Report(NodeReport { node, reports })
     }
 
@@ -274,16 +285,16 @@ impl Lab {
         Sequence(*sequence)
     }
 
-    /// The next tasks of a chain start.
+    /// Reports that the next `count` tasks of a chain, or a node's share of a gang, have started.
     #[track_caller]
     pub fn start(&mut self, node: NodeId, allocation: AllocationId, count: u32) {
-        let it = &self.state.allocations[allocation];
-        let from = if it.shares.len() == 1 { it.started } else { 0 };
-        let chain = it.chain.slice(from, from + count);
+        let record = &self.state.allocations[allocation];
+        let from = if record.shares.len() == 1 { record.started } else { 0 };
+        let chain = record.chain.slice(from, from + count);
         self.report(node, allocation, ReportKind::Started(chain));
     }
 
-    /// The next task of a chain, or the share of a gang, ends.
+    /// Reports that the next task of a chain, or a node's share of a gang, has exited.
     #[track_caller]
     pub fn exit(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
         let (index, attempt) = self.state.allocations[allocation].left().tasks().next().unwrap();
@@ -297,7 +308,7 @@ impl Lab {
         self.report(node, allocation, ReportKind::Reaped);
     }
 
-    /// Starts, ends and reaps an attempt on one node.
+    /// Reports the start, exit and reaping of a single-node attempt.
     #[track_caller]
     pub fn run_to_end(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
         self.start(node, allocation, 1);
@@ -305,23 +316,26 @@ impl Lab {
         self.reap(node, allocation);
     }
 
+    /// Marks a node `Lost`.
     pub fn lose(&mut self, node: NodeId) {
-        let (lease, membership) = (self.state.nodes[node].lease, self.state.membership.id);
+        let lease = self.state.nodes[node].lease;
+        let membership = self.state.membership.id;
         let lost = yard_core::lease::Lost { node, lease, membership };
         self.ok(Actor::Leader, Command::Node(NodeCommand::Lost(lost)));
     }
 
+    /// Commits that an unreachable node has returned.
     pub fn bring_back(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
         self.ok(Actor::Leader, Command::Node(NodeCommand::Returned { node, lease }));
     }
 
-    /// What the last command led to.
+    /// The events that the last command produced.
     pub fn events(&self) -> &[Event] {
         self.last.as_ref().map_or(&[], |applied| &applied.events)
     }
 
-    /// The states of all tasks of a job, as `Queued Running ..`.
+    /// The states of a job's tasks by index range, such as `0:Running 1-3:Queued`.
     pub fn states(&self, job: JobId) -> String {
         let states = self.state.jobs[job]
             .tasks
@@ -331,7 +345,7 @@ impl Lab {
     }
 }
 
-/// A machine with 4 GiB of memory a CPU, and GPUs of 80 GiB.
+/// The inventory of a node with 4 GiB of memory per CPU and 80 GiB per GPU.
 pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory {
     let device = |(position, model): (usize, &&str)| GpuDevice {
         uuid: format!("GPU-{name}-{position}"),
@@ -360,7 +374,7 @@ pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory 
     }
 }
 
-/// A checkpoint that a job reports.
+/// A job's report of a checkpoint at `step`.
 pub fn checkpoint(step: u64, answers_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
     ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })
@@ -402,21 +416,21 @@ pub fn single() -> JobPlan {
     }
 }
 
-/// A gang of nodes with so many CPUs each.
+/// A gang of `nodes` nodes with `cpus` CPUs each.
 pub fn gang(nodes: u32, cpus: u64) -> JobPlan {
     let mut plan = single();
     plan.shape.groups = vec![group(nodes, cpus)];
     plan
 }
 
-/// An array of so many tasks on one node with one CPU.
+/// An array of `len` tasks, each on one node with one CPU.
 pub fn array(len: u32) -> JobPlan {
     let tasks = TaskRange { first: 0, len };
     let array = Some(Array { tasks, running_max: None, failures_max: None, shown: Vec::new() });
     JobPlan { array, ..single() }
 }
 
-/// A job of one node with so many GPUs.
+/// A single-node job with `count` GPUs.
 pub fn with_gpus(count: u16) -> JobPlan {
     let mut plan = single();
     plan.shape.groups[0].gpus = GpuRequest { count: GpuCount::Whole(count), ..GpuRequest::NONE };
