@@ -1,11 +1,11 @@
-//! The search: every state that a small world can reach, breadth first.
+//! Breadth-first search over all reachable states of a model.
 
 use super::oracle::Oracle;
 use super::state::{State, Step};
 use super::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What one exploration found.
+/// The result of one exploration.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) states: usize,
@@ -20,49 +20,49 @@ pub(crate) struct Report {
 pub(crate) fn explore(world: &World) -> Report {
     let mut oracle = Oracle::default();
     let start = State::first(world);
-    let mut known: BTreeMap<u128, u32> = BTreeMap::from([(start.pack(), 0)]);
-    // How each state was reached first.
-    let mut paths: Vec<(u32, Step)> = vec![(0, Step::Tick)];
+    let mut indexes: BTreeMap<u128, u32> = BTreeMap::from([(start.pack(), 0)]);
+    // For each state, its predecessor's index and the step that first reached it.
+    let mut predecessors: Vec<(u32, Step)> = vec![(0, Step::Tick)];
     let mut frontier = vec![start];
     let mut report =
         Report { states: 0, transitions: 0, violation: None, reached: BTreeSet::new() };
-    let mut next = Vec::new();
+    let mut successors = Vec::new();
     while !frontier.is_empty() {
-        let mut ahead = Vec::new();
+        let mut next_frontier = Vec::new();
         for state in frontier {
-            let from = known[&state.pack()];
+            let from = indexes[&state.pack()];
             if state.is_violation(world, &mut oracle, &mut report.reached) {
-                report.violation = Some(path(&paths, from));
-                report.states = known.len();
+                report.violation = Some(path(&predecessors, from));
+                report.states = indexes.len();
                 return report;
             }
-            state.successors(world, &mut oracle, &mut next);
-            report.transitions += next.len();
-            for (step, mut state) in next.drain(..) {
-                if world.prompt {
-                    state.hurry(world);
+            state.successors(world, &mut oracle, &mut successors);
+            report.transitions += successors.len();
+            for (step, mut state) in successors.drain(..) {
+                if world.instant_disks {
+                    state.complete_disk_steps(world);
                 }
                 state.normalize(world);
-                let index = known.len() as u32;
-                known.entry(state.pack()).or_insert_with(|| {
-                    paths.push((from, step));
-                    ahead.push(state);
+                let index = indexes.len() as u32;
+                indexes.entry(state.pack()).or_insert_with(|| {
+                    predecessors.push((from, step));
+                    next_frontier.push(state);
                     index
                 });
             }
         }
-        frontier = ahead;
+        frontier = next_frontier;
     }
-    report.states = known.len();
+    report.states = indexes.len();
     report
 }
 
-fn path(paths: &[(u32, Step)], mut at: u32) -> Vec<Step> {
+fn path(predecessors: &[(u32, Step)], mut index: u32) -> Vec<Step> {
     let mut steps = Vec::new();
-    while at != 0 {
-        let (from, step) = paths[at as usize];
+    while index != 0 {
+        let (from, step) = predecessors[index as usize];
         steps.push(step);
-        at = from;
+        index = from;
     }
     steps.reverse();
     steps

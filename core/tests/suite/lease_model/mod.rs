@@ -1,15 +1,15 @@
 //! Checks the lease rules in *every* state of small clusters: a model check whose transitions are
 //! made by the real automata.
 //!
-//! The property: when `Lost` is committed, whatever ran under the lease is dead by true time, and
-//! that lease is never held again. The worlds below differ in what may happen; in all of them
-//! members answer, refuse and promise at any time, and renewals are lost, late, repeated and out
-//! of order. Time is unbounded, since ages that no longer matter are equal; bounded are the
-//! members (three), the changes of the membership (one, through its joint phase), the lifts (one)
-//! and the losses (one).
+//! The property: when `Lost` is committed, every process that ran under the lease is dead in real
+//! time, and that lease is never held again. The worlds below allow different events. In all of
+//! them, members acknowledge, refuse and promise at any time, and renewals are lost, delayed,
+//! duplicated and reordered. Time is unlimited, since all ages that no longer matter are treated as
+//! equal. The model is limited to three members, one membership change (through its joint phase),
+//! one lift and one loss.
 //!
-//! Takes about ten seconds of unoptimised code; the automata are asked once for each situation
-//! of a member, and the rest is the search.
+//! Takes about ten seconds without optimization. The automata run once per distinct member state,
+//! and the search takes the remaining time.
 //!
 //! The same search must find a violation for each weaker rule.
 
@@ -22,35 +22,35 @@ use explore::explore;
 use world::{Acks, STEP_MS, Weakening, World, membership};
 use yard_core::lease::times::DRIFT_PPM;
 
-/// By how much a clock may be off in one step.
-const OFF_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
+/// The maximum clock drift per step.
+const DRIFT_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
 
-/// Three members that crash and come back. The node's clock is slow and theirs are fast.
+/// Three members that crash and restart. The node's clock is slow, and the members' are fast.
 fn steady() -> World {
     World {
         name: "steady",
         lease_steps: 1,
         configs: vec![membership(0, &[1, 2, 3], None)],
-        holder_drift_ms: -OFF_MS,
-        member_drift_ms: OFF_MS,
+        holder_drift_ms: -DRIFT_MS,
+        member_drift_ms: DRIFT_MS,
         crashes: true,
         lifts: 0,
-        acks: Acks::LateOrNever,
-        prompt: false,
-        alike: 3,
+        acks: Acks::DelayedOrLost,
+        instant_disks: false,
+        symmetric_members: 3,
         weakening: None,
     }
 }
 
 /// A change of the membership, without crashes.
-fn change(name: &'static str, old: &[u64], new: &[u64]) -> World {
+fn membership_change(name: &'static str, old: &[u64], new: &[u64]) -> World {
     let configs =
         vec![membership(0, old, None), membership(1, old, Some(new)), membership(2, new, None)];
-    World { name, configs, crashes: false, acks: Acks::AtOnce, alike: 0, ..steady() }
+    World { name, configs, crashes: false, acks: Acks::Immediate, symmetric_members: 0, ..steady() }
 }
 
-/// The rule holds, and the states that make the world worth exploring were reached.
-fn holds(world: &World, reached: &[&str]) {
+/// Asserts that the property holds in `world`, and that all states named in `reached` occur.
+fn assert_safe(world: &World, reached: &[&str]) {
     let report = explore(world);
     println!("{}: {} states, {} transitions", world.name, report.states, report.transitions);
     assert_eq!(report.violation, None, "{}", world.name);
@@ -59,8 +59,8 @@ fn holds(world: &World, reached: &[&str]) {
     }
 }
 
-/// The weaker rule is caught.
-fn fails(world: World, weakening: Weakening) {
+/// Asserts that the search finds a violation under the weakened rule.
+fn assert_violated(world: World, weakening: Weakening) {
     let world = World { weakening: Some(weakening), ..world };
     let report = explore(&world);
     let steps = report.violation.map(|steps| steps.len());
@@ -69,30 +69,35 @@ fn fails(world: World, weakening: Weakening) {
 }
 
 #[test]
-fn three_members_that_crash() {
+fn the_property_holds_with_three_crashing_members() {
     let reached = [
         "held while a member has promised",
         "renewed while a member restarts",
         "lost while a member still answers",
     ];
-    holds(&steady(), &reached);
+    assert_safe(&steady(), &reached);
     let fast = World {
         name: "steady, fast node",
-        holder_drift_ms: OFF_MS,
-        member_drift_ms: -OFF_MS,
+        holder_drift_ms: DRIFT_MS,
+        member_drift_ms: -DRIFT_MS,
         ..steady()
     };
-    holds(&fast, &reached);
+    assert_safe(&fast, &reached);
     // Twice as many ages, so that majorities have members of differing ages.
-    let fine = World { name: "steady, fine", lease_steps: 2, acks: Acks::AtOnce, ..steady() };
-    holds(&fine, &reached);
+    let fine = World { name: "steady, fine", lease_steps: 2, acks: Acks::Immediate, ..steady() };
+    assert_safe(&fine, &reached);
 }
 
 #[test]
-fn promises_are_lifted() {
-    let world =
-        World { name: "lift", lifts: 1, acks: Acks::AtOnceOrNever, prompt: true, ..steady() };
-    holds(
+fn the_property_holds_when_promises_are_lifted() {
+    let world = World {
+        name: "lift",
+        lifts: 1,
+        acks: Acks::ImmediateOrLost,
+        instant_disks: true,
+        ..steady()
+    };
+    assert_safe(
         &world,
         &[
             "held under a lifted lease",
@@ -103,44 +108,61 @@ fn promises_are_lifted() {
 }
 
 #[test]
-fn one_member_is_replaced_by_another() {
-    let all = ["under old", "under joint", "under new", "a loss overtaken by a change"];
-    holds(&change("1 to 2", &[1], &[2]), &all);
-    let crashes = World { crashes: true, prompt: true, ..change("1 to 2, crashes", &[1], &[2]) };
-    holds(&crashes, &all);
-    let lift = World { lifts: 1, prompt: true, ..change("1 to 2, lift", &[1], &[2]) };
-    holds(&lift, &["held under a lifted lease", "under joint", "under new"]);
+fn the_property_holds_when_the_only_member_is_replaced() {
+    let expected_states = ["under old", "under joint", "under new", "a loss overtaken by a change"];
+    assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_states);
+    let crashes = World {
+        crashes: true,
+        instant_disks: true,
+        ..membership_change("1 to 2, crashes", &[1], &[2])
+    };
+    assert_safe(&crashes, &expected_states);
+    let lift =
+        World { lifts: 1, instant_disks: true, ..membership_change("1 to 2, lift", &[1], &[2]) };
+    assert_safe(&lift, &["held under a lifted lease", "under joint", "under new"]);
 }
 
 #[test]
-fn members_come_and_go() {
-    let all = ["under old", "under joint", "under new", "held while a member has promised"];
-    holds(&change("1 to 1, 2", &[1], &[1, 2]), &all);
-    holds(&change("1, 2 to 2", &[1, 2], &[2]), &all);
+fn the_property_holds_when_a_member_is_added_or_removed() {
+    let expected_states =
+        ["under old", "under joint", "under new", "held while a member has promised"];
+    assert_safe(&membership_change("1 to 1, 2", &[1], &[1, 2]), &expected_states);
+    assert_safe(&membership_change("1, 2 to 2", &[1, 2], &[2]), &expected_states);
 }
 
 #[test]
-fn a_majority_leaves() {
-    let world = World { prompt: true, alike: 2, ..change("1, 2 to 3", &[1, 2], &[3]) };
-    holds(&world, &["under old", "under joint", "under new", "lost while a member still answers"]);
+fn the_property_holds_when_a_majority_is_removed() {
+    let world = World {
+        instant_disks: true,
+        symmetric_members: 2,
+        ..membership_change("1, 2 to 3", &[1, 2], &[3])
+    };
+    assert_safe(
+        &world,
+        &["under old", "under joint", "under new", "lost while a member still answers"],
+    );
 }
 
 #[test]
 fn weaker_rules_fail_without_a_change() {
-    let prompt = World { acks: Acks::AtOnce, prompt: true, ..steady() };
-    // What comes late is the point of the first.
-    fails(World { prompt: true, ..steady() }, Weakening::TimeAtReply);
-    fails(prompt.clone(), Weakening::OneAck);
-    fails(prompt.clone(), Weakening::NoRestartWait);
-    fails(prompt.clone(), Weakening::PromiseForgotten);
-    fails(prompt.clone(), Weakening::NoPromise);
-    fails(prompt, Weakening::ShortWait);
+    let world = World { acks: Acks::Immediate, instant_disks: true, ..steady() };
+    // `TimeAtReply` is unsafe only with delayed acks.
+    assert_violated(World { instant_disks: true, ..steady() }, Weakening::TimeAtReply);
+    assert_violated(world.clone(), Weakening::OneAck);
+    assert_violated(world.clone(), Weakening::NoRestartWait);
+    assert_violated(world.clone(), Weakening::PromiseForgotten);
+    assert_violated(world.clone(), Weakening::NoPromise);
+    assert_violated(world, Weakening::ShortWait);
 }
 
 #[test]
 fn weaker_rules_fail_in_a_change() {
-    let world = World { prompt: true, alike: 2, ..change("1, 2 to 3", &[1, 2], &[3]) };
-    fails(world.clone(), Weakening::MembershipIgnored);
-    fails(world, Weakening::NoMembershipWait);
-    fails(change("1 to 2", &[1], &[2]), Weakening::AnswersUnapplied);
+    let world = World {
+        instant_disks: true,
+        symmetric_members: 2,
+        ..membership_change("1, 2 to 3", &[1, 2], &[3])
+    };
+    assert_violated(world.clone(), Weakening::MembershipIgnored);
+    assert_violated(world, Weakening::NoMembershipWait);
+    assert_violated(membership_change("1 to 2", &[1], &[2]), Weakening::AnswersUnapplied);
 }

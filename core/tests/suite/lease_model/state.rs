@@ -1,7 +1,7 @@
-//! A state of the small world, and all that can happen in it.
+//! A state of the model, and its transitions.
 
-use super::oracle::{Asked, Oracle};
-use super::world::{Acks, Applied, CONFIGS, Entry, Local, MEMBERS, Weakening, World};
+use super::oracle::{Oracle, PromiseReply};
+use super::world::{Acks, Applied, CONFIGS, Entry, MEMBERS, MemberState, Weakening, World};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_lease::Outcome;
@@ -9,78 +9,69 @@ use yard_lease::Outcome;
 /// A state of the whole world.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct State {
-    pub(crate) locals: [Local; MEMBERS],
+    pub(crate) members: [MemberState; MEMBERS],
     pub(crate) log: Vec<Entry>,
     pub(crate) committed: u8,
-    /// The lease that the holder renews, and what it kept from the one before.
+    /// The lease that the holder renews.
     pub(crate) holder_lease: u8,
+    /// The age of the last majority-acknowledged renewal of the previous lease.
     pub(crate) floor: u8,
 }
 
-/// One thing that happens.
+/// A transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
-    /// Time goes on.
+    /// Time advances by one step.
     Tick,
     /// A member gets a renewal of this lease, sent at this age.
-    Renewal {
-        member: u8,
-        lease: u8,
-        age: u8,
-        arrives: bool,
-    },
-    /// An answer under way arrives.
-    Ack {
-        member: u8,
-    },
-    /// The leader asks a member.
-    Ask {
-        member: u8,
-    },
-    /// The disk has the promise.
-    Synced {
-        member: u8,
-    },
-    /// A member crashes and is back at once, with its disk and an old snapshot.
-    Crash {
-        member: u8,
-    },
-    /// A member appends, applies one entry.
-    Append {
-        member: u8,
-    },
-    Apply {
-        member: u8,
-    },
+    Renewal { member: u8, lease: u8, age: u8, arrives: bool },
+    /// An ack in flight reaches the holder.
+    Ack { member: u8 },
+    /// The leader requests a promise from a member.
+    Ask { member: u8 },
+    /// A member's promise becomes durable.
+    Synced { member: u8 },
+    /// A member crashes and restarts immediately, from its disk and an old snapshot.
+    Crash { member: u8 },
+    /// A member appends one entry.
+    Append { member: u8 },
+    /// A member applies one entry.
+    Apply { member: u8 },
     /// The leader proposes.
     Propose(Entry),
     /// The next entry is on enough disks.
     Commit,
-    /// The holder hears of the committed lease.
-    Succeed,
+    /// The holder switches to the committed lease.
+    SwitchLease,
 }
 
 impl State {
     pub(crate) fn first(world: &World) -> State {
-        let dead = world.dead();
-        let local = Local {
-            answered: dead,
-            started: dead,
-            settled: dead,
+        let expired_age = world.expired_age();
+        let member_state = MemberState {
+            answered: expired_age,
+            started: expired_age,
+            settled: expired_age,
             promised: 0,
-            disk: 0,
-            tag: 0,
-            said: 0,
-            best: [dead; CONFIGS],
-            flying: dead,
+            promised_on_disk: 0,
+            pending_config: 0,
+            votes_received: 0,
+            acked_age: [expired_age; CONFIGS],
+            ack_in_flight: expired_age,
             appended: 0,
             applied: 0,
         };
-        State { locals: [local; MEMBERS], log: vec![], committed: 0, holder_lease: 1, floor: dead }
+        State {
+            members: [member_state; MEMBERS],
+            log: vec![],
+            committed: 0,
+            holder_lease: 1,
+            floor: expired_age,
+        }
     }
 
-    /// Lets members do at once what waits for nothing but their disks.
-    pub(crate) fn hurry(&mut self, world: &World) {
+    /// Completes all steps of members that wait only for their disks.
+    pub(crate) fn complete_disk_steps(&mut self, world: &World) {
         for member in 0..MEMBERS as u8 {
             while let Some(state) = self.applied_one(world, member).or(self.synced(world, member)) {
                 *self = state;
@@ -88,51 +79,59 @@ impl State {
         }
     }
 
-    /// Merges states between which nothing that follows can tell.
+    /// Maps states with indistinguishable futures to one representative.
     pub(crate) fn normalize(&mut self, world: &World) {
-        for local in &mut self.locals {
-            if local.promised == local.disk {
-                local.tag = 0;
+        for member_state in &mut self.members {
+            if member_state.promised == member_state.promised_on_disk {
+                member_state.pending_config = 0;
             }
-            if local.flying >= local.best[0] {
-                local.flying = world.dead();
+            if member_state.ack_in_flight >= member_state.acked_age[0] {
+                member_state.ack_in_flight = world.expired_age();
             }
         }
-        for (at, local) in self.locals.iter_mut().enumerate() {
-            for (best, config) in local.best.iter_mut().zip(&world.configs) {
-                if !config.is_voter(MemberId(at as u64 + 1)) && !world.is(Weakening::OneAck) {
-                    *best = world.dead();
+        for (index, member_state) in self.members.iter_mut().enumerate() {
+            for (acked_age, config) in member_state.acked_age.iter_mut().zip(&world.configs) {
+                if !config.is_voter(MemberId(index as u64 + 1)) && !world.is(Weakening::OneAck) {
+                    *acked_age = world.expired_age();
                 }
             }
         }
         if self.log.iter().any(|entry| matches!(entry, Entry::Lost(_))) {
-            self.locals.iter_mut().for_each(|local| local.said = 0);
+            self.members.iter_mut().for_each(|member_state| member_state.votes_received = 0);
         }
-        self.locals[..world.alike].sort_unstable();
+        self.members[..world.symmetric_members].sort_unstable();
     }
 
-    /// All fields in few bits; ages are at most 3.
+    /// Packs the state into one integer. Ages are at most 3.
     pub(crate) fn pack(&self) -> u128 {
         let mut bits = 0u128;
         let mut push = |value: u8, width: u32| {
             assert!(u32::from(value) < 1 << width, "{value} needs more than {width} bits");
             bits = bits << width | u128::from(value);
         };
-        for local in &self.locals {
-            for age in [local.answered, local.started, local.settled, local.flying] {
+        for member_state in &self.members {
+            for age in [
+                member_state.answered,
+                member_state.started,
+                member_state.settled,
+                member_state.ack_in_flight,
+            ] {
                 push(age, 2);
             }
-            local.best.iter().for_each(|&age| push(age, 2));
-            for value in [local.promised, local.disk, local.tag] {
+            member_state.acked_age.iter().for_each(|&age| push(age, 2));
+            for value in
+                [member_state.promised, member_state.promised_on_disk, member_state.pending_config]
+            {
                 push(value, 2);
             }
-            for value in [local.said, local.appended, local.applied] {
+            for value in [member_state.votes_received, member_state.appended, member_state.applied]
+            {
                 push(value, 3);
             }
         }
-        for at in 0..4 {
+        for index in 0..4 {
             push(
-                match self.log.get(at) {
+                match self.log.get(index) {
                     None => 0,
                     Some(Entry::Change) => 1,
                     Some(Entry::Lift) => 2,
@@ -147,7 +146,7 @@ impl State {
         bits
     }
 
-    /// Checks the property, and notes what was reached.
+    /// Whether the state violates the property. Adds the states of interest to `reached`.
     pub(crate) fn is_violation(
         &self,
         world: &World,
@@ -156,32 +155,34 @@ impl State {
     ) -> bool {
         let holding = oracle.holding(world, self);
         let committed = self.committed(world);
-        let young = |local: &&Local| local.best.contains(&0);
+        let is_just_acked = |member_state: &&MemberState| member_state.acked_age.contains(&0);
         if let Some(lost) = committed.lost {
-            let ours = u64::from(self.holder_lease) <= lost.0;
-            if self.locals.iter().any(|local| young(&local)) {
+            let is_holders_lease = u64::from(self.holder_lease) <= lost.0;
+            if self.members.iter().any(|member_state| is_just_acked(&member_state)) {
                 reached.insert("lost while a member still answers");
             }
             if self.holder_lease == 1 && lost.0 == 2 {
                 reached.insert("lost under a lease that the holder never heard of");
             }
             reached.insert("lost");
-            return ours && (holding.held || !holding.killed);
+            return is_holders_lease && (holding.held || !holding.killed);
         }
         if holding.held {
-            let promised = |local: &Local| local.promised >= self.holder_lease;
+            let promised = |member_state: &MemberState| member_state.promised >= self.holder_lease;
             if self.holder_lease == 2 {
                 reached.insert("held under a lifted lease");
             }
-            if self.locals.iter().any(promised) {
+            if self.members.iter().any(promised) {
                 reached.insert("held while a member has promised");
             }
-            if self.locals.iter().any(|local| local.started == 0) && holding.age == 0 {
+            if self.members.iter().any(|member_state| member_state.started == 0) && holding.age == 0
+            {
                 reached.insert("renewed while a member restarts");
             }
             for config in 0..world.configs.len() {
-                let young = |member: MemberId| self.locals[member.0 as usize - 1].best[config] == 0;
-                if world.configs[config].is_majority(young) {
+                let is_just_acked =
+                    |member: MemberId| self.members[member.0 as usize - 1].acked_age[config] == 0;
+                if world.configs[config].is_majority(is_just_acked) {
                     reached.insert(["under old", "under joint", "under new"][config]);
                 }
             }
@@ -198,85 +199,86 @@ impl State {
         &self,
         world: &World,
         oracle: &mut Oracle,
-        next: &mut Vec<(Step, State)>,
+        successors: &mut Vec<(Step, State)>,
     ) {
-        next.push((Step::Tick, self.ticked(world.dead())));
+        successors.push((Step::Tick, self.ticked(world.expired_age())));
         for member in (0..MEMBERS as u8).filter(|&member| world.takes_part(member)) {
-            self.member_steps(world, oracle, member, next);
-            self.disk_steps(world, member, next);
+            self.member_steps(world, oracle, member, successors);
+            self.disk_steps(world, member, successors);
         }
-        self.leader_steps(world, oracle, next);
+        self.leader_steps(world, oracle, successors);
     }
 
-    fn ticked(&self, dead: u8) -> State {
+    fn ticked(&self, expired_age: u8) -> State {
         let mut state = self.clone();
-        let older = |age: &mut u8| *age = dead.min(*age + 1);
-        older(&mut state.floor);
-        for local in &mut state.locals {
-            older(&mut local.answered);
-            older(&mut local.started);
-            older(&mut local.settled);
-            older(&mut local.flying);
-            local.best.iter_mut().for_each(older);
+        let increment_age = |age: &mut u8| *age = expired_age.min(*age + 1);
+        increment_age(&mut state.floor);
+        for member_state in &mut state.members {
+            increment_age(&mut member_state.answered);
+            increment_age(&mut member_state.started);
+            increment_age(&mut member_state.settled);
+            increment_age(&mut member_state.ack_in_flight);
+            member_state.acked_age.iter_mut().for_each(increment_age);
         }
         state
     }
 
     /// The same state with one member changed.
-    fn with(&self, member: u8, change: impl FnOnce(&mut Local)) -> State {
+    fn with(&self, member: u8, change: impl FnOnce(&mut MemberState)) -> State {
         let mut state = self.clone();
-        change(&mut state.locals[usize::from(member)]);
+        change(&mut state.members[usize::from(member)]);
         state
     }
 
-    /// What members do about messages.
+    /// Adds the transitions in which a member handles a message.
     fn member_steps(
         &self,
         world: &World,
         oracle: &mut Oracle,
         member: u8,
-        next: &mut Vec<(Step, State)>,
+        successors: &mut Vec<(Step, State)>,
     ) {
-        let local = &self.locals[usize::from(member)];
-        let dead = world.dead();
+        let member_state = &self.members[usize::from(member)];
+        let expired_age = world.expired_age();
         for lease in 1..=self.holder_lease {
-            // Renewals of a former lease can only be answered in vain; when they were sent is
-            // nothing to anybody.
-            let oldest = if lease == self.holder_lease { dead } else { 0 };
+            // Acks for an earlier lease have no effect, so the age of such a renewal is irrelevant.
+            let oldest = if lease == self.holder_lease { expired_age } else { 0 };
             for age in 0..=oldest {
-                let Some(config) = oracle.answer(world, local, &self.log, (lease, age)) else {
+                let Some(config) = oracle.answer(world, member_state, &self.log, (lease, age))
+                else {
                     continue;
                 };
                 let config = usize::from(config);
-                let counts = lease == self.holder_lease && age < dead;
+                let counts = lease == self.holder_lease && age < expired_age;
                 let at_reply = world.is(Weakening::TimeAtReply);
                 for arrives in [false, true] {
-                    if arrives != counts && (arrives || world.acks == Acks::AtOnce) {
+                    if arrives != counts && (arrives || world.acks == Acks::Immediate) {
                         continue;
                     }
                     let step = Step::Renewal { member, lease, age, arrives };
-                    let state = self.with(member, |local| {
-                        local.answered = 0;
-                        if arrives && world.acks == Acks::LateOrNever {
-                            local.flying = local.flying.min(age);
+                    let state = self.with(member, |member_state| {
+                        member_state.answered = 0;
+                        if arrives && world.acks == Acks::DelayedOrLost {
+                            member_state.ack_in_flight = member_state.ack_in_flight.min(age);
                         } else if arrives {
                             let age = if at_reply { 0 } else { age };
-                            local.best[config] = local.best[config].min(age);
+                            member_state.acked_age[config] =
+                                member_state.acked_age[config].min(age);
                         }
                     });
-                    next.push((step, state));
+                    successors.push((step, state));
                 }
             }
         }
-        if local.flying < dead {
-            let age = if world.is(Weakening::TimeAtReply) { 0 } else { local.flying };
-            let state = self.with(member, |local| {
-                local.flying = dead;
-                local.best[0] = local.best[0].min(age);
+        if member_state.ack_in_flight < expired_age {
+            let age = if world.is(Weakening::TimeAtReply) { 0 } else { member_state.ack_in_flight };
+            let state = self.with(member, |member_state| {
+                member_state.ack_in_flight = expired_age;
+                member_state.acked_age[0] = member_state.acked_age[0].min(age);
             });
-            next.push((Step::Ack { member }, state));
+            successors.push((Step::Ack { member }, state));
         }
-        self.promise_steps(world, oracle, member, next);
+        self.promise_steps(world, oracle, member, successors);
     }
 
     fn promise_steps(
@@ -284,117 +286,125 @@ impl State {
         world: &World,
         oracle: &mut Oracle,
         member: u8,
-        next: &mut Vec<(Step, State)>,
+        successors: &mut Vec<(Step, State)>,
     ) {
-        let local = &self.locals[usize::from(member)];
+        let member_state = &self.members[usize::from(member)];
         let committed = self.committed(world);
         let bit = |config: u8| self.vote_bit(world, config);
         let ignored = world.is(Weakening::MembershipIgnored);
-        let applied = world.apply(&self.log[..usize::from(local.applied)]).config;
+        let applied = world.apply(&self.log[..usize::from(member_state.applied)]).config;
         if committed.lost.is_none() {
-            match oracle.ask(world, local, &self.log, committed.lease.0) {
-                Asked::Promised(config) => {
-                    let state = self.with(member, |local| local.said |= bit(config));
-                    next.push((Step::Ask { member }, state));
+            match oracle.ask(world, member_state, &self.log, committed.lease.0) {
+                PromiseReply::Promised(config) => {
+                    let state = self
+                        .with(member, |member_state| member_state.votes_received |= bit(config));
+                    successors.push((Step::Ask { member }, state));
                 }
-                Asked::Writes if world.is(Weakening::NoPromise) => {
-                    let state = self.with(member, |local| local.said |= bit(applied));
-                    next.push((Step::Ask { member }, state));
+                PromiseReply::MustPersist if world.is(Weakening::NoPromise) => {
+                    let state = self
+                        .with(member, |member_state| member_state.votes_received |= bit(applied));
+                    successors.push((Step::Ask { member }, state));
                 }
-                Asked::Writes => {
-                    let state = self.with(member, |local| {
-                        local.promised = committed.lease.0 as u8;
-                        local.tag = if ignored { 0 } else { applied };
+                PromiseReply::MustPersist => {
+                    let state = self.with(member, |member_state| {
+                        member_state.promised = committed.lease.0 as u8;
+                        member_state.pending_config = if ignored { 0 } else { applied };
                     });
-                    next.push((Step::Ask { member }, state));
+                    successors.push((Step::Ask { member }, state));
                 }
-                Asked::No => {}
+                PromiseReply::Refused => {}
             }
         }
-        next.extend(self.synced(world, member).map(|state| (Step::Synced { member }, state)));
+        successors.extend(self.synced(world, member).map(|state| (Step::Synced { member }, state)));
     }
 
-    /// The member's disk has its promise, and off it goes.
+    /// The state after the member's pending promise is flushed and sent, if it has one.
     fn synced(&self, world: &World, member: u8) -> Option<State> {
-        let local = &self.locals[usize::from(member)];
-        if local.promised == local.disk {
+        let member_state = &self.members[usize::from(member)];
+        if member_state.promised == member_state.promised_on_disk {
             return None;
         }
         let committed = self.committed(world);
-        let (mut grantor, intent) = world.grantor(local, &self.log);
+        let (mut grantor, intent) = world.grantor(member_state, &self.log);
         let promise = grantor.confirm(intent.unwrap());
         let counts = promise.lease == committed.lease && committed.lost.is_none();
-        let said = if counts { self.vote_bit(world, world.config_of(&promise)) } else { 0 };
-        Some(self.with(member, |local| {
-            local.disk = local.promised;
-            local.said |= said;
+        let vote_bits = if counts { self.vote_bit(world, world.config_of(&promise)) } else { 0 };
+        Some(self.with(member, |member_state| {
+            member_state.promised_on_disk = member_state.promised;
+            member_state.votes_received |= vote_bits;
         }))
     }
 
-    /// The member applies one more entry.
+    /// The state after the member applies its next entry, if it can.
     fn applied_one(&self, world: &World, member: u8) -> Option<State> {
-        let local = &self.locals[usize::from(member)];
-        if local.applied >= local.appended.min(self.committed) {
+        let member_state = &self.members[usize::from(member)];
+        if member_state.applied >= member_state.appended.min(self.committed) {
             return None;
         }
-        let change = self.log[usize::from(local.applied)] == Entry::Change;
-        Some(self.with(member, |local| {
-            local.applied += 1;
+        let change = self.log[usize::from(member_state.applied)] == Entry::Change;
+        Some(self.with(member, |member_state| {
+            member_state.applied += 1;
             if change && !world.is(Weakening::AnswersUnapplied) {
-                local.settled = world.age_of_new_membership();
+                member_state.settled = world.age_of_new_membership();
             }
         }))
     }
 
-    /// What is committed adds up to.
+    /// The result of applying the committed entries.
     fn committed(&self, world: &World) -> Applied {
         world.apply(&self.log[..usize::from(self.committed)])
     }
 
-    /// How the leader notes a promise under this membership.
+    /// The bit with which the leader records a promise under this membership.
     fn vote_bit(&self, world: &World, config: u8) -> u8 {
         let ignored = world.is(Weakening::MembershipIgnored);
         1 << if ignored { world.apply(&self.log).config } else { config }
     }
 
-    /// Logs and crashes.
-    fn disk_steps(&self, world: &World, member: u8, next: &mut Vec<(Step, State)>) {
-        let local = &self.locals[usize::from(member)];
-        let dead = world.dead();
-        if let Some(entry) = self.log.get(usize::from(local.appended)) {
-            let state = self.with(member, |local| {
-                local.appended += 1;
+    /// Adds the transitions in which a member appends, applies or crashes.
+    fn disk_steps(&self, world: &World, member: u8, successors: &mut Vec<(Step, State)>) {
+        let member_state = &self.members[usize::from(member)];
+        let expired_age = world.expired_age();
+        if let Some(entry) = self.log.get(usize::from(member_state.appended)) {
+            let state = self.with(member, |member_state| {
+                member_state.appended += 1;
                 if *entry == Entry::Change && world.is(Weakening::AnswersUnapplied) {
-                    local.settled = world.age_of_new_membership();
+                    member_state.settled = world.age_of_new_membership();
                 }
             });
-            next.push((Step::Append { member }, state));
+            successors.push((Step::Append { member }, state));
         }
         let applied = self.applied_one(world, member);
-        next.extend(applied.map(|state| (Step::Apply { member }, state)));
+        successors.extend(applied.map(|state| (Step::Apply { member }, state)));
         if world.crashes {
-            let age = if world.is(Weakening::NoRestartWait) { dead } else { 0 };
+            let age = if world.is(Weakening::NoRestartWait) { expired_age } else { 0 };
             let forgets = world.is(Weakening::PromiseForgotten);
-            let state = self.with(member, |local| {
-                local.answered = dead;
-                local.started = age;
-                local.settled = age;
-                local.disk = if forgets { 0 } else { local.disk };
-                local.promised = local.disk;
-                local.applied = 0;
+            let state = self.with(member, |member_state| {
+                member_state.answered = expired_age;
+                member_state.started = age;
+                member_state.settled = age;
+                member_state.promised_on_disk =
+                    if forgets { 0 } else { member_state.promised_on_disk };
+                member_state.promised = member_state.promised_on_disk;
+                member_state.applied = 0;
             });
-            next.push((Step::Crash { member }, state));
+            successors.push((Step::Crash { member }, state));
         }
     }
 
-    /// What the leader proposes and commits, and what it tells the holder.
-    fn leader_steps(&self, world: &World, oracle: &mut Oracle, next: &mut Vec<(Step, State)>) {
+    /// Adds the transitions in which the leader proposes, commits, or sends the holder a new lease.
+    fn leader_steps(
+        &self,
+        world: &World,
+        oracle: &mut Oracle,
+        successors: &mut Vec<(Step, State)>,
+    ) {
         let committed = self.committed(world);
         let latest = world.apply(&self.log).config;
         let mut propose = |entry: Entry| {
             let mut state = self.clone();
             state.log.push(entry);
-            next.push((Step::Propose(entry), state));
+            successors.push((Step::Propose(entry), state));
         };
         let settled = committed.config == latest;
         if settled && usize::from(latest) + 1 < world.configs.len() {
@@ -407,7 +417,7 @@ impl State {
             if lost || lifting {
                 break;
             }
-            match world.vote(&self.locals, committed.lease, config).outcome() {
+            match world.vote(&self.members, committed.lease, config).outcome() {
                 Outcome::Lost(_) => propose(Entry::Lost(config)),
                 Outcome::Lift(_) if config == latest && count(Entry::Lift) < world.lifts.into() => {
                     propose(Entry::Lift);
@@ -416,7 +426,7 @@ impl State {
             }
         }
         let on_disk =
-            |member: MemberId| self.locals[member.0 as usize - 1].appended > self.committed;
+            |member: MemberId| self.members[member.0 as usize - 1].appended > self.committed;
         if usize::from(self.committed) < self.log.len()
             && world.configs[usize::from(latest)].is_majority(on_disk)
         {
@@ -424,19 +434,19 @@ impl State {
             state.committed += 1;
             let after = world.apply(&self.log[..usize::from(state.committed)]);
             if after.lease != committed.lease {
-                state.locals.iter_mut().for_each(|local| local.said = 0);
+                state.members.iter_mut().for_each(|member_state| member_state.votes_received = 0);
             }
-            next.push((Step::Commit, state));
+            successors.push((Step::Commit, state));
         }
         if committed.lost.is_none() && u64::from(self.holder_lease) < committed.lease.0 {
             let mut state = self.clone();
             state.floor = oracle.holding(world, self).age;
             state.holder_lease = committed.lease.0 as u8;
-            for local in &mut state.locals {
-                local.best = [world.dead(); CONFIGS];
-                local.flying = world.dead();
+            for member_state in &mut state.members {
+                member_state.acked_age = [world.expired_age(); CONFIGS];
+                member_state.ack_in_flight = world.expired_age();
             }
-            next.push((Step::Succeed, state));
+            successors.push((Step::SwitchLease, state));
         }
     }
 }

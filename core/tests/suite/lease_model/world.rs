@@ -1,10 +1,10 @@
-//! The small world: what there is, and how its parts are made from the real automata.
+//! The model's parameters, and the construction of the real automata from a model state.
 //!
-//! Time goes in steps of [`STEP_MS`] of true time. A state holds ages in steps, capped at
-//! [`World::dead`], by which every wait is over and every lease is past. From its part of a state
-//! the real [`LeaseGrantor`] and [`LeaseHolder`] are built through their public functions by
-//! replaying what happened at those ages; they decide, and what they answer makes the next state.
-//! Since ages are capped, the number of states is finite although time is not.
+//! Real time advances in steps of [`STEP_MS`]. A state holds ages in steps, capped at
+//! [`World::expired_age`], at which all waits and leases have expired. The real [`LeaseGrantor`]
+//! and [`LeaseHolder`] are rebuilt from a state through their public functions, by replaying the
+//! events at those ages. Their decisions determine the next state. Since ages are capped, the
+//! number of states is finite although time is not.
 
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
@@ -15,64 +15,65 @@ use yard_lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote};
 
 pub(crate) const STEP_MS: u64 = 2_000;
 pub(crate) const MEMBERS: usize = 3;
-/// Memberships at most: old, joint, new.
+/// The maximum number of memberships: old, joint and new.
 pub(crate) const CONFIGS: usize = 3;
 const NODE: NodeId = NodeId(7);
 /// The step that is "now" whenever an automaton is built.
 const NOW: u64 = 100;
 
-/// A rule that is weaker than the real one. The driver bends what it passes to the automata.
+/// A deliberately unsafe variant of a rule. The model produces it by altering the automata's
+/// inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weakening {
-    /// The holder counts from when the answer comes.
+    /// The holder counts the lease from the arrival of the ack.
     TimeAtReply,
-    /// The holder is content with one answer.
+    /// The holder accepts one ack in place of a majority.
     OneAck,
-    /// A restarted member thinks that it has been up for ever.
+    /// A restarted member skips the wait after its start.
     NoRestartWait,
-    /// A restarted member does not find its promises.
+    /// A restarted member loses its promises.
     PromiseForgotten,
-    /// Members say that they promise, and go on answering.
+    /// Members report a promise, but keep acknowledging renewals.
     NoPromise,
-    /// Neither members nor holder take notice of changes of the membership.
+    /// The members and the holder ignore membership changes.
     MembershipIgnored,
     /// A member does not wait after a change of the membership.
     NoMembershipWait,
     /// A member answers under a membership that it has only appended.
     AnswersUnapplied,
-    /// Members wait 0.98 L.
+    /// Members wait only 98% of the lease duration.
     ShortWait,
 }
 
-/// What may happen to answers on their way to the holder. They change nothing but the holder's
-/// deadline, and only forward, so no violation is lost if they all arrive at once. What is won by
-/// that goes into more events of other kinds.
+/// How acks are delivered to the holder. An ack can only extend the holder's deadline, so immediate
+/// delivery of all acks hides no violation. It shrinks the state space, which allows more events of
+/// other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acks {
-    AtOnce,
-    AtOnceOrNever,
-    LateOrNever,
+    Immediate,
+    ImmediateOrLost,
+    DelayedOrLost,
 }
 
-/// One member, its disk, and what is under way between it and the others.
+/// The state of one member: its process, its disk and its messages in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Local {
-    /// Ages: when it answered a renewal last, started, applied its membership.
+pub(crate) struct MemberState {
+    /// The ages of its last ack, of its start, and of the application of its membership.
     pub(crate) answered: u8,
     pub(crate) started: u8,
     pub(crate) settled: u8,
-    /// The highest lease promised away (0: none), the highest that is so on disk, and the
-    /// membership under which a promise that is not on disk yet was made up.
+    /// The highest lease that it promised not to renew (0: none), the highest such promise on disk,
+    /// and the membership under which it made the promise that is not yet on disk.
     pub(crate) promised: u8,
-    pub(crate) disk: u8,
-    pub(crate) tag: u8,
+    pub(crate) promised_on_disk: u8,
+    pub(crate) pending_config: u8,
     /// Memberships under which the leader has its promise of the current lease, as bits.
-    pub(crate) said: u8,
-    /// Age of the youngest renewal that it answered and the holder knows of, by membership.
-    pub(crate) best: [u8; CONFIGS],
-    /// Age of the renewal to which an answer is still under way.
-    pub(crate) flying: u8,
-    /// Log entries that it has, and has applied.
+    pub(crate) votes_received: u8,
+    /// Per membership, the age of the newest renewal whose ack the holder has received.
+    pub(crate) acked_age: [u8; CONFIGS],
+    /// The age of the renewal whose ack is in flight.
+    pub(crate) ack_in_flight: u8,
+    /// The numbers of log entries that it has appended and applied.
     pub(crate) appended: u8,
     pub(crate) applied: u8,
 }
@@ -88,7 +89,7 @@ pub(crate) enum Entry {
     Lost(u8),
 }
 
-/// What a prefix of the log adds up to.
+/// The result of applying a prefix of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub(crate) lease: LeaseId,
@@ -97,24 +98,24 @@ pub(crate) struct Applied {
     pub(crate) lost: Option<LeaseId>,
 }
 
-/// What stays the same during one exploration.
+/// The parameters of one exploration.
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     pub(crate) name: &'static str,
-    /// L in steps.
+    /// The lease duration in steps.
     pub(crate) lease_steps: u64,
     /// The memberships in the order in which the log goes through them.
     pub(crate) configs: Vec<Membership>,
-    /// How far the clocks are off: milliseconds per [`STEP_MS`].
+    /// Clock drift, in milliseconds per [`STEP_MS`].
     pub(crate) holder_drift_ms: i64,
     pub(crate) member_drift_ms: i64,
     pub(crate) crashes: bool,
     pub(crate) lifts: u8,
     pub(crate) acks: Acks,
-    /// Disks are done at once, and members apply what they can at once.
-    pub(crate) prompt: bool,
-    /// The first so many members have the same part in every membership.
-    pub(crate) alike: usize,
+    /// Whether disk writes complete, and members apply committed entries, immediately.
+    pub(crate) instant_disks: bool,
+    /// The number of leading members that have the same role in every membership.
+    pub(crate) symmetric_members: usize,
     pub(crate) weakening: Option<Weakening>,
 }
 
@@ -124,8 +125,8 @@ pub(crate) fn membership(index: u64, voters: &[u64], joint: Option<&[u64]>) -> M
 }
 
 impl World {
-    /// The age at which nothing counts any more.
-    pub(crate) fn dead(&self) -> u8 {
+    /// The age at which all waits and leases have expired.
+    pub(crate) fn expired_age(&self) -> u8 {
         self.lease_steps as u8 + 1
     }
 
@@ -138,10 +139,10 @@ impl World {
         self.weakening == Some(weakening)
     }
 
-    /// How old a membership seems to a member that has just taken it in.
+    /// The age that a member assigns to a membership that it has just applied.
     pub(crate) fn age_of_new_membership(&self) -> u8 {
         let no_wait = self.is(Weakening::NoMembershipWait) || self.is(Weakening::MembershipIgnored);
-        if no_wait { self.dead() } else { 0 }
+        if no_wait { self.expired_age() } else { 0 }
     }
 
     fn times(&self) -> LeaseTimes {
@@ -149,7 +150,7 @@ impl World {
         LeaseTimes::new(lease_ms, lease_ms / 6, 200).unwrap()
     }
 
-    /// The times that members go by.
+    /// The lease times that the members use.
     fn member_times(&self) -> LeaseTimes {
         if !self.is(Weakening::ShortWait) {
             return self.times();
@@ -202,55 +203,60 @@ impl World {
         applied
     }
 
-    /// The member's automaton as it stands now, and its promise if that is not on disk yet.
-    pub(crate) fn grantor(&self, local: &Local, log: &[Entry]) -> (LeaseGrantor, Option<Intent>) {
-        let applied = self.apply(&log[..usize::from(local.applied)]);
-        let appended = self.apply(&log[..usize::from(local.appended)]).config;
+    /// Rebuilds the member's automaton. Also returns its promise if that is not yet on disk.
+    pub(crate) fn grantor(
+        &self,
+        member_state: &MemberState,
+        log: &[Entry],
+    ) -> (LeaseGrantor, Option<Intent>) {
+        let applied = self.apply(&log[..usize::from(member_state.applied)]);
+        let appended = self.apply(&log[..usize::from(member_state.appended)]).config;
         let (config, latest) = match self.weakening {
             Some(Weakening::MembershipIgnored) => (0, 0),
             Some(Weakening::AnswersUnapplied) => (appended, appended),
             Some(_) | None => (applied.config, appended),
         };
-        let pending = (local.promised > local.disk).then_some(LeaseId(local.promised.into()));
+        let pending = (member_state.promised > member_state.promised_on_disk)
+            .then_some(LeaseId(member_state.promised.into()));
         let first = match pending {
-            Some(_) => local.tag,
-            None if local.settled < local.started => 0,
+            Some(_) => member_state.pending_config,
+            None if member_state.settled < member_state.started => 0,
             None => config,
         };
         let first = self.configs[usize::from(first)].clone();
-        let started_ms = self.member_ms(local.started);
+        let started_ms = self.member_ms(member_state.started);
         let mut grantor = LeaseGrantor::new(MemberId(1), first, self.member_times(), started_ms);
         if pending.is_none_or(|lease| lease == applied.lease) {
-            self.replay_lease(&mut grantor, local, applied.lease);
+            self.replay_lease(&mut grantor, member_state, applied.lease);
         }
-        if local.disk > 0 {
-            let lease = LeaseId(local.disk.into());
+        if member_state.promised_on_disk > 0 {
+            let lease = LeaseId(member_state.promised_on_disk.into());
             grantor.restore([PromiseRecord { node: NODE, lease }]);
         }
         let intent = pending.map(|lease| {
             grantor.lease_applied(NODE, lease);
-            // Long after: what it had to wait for is over, or there would be no intent.
+            // Use a much later time: the intent exists, so the member's wait had elapsed.
             match grantor.ask(NODE, lease, 2 * self.member_ms(0)) {
                 Judgement::Persist(intent) => intent,
-                other => panic!("no intent in {local:?}: {other:?}"),
+                other => panic!("no intent in {member_state:?}: {other:?}"),
             }
         });
         if pending.is_some_and(|lease| lease != applied.lease) {
-            self.replay_lease(&mut grantor, local, applied.lease);
+            self.replay_lease(&mut grantor, member_state, applied.lease);
         }
-        let settled_ms = self.member_ms(local.settled);
+        let settled_ms = self.member_ms(member_state.settled);
         grantor.membership_applied(self.configs[usize::from(config)].clone(), settled_ms);
         grantor.membership_appended(self.configs[usize::from(latest)].id);
         (grantor, intent)
     }
 
-    /// The lease was applied, and a renewal of it answered.
-    fn replay_lease(&self, grantor: &mut LeaseGrantor, local: &Local, lease: LeaseId) {
+    /// Replays the application of the lease, and the last ack if it is recent.
+    fn replay_lease(&self, grantor: &mut LeaseGrantor, member_state: &MemberState, lease: LeaseId) {
         grantor.lease_applied(NODE, lease);
-        if local.answered < self.dead() {
-            let renewal = self.renewal(lease, local.answered);
-            let ack = grantor.on_renewal(&renewal, self.member_ms(local.answered));
-            assert!(ack.is_ok(), "{ack:?} in {local:?}");
+        if member_state.answered < self.expired_age() {
+            let renewal = self.renewal(lease, member_state.answered);
+            let ack = grantor.on_renewal(&renewal, self.member_ms(member_state.answered));
+            assert!(ack.is_ok(), "{ack:?} in {member_state:?}");
         }
     }
 
@@ -260,24 +266,30 @@ impl World {
         Renewal { node: NODE, lease, sent_ms: self.holder_ms(age), lease_ms }
     }
 
-    /// The member answers a renewal now: `Some` membership under which it did.
-    pub(crate) fn answer(&self, local: &Local, log: &[Entry], lease: u64, age: u8) -> Option<u8> {
-        let (mut grantor, _) = self.grantor(local, log);
+    /// Delivers a renewal to the member. Returns the index of the membership in its ack, if any.
+    pub(crate) fn answer(
+        &self,
+        member_state: &MemberState,
+        log: &[Entry],
+        lease: u64,
+        age: u8,
+    ) -> Option<u8> {
+        let (mut grantor, _) = self.grantor(member_state, log);
         let renewal = self.renewal(LeaseId(lease), age);
         let ack = grantor.on_renewal(&renewal, self.member_ms(0)).ok()?;
         assert_eq!(ack.sent_ms, renewal.sent_ms);
-        self.configs.iter().position(|config| *config == ack.membership).map(|at| at as u8)
+        self.configs.iter().position(|config| *config == ack.membership).map(|index| index as u8)
     }
 
-    /// The leader asks the member now. `Ok` with a promise that is on disk, `Err(true)` if it is
-    /// to be written.
+    /// Requests a promise from the member. Returns `Ok` if the promise is on disk, `Err(true)` if
+    /// it must be written first, and `Err(false)` otherwise.
     pub(crate) fn ask(
         &self,
-        local: &Local,
+        member_state: &MemberState,
         log: &[Entry],
         lease: LeaseId,
     ) -> Result<Promise, bool> {
-        let (mut grantor, _) = self.grantor(local, log);
+        let (mut grantor, _) = self.grantor(member_state, log);
         match grantor.ask(NODE, lease, self.member_ms(0)) {
             Judgement::Promised(promise) => Ok(promise),
             Judgement::Persist(_) => Err(true),
@@ -289,18 +301,23 @@ impl World {
 
     /// The number of the membership that a promise names.
     pub(crate) fn config_of(&self, promise: &Promise) -> u8 {
-        let at = self.configs.iter().position(|config| config.id == promise.membership);
-        at.unwrap() as u8
+        let index = self.configs.iter().position(|config| config.id == promise.membership);
+        index.unwrap() as u8
     }
 
     /// The leader's vote under one membership.
-    pub(crate) fn vote(&self, locals: &[Local; MEMBERS], lease: LeaseId, config: u8) -> LossVote {
+    pub(crate) fn vote(
+        &self,
+        members: &[MemberState; MEMBERS],
+        lease: LeaseId,
+        config: u8,
+    ) -> LossVote {
         let membership = self.configs[usize::from(config)].clone();
         let id = membership.id;
         let mut vote = LossVote::new(NODE, lease, membership);
-        for (at, local) in locals.iter().enumerate() {
-            let member = MemberId(at as u64 + 1);
-            if local.said & (1 << config) != 0 {
+        for (index, member_state) in members.iter().enumerate() {
+            let member = MemberId(index as u64 + 1);
+            if member_state.votes_received & (1 << config) != 0 {
                 vote.on_promise(&Promise { member, node: NODE, lease, membership: id });
             } else {
                 vote.on_heard(member, 0);
@@ -309,12 +326,17 @@ impl World {
         vote
     }
 
-    /// The node's automaton. `floor`: the age of the renewal that a majority had answered when it
-    /// went over from lease 1 to lease 2.
-    pub(crate) fn holder(&self, locals: &[Local; MEMBERS], lease: u8, floor: u8) -> LeaseHolder {
+    /// Rebuilds the node's automaton. `floor` is the age of the renewal that a majority had
+    /// acknowledged when the node switched from lease 1 to lease 2.
+    pub(crate) fn holder(
+        &self,
+        members: &[MemberState; MEMBERS],
+        lease: u8,
+        floor: u8,
+    ) -> LeaseHolder {
         let mut holder = LeaseHolder::new(NODE, LeaseId(1), self.times());
         if lease > 1 {
-            if floor < self.dead() {
+            if floor < self.expired_age() {
                 let sent_ms = holder.renewal(self.holder_ms(floor)).sent_ms;
                 for member in 1..=MEMBERS as u64 {
                     let ack = self.ack(member, 1, sent_ms, 0);
@@ -323,13 +345,14 @@ impl World {
             }
             holder.succeed(LeaseId(u64::from(lease)), self.times());
         }
-        for age in (0..self.dead()).rev() {
+        for age in (0..self.expired_age()).rev() {
             let sent_ms = holder.renewal(self.holder_ms(age)).sent_ms;
-            for (at, local) in locals.iter().enumerate() {
+            for (index, member_state) in members.iter().enumerate() {
                 for config in 0..CONFIGS {
-                    if local.best[config] == age {
-                        let ack = self.ack(at as u64 + 1, u64::from(lease), sent_ms, config);
-                        // Taken in at once: an older one would be too late today.
+                    if member_state.acked_age[config] == age {
+                        let ack = self.ack(index as u64 + 1, u64::from(lease), sent_ms, config);
+                        // Deliver it at its send time: at the current time, an older ack would be
+                        // too late.
                         let votes = ack.membership.is_voter(ack.member);
                         assert_eq!(holder.on_ack(&ack, sent_ms), votes, "{ack:?}");
                     }
@@ -353,15 +376,17 @@ impl World {
         holder.may_start(self.holder_ms(0))
     }
 
-    /// Whether all that ran under the lease is dead: the deadline is past by the time of a kill.
+    /// Whether all processes under the lease are dead: the deadline and the kill time have passed.
     pub(crate) fn killed(&self, holder: &LeaseHolder) -> bool {
         let deadline_ms = holder.deadline_ms(Deadline::Strict);
         deadline_ms.is_none_or(|ms| self.holder_ms(0) >= ms + 200)
     }
 
-    /// The age of the renewal from which the holder counts, as far as it is not dead.
+    /// The age of the renewal from which the holder counts, capped at [`World::expired_age`].
     pub(crate) fn held_age(&self, holder: &LeaseHolder) -> u8 {
         let sent_ms = holder.deadline_ms(Deadline::Strict).map(|ms| ms - self.times().lease_ms());
-        (0..self.dead()).find(|&age| sent_ms == Some(self.holder_ms(age))).unwrap_or(self.dead())
+        (0..self.expired_age())
+            .find(|&age| sent_ms == Some(self.holder_ms(age)))
+            .unwrap_or(self.expired_age())
     }
 }

@@ -1,8 +1,8 @@
-//! What a schedule is drawn from: random numbers, clocks, and phases of the network.
+//! The random inputs of a schedule: numbers, clocks and network phases.
 
 /// Machines that may be members.
 pub(crate) const MACHINES: usize = 5;
-/// What a boot clock shows at least at the start; no two are alike.
+/// The minimum initial value of a boot clock. Each clock adds a random offset.
 pub(crate) const BOOT_MS: u64 = 10_000_000;
 
 /// Sebastiano Vigna's splitmix64: small, and the same on every machine.
@@ -25,8 +25,8 @@ impl Random {
         self.below(100) < percent
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 }
 
@@ -43,13 +43,13 @@ impl Clock {
         Clock { offset_ms: BOOT_MS + random.below(BOOT_MS), drift_ppm }
     }
 
-    pub(crate) fn at(self, true_ms: u64) -> u64 {
+    pub(crate) fn member(self, true_ms: u64) -> u64 {
         let million = 1_000_000;
         self.offset_ms + true_ms * (million + self.drift_ppm) as u64 / million as u64
     }
 }
 
-/// Which links are cut now.
+/// A period of network conditions. `true` in an array means that the member's link is down.
 #[derive(Default)]
 pub(crate) struct Phase {
     pub(crate) until_ms: u64,
@@ -69,21 +69,21 @@ impl Phase {
             ..Phase::default()
         };
         let style = random.below(6);
-        for at in 0..MACHINES {
-            let mut cut = |percent| random.chance(percent);
+        for member in 0..MACHINES {
+            let mut is_down = |percent| random.chance(percent);
             match style {
                 0 => {}
-                1 => phase.to_member[at] = true,
-                2 => phase.from_member[at] = true,
-                3 => phase.leader[at] = cut(50),
+                1 => phase.to_member[member] = true,
+                2 => phase.from_member[member] = true,
+                3 => phase.leader[member] = is_down(50),
                 4 => {
-                    phase.to_member[at] = cut(50);
-                    phase.from_member[at] = phase.to_member[at];
+                    phase.to_member[member] = is_down(50);
+                    phase.from_member[member] = phase.to_member[member];
                 }
                 _ => {
-                    phase.to_member[at] = cut(40);
-                    phase.from_member[at] = cut(40);
-                    phase.leader[at] = cut(20);
+                    phase.to_member[member] = is_down(40);
+                    phase.from_member[member] = is_down(40);
+                    phase.leader[member] = is_down(20);
                 }
             }
         }

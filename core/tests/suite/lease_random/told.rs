@@ -1,29 +1,29 @@
-//! How long the node's `fenced` ranks may outlive it, by what it was told: counted apart from the
-//! holder.
+//! Computes, independently of the lease holder, how long `fenced` ranks may outlive a partition,
+//! given the acks that the node has received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
 use yard_core::lease::{Ack, Membership, MembershipId};
 
-/// With a single coordinator, and with several.
+/// The fence time with a single coordinator, and with several.
 const FENCED_MS: [u64; 2] = [3_600_000, 60_000];
 
-/// Under which memberships the node was answered.
+/// The memberships under which the node's renewals were acknowledged.
 #[derive(Default)]
-pub(crate) struct Told {
-    /// Who answered its present lease.
-    answers: BTreeMap<MembershipId, BTreeSet<MemberId>>,
-    /// The latest membership of which a majority did, of this lease or else of one before.
+pub(crate) struct ReceivedAcks {
+    /// The members that acknowledged the current lease, per membership.
+    acked_by: BTreeMap<MembershipId, BTreeSet<MemberId>>,
+    /// The latest membership in which a majority acknowledged this lease or an earlier one.
     latest: Option<Membership>,
 }
 
-impl Told {
-    /// An answer that counts. Whether the node learns by it that there are several coordinators
-    /// now.
-    pub(crate) fn hear(&mut self, ack: &Ack) -> bool {
-        let answers = self.answers.entry(ack.membership.id).or_default();
-        answers.insert(ack.member);
-        let majority = ack.membership.is_majority(|member| answers.contains(&member));
+impl ReceivedAcks {
+    /// Records an accepted ack. Returns whether it shows that the cluster has grown from one
+    /// coordinator to several.
+    pub(crate) fn record_ack(&mut self, ack: &Ack) -> bool {
+        let acked_by = self.acked_by.entry(ack.membership.id).or_default();
+        acked_by.insert(ack.member);
+        let majority = ack.membership.is_majority(|member| acked_by.contains(&member));
         let known = self.latest.as_ref();
         if !majority || known.is_some_and(|known| known.id >= ack.membership.id) {
             return false;
@@ -33,12 +33,12 @@ impl Told {
         grows
     }
 
-    /// The node has another lease.
-    pub(crate) fn succeed(&mut self) {
-        self.answers.clear();
+    /// Records that the node has switched to a new lease.
+    pub(crate) fn switch_lease(&mut self) {
+        self.acked_by.clear();
     }
 
-    /// The latest time at which ranks may have to kill themselves, if it is cut off now.
+    /// The latest time at which the ranks must be killed if the node is partitioned now.
     pub(crate) fn latest_kill_ms(&self, now_ms: u64) -> u64 {
         let several = self.latest.as_ref().is_some_and(|latest| !latest.is_alone());
         now_ms + FENCED_MS[usize::from(several)]
