@@ -10,15 +10,18 @@ fn fail(cloud: &mut Cloud, id: MachineId, kind: ErrorKind) {
 
 /// How long each offering is still avoided, in seconds.
 fn waits_s(cloud: &Cloud) -> Vec<u64> {
-    let (pool, now_ms) = (cloud.managed(), cloud.lab.now_ms);
-    let wait_s = |it| pool.backoff(&it, now_ms).map_or(0, |one| (one.until_ms - now_ms) / 1_000);
+    let pool = cloud.managed();
+    let now_ms = cloud.lab.now_ms;
+    let wait_s = |offering| {
+        pool.backoff(&offering, now_ms).map_or(0, |backoff| (backoff.until_ms - now_ms) / 1_000)
+    };
     pool.settings.offerings().map(wait_s).collect()
 }
 
 fn two_shapes_in_two_zones() -> Cloud {
-    Cloud::with(|it| {
-        it.shapes.push(ShapeChoice { name: "large".into(), ..it.shapes[0].clone() });
-        it.zones = vec!["a".into(), "b".into()];
+    Cloud::with(|settings| {
+        settings.shapes.push(ShapeChoice { name: "large".into(), ..settings.shapes[0].clone() });
+        settings.zones = vec!["a".into(), "b".into()];
     })
 }
 
@@ -34,7 +37,7 @@ fn a_lack_of_capacity_backs_off_one_zone_by_one_step_per_round_of_orders() {
         cloud.lab.wait(expected_s * 1_000);
     }
     assert_eq!(cloud.managed().failures, 0, "the breaker is for broken machines");
-    assert_eq!(cloud.managed().errors.iter().map(|it| it.count).collect::<Vec<_>>(), [28]);
+    assert_eq!(cloud.managed().errors.iter().map(|error| error.count).collect::<Vec<_>>(), [28]);
     cloud.ready();
     assert_eq!(cloud.managed().backoffs, []);
 }
@@ -96,7 +99,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
 
 #[test]
 fn repeated_errors_keep_their_last_boot_logs_and_push_out_no_other() {
-    let mut cloud = Cloud::with(|it| it.max = 40);
+    let mut cloud = Cloud::with(|settings| settings.max = 40);
     let ids = cloud.lab.order_machines(cloud.pool, 2 * POOL_ERRORS_MAX as u64 + 1);
     fail(&mut cloud, ids[0], ErrorKind::Invalid);
     let log = format!("{}panic", "é".repeat(BOOT_LOG_BYTES_MAX));
@@ -107,8 +110,8 @@ fn repeated_errors_keep_their_last_boot_logs_and_push_out_no_other() {
     }
     let (first, rest) = cloud.managed().errors.split_first().unwrap();
     assert_eq!(first.reason, Reason::CreateFailed(error(ErrorKind::Invalid)));
-    assert_eq!((rest.len(), rest.iter().map(|it| it.count).sum::<u32>()), (3, 32));
-    for log in rest.iter().map(|it| it.boot_log.as_deref().unwrap()) {
+    assert_eq!((rest.len(), rest.iter().map(|entry| entry.count).sum::<u32>()), (3, 32));
+    for log in rest.iter().map(|entry| entry.boot_log.as_deref().unwrap()) {
         assert!(log.len() <= BOOT_LOG_BYTES_MAX && log.ends_with("épanic"));
     }
 }
@@ -118,7 +121,8 @@ fn a_machine_counts_once_among_the_errors_although_it_is_drained_and_then_delete
     let mut cloud = Cloud::new();
     let ids = [(); 3].map(|()| cloud.ready().0);
     for machine in ids {
-        let (reason, running) = (Reason::OrderIncomplete, RunningJobs::Wait);
+        let reason = Reason::OrderIncomplete;
+        let running = RunningJobs::Wait;
         cloud.lab.provision(ProvisionCommand::Drain { machine, reason, running });
     }
     ids.into_iter().for_each(|id| cloud.destroy(id, Reason::OrderIncomplete));

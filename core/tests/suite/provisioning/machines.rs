@@ -1,4 +1,4 @@
-//! A machine from its order to the end of its record.
+//! The lifecycle of a machine, from its order until its record expires.
 
 use super::*;
 use yard_common::ExitCause;
@@ -51,7 +51,8 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
 #[test]
 fn a_token_admits_its_machine_until_the_agent_has_connected() {
     let mut cloud = Cloud::new();
-    let (id, other) = (cloud.order(), cloud.order());
+    let id = cloud.order();
+    let other = cloud.order();
     let Command::Node(NodeCommand::Join { token, name, inventory, .. }) = cloud.lab.join_of(id)
     else {
         panic!("not a join")
@@ -119,27 +120,28 @@ fn only_the_answer_to_the_current_drain_allows_a_deletion() {
     restore(&mut cloud.lab);
     assert_eq!(cloud.lab.state.services[cloud.provider].active, None);
     cloud.drain(id, RunningJobs::Wait);
-    cloud.lab.update_facts(node, |it| *it = facts);
+    cloud.lab.update_facts(node, |current| *current = facts);
     assert!(!may_delete(&cloud), "the agent still holds its answer from before the restore");
 }
 
 #[test]
 fn a_drained_machine_leaves_the_arbiters_before_it_is_deleted() {
-    for waits_out in [false, true] {
+    for by_timeout in [false, true] {
         let mut cloud = Cloud::new();
         let (id, _) = cloud.ready();
-        let call_roll = |lab: &mut Lab| {
+        let update_arbiters = |lab: &mut Lab| {
             let after = lab.state.rolls.number;
             lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after }));
         };
-        call_roll(&mut cloud.lab);
+        update_arbiters(&mut cloud.lab);
         cloud.drain(id, RunningJobs::Requeue);
         cloud.lab.evacuate(id, None);
-        call_roll(&mut cloud.lab);
+        update_arbiters(&mut cloud.lab);
         assert!(!cloud.lab.state.may_delete(cloud.machine(id)));
-        match waits_out {
-            true => cloud.lab.wait(ARBITER_EXIT_MS),
-            false => call_roll(&mut cloud.lab),
+        if by_timeout {
+            cloud.lab.wait(ARBITER_EXIT_MS);
+        } else {
+            update_arbiters(&mut cloud.lab);
         }
         assert_eq!(cloud.lab.events(), [yard_core::event::Event::Changed(Object::Machine(id))]);
         cloud.lab.provision(delete(id));
@@ -150,7 +152,8 @@ fn a_drained_machine_leaves_the_arbiters_before_it_is_deleted() {
 fn commands_about_its_node_do_not_leak_a_machine() {
     let mut cloud = Cloud::new();
     let (id, node) = cloud.ready();
-    let (admin, undrain) = (cloud.lab.user(), Command::Node(NodeCommand::Undrain(node)));
+    let admin = cloud.lab.user();
+    let undrain = Command::Node(NodeCommand::Undrain(node));
     cloud.drain(id, RunningJobs::Wait);
     assert!(cloud.refusal(Command::Node(NodeCommand::Remove(node))).contains("`yard machine rm"));
     let plan = DrainPlan { in_ms: 9, deadline_ms: None, reason: String::new() };

@@ -54,6 +54,7 @@ impl Cloud {
         self.lab.order_machines(self.pool, 1)[0]
     }
 
+    /// Orders a machine, and boots it with 2 GPUs.
     fn ready(&mut self) -> (MachineId, NodeId) {
         let id = self.order();
         (id, self.lab.boot_machine(id, 2))
@@ -69,10 +70,12 @@ impl Cloud {
         self.lab.observe(machine, Observation::Deleted);
     }
 
+    /// Reports, as the provider, that a machine's VM has stopped.
     fn stop(&mut self, id: MachineId, reclaimed: bool) {
         self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed });
     }
 
+    /// The work that the provider would receive now.
     fn work(&self) -> ProviderWork {
         work_for(&self.lab.state, self.provider, |machine| machine.token.to_string().into())
     }
@@ -89,7 +92,9 @@ fn error(kind: ErrorKind) -> ProviderError {
 }
 
 fn instance(account: &str) -> Instance {
-    let (host, version, driver) = ("h".into(), "0.4.0".into(), "qemu".into());
+    let host = "h".into();
+    let version = "0.4.0".into();
+    let driver = "qemu".into();
     Instance { host, version, driver, account: account.into() }
 }
 

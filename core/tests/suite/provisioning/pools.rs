@@ -1,4 +1,4 @@
-//! Services, the settings of managed pools, orders, and what is known about shapes.
+//! Services, the settings of managed pools, orders, and the resources of shapes.
 
 use super::*;
 use yard_core::feature;
@@ -6,7 +6,7 @@ use yard_core::job::RequestedAmount;
 use yard_core::limits::*;
 
 #[test]
-fn nothing_of_it_is_written_below_its_feature_level() {
+fn provisioning_is_refused_below_its_feature_level() {
     let mut lab = Lab::at_level(feature::RESULTS);
     let node = lab.join("a", 4, &[]);
     let add = ProvisionCommand::AddService { name: "c".into(), kind: ServiceKind::Provider };
@@ -36,7 +36,8 @@ fn a_change_of_a_queue_without_a_capacity_order_keeps_it() {
 #[test]
 fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
     let mut cloud = Cloud::new();
-    let (id, user) = (cloud.order(), cloud.provider);
+    let id = cloud.order();
+    let user = cloud.provider;
     let grants = vec![Grant { workspace: None, role: Role::Admin }];
     let promote = Command::Access(Access::SetUser { user, unix: None, grants });
     assert!(cloud.refusal(promote).starts_with("service cloud is not a user"));
@@ -53,11 +54,16 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
 #[test]
 fn pools_and_services_are_removed_only_when_they_have_no_machines() {
     let mut cloud = Cloud::new();
-    let (id, other) = (cloud.order(), cloud.lab.add_provider("other"));
+    let id = cloud.order();
+    let other = cloud.lab.add_provider("other");
     let remove_pool = Command::Holder(Holder::RemovePool(cloud.pool));
     let remove_service = Command::Provision(ProvisionCommand::RemoveService(cloud.provider));
     assert!(cloud.refusal(remove_pool.clone()).contains("`yard pool scale gpu 0 --wait`"));
-    assert!(cloud.refusal(cloud.changed(|it| it.provider = other)).contains("still has machines"));
+    assert!(
+        cloud
+            .refusal(cloud.changed(|settings| settings.provider = other))
+            .contains("still has machines")
+    );
     assert!(cloud.refusal(remove_service.clone()).contains("pool gpu gets its machines from it"));
     cloud.destroy(id, Reason::Operator);
     cloud.lab.ok(cloud.lab.user(), remove_pool);
@@ -86,12 +92,14 @@ fn an_instance_with_another_account_waits_until_there_are_no_machines() {
 fn managed_and_hand_installed_nodes_never_share_a_pool() {
     let mut cloud = Cloud::new();
     let invite = |pool| {
-        let (token, scope) = (TokenId::from_u128(9), Scope::Join(pool));
+        let token = TokenId::from_u128(9);
+        let scope = Scope::Join(pool);
         Command::Access(Access::AddToken { token, secret_sha256: [1; 32], scope, life_ms: 9 })
     };
     assert!(cloud.refusal(invite(cloud.pool)).starts_with("pool gpu is managed"));
     let manage = |pool| configure(pool, false, provisioning(cloud.provider), 0);
-    let (default, empty) = (manage("default"), manage("empty"));
+    let default = manage("default");
+    let empty = manage("empty");
     cloud.lab.join("own", 4, &[]);
     assert!(cloud.refusal(default).contains("installed by hand (nodes: 1)"));
     let admin = cloud.lab.user();
@@ -105,15 +113,24 @@ fn managed_and_hand_installed_nodes_never_share_a_pool() {
 fn bad_settings_are_refused_with_field_and_value() {
     type Change = fn(&mut Provisioning);
     let cases: [(Change, &str); 9] = [
-        (|it| it.min = 9, "min: 9 is more than the pool's maximum of 8"),
-        (|it| it.max = MACHINES_MAX as u32 + 1, "max: 10001 is out of range"),
-        (|it| it.shapes.clear(), "shape: a managed pool needs at least one shape"),
-        (|it| it.shapes.push(it.shapes[0].clone()), "shape: small is listed twice"),
-        (|it| it.shapes[0].resources = Some(Resources::default()), "cpu_milli: 0 is out of"),
-        (|it| it.zones = vec!["--all".into()], "zone: \"--all\" is not valid"),
-        (|it| it.vm_image = Some("a\nb".into()), "vm_image: \"a\\nb\" is not valid"),
-        (|it| it.boot_timeout_ms = BOOT_TIMEOUT_MS_MIN - 1, "boot_timeout_ms: 999 is out of"),
-        (|it| it.provider = PrincipalId(0), "service root-admin does not exist"),
+        (|settings| settings.min = 9, "min: 9 is more than the pool's maximum of 8"),
+        (|settings| settings.max = MACHINES_MAX as u32 + 1, "max: 10001 is out of range"),
+        (|settings| settings.shapes.clear(), "shape: a managed pool needs at least one shape"),
+        (
+            |settings| settings.shapes.push(settings.shapes[0].clone()),
+            "shape: small is listed twice",
+        ),
+        (
+            |settings| settings.shapes[0].resources = Some(Resources::default()),
+            "cpu_milli: 0 is out of",
+        ),
+        (|settings| settings.zones = vec!["--all".into()], "zone: \"--all\" is not valid"),
+        (|settings| settings.vm_image = Some("a\nb".into()), "vm_image: \"a\\nb\" is not valid"),
+        (
+            |settings| settings.boot_timeout_ms = BOOT_TIMEOUT_MS_MIN - 1,
+            "boot_timeout_ms: 999 is out of",
+        ),
+        (|settings| settings.provider = PrincipalId(0), "service root-admin does not exist"),
     ];
     let mut cloud = Cloud::new();
     for (change, expected) in cases {
@@ -122,12 +139,12 @@ fn bad_settings_are_refused_with_field_and_value() {
     }
     let too_many = configure("new", true, provisioning(cloud.provider), 9);
     assert!(cloud.refusal(too_many).starts_with("initial: 9 is more than"));
-    cloud.lab.ok(cloud.lab.user(), cloud.changed(|it| it.max = MACHINES_MAX as u32));
+    cloud.lab.ok(cloud.lab.user(), cloud.changed(|settings| settings.max = MACHINES_MAX as u32));
 }
 
 #[test]
 fn an_order_is_taken_once_and_never_exceeds_the_maximum() {
-    let mut cloud = Cloud::with(|it| it.max = 2);
+    let mut cloud = Cloud::with(|settings| settings.max = 2);
     let order = |cloud: &Cloud, count| {
         let order = cloud.lab.order_of(cloud.pool, 0, count);
         Command::Provision(ProvisionCommand::Order(Box::new(order)))
@@ -140,7 +157,7 @@ fn an_order_is_taken_once_and_never_exceeds_the_maximum() {
     let (machine, _) = cloud.ready();
     cloud.lab.provision(ProvisionCommand::Delete { machine, reason: Reason::Idle, force: true });
     assert_eq!(cloud.lab.state.order_room(cloud.pool), 0, "its VM may still run");
-    // VMs that are down make room, but not without limit.
+    // Stopped VMs free capacity for new orders, up to a limit.
     cloud.stop(MachineId(1), true);
     for _ in 0..2 {
         let id = cloud.order();
@@ -151,9 +168,10 @@ fn an_order_is_taken_once_and_never_exceeds_the_maximum() {
 
 #[test]
 fn a_provider_describes_the_shapes_that_the_operator_does_not() {
-    let mut cloud = Cloud::with(|it| it.shapes[0].resources = None);
+    let mut cloud = Cloud::with(|settings| settings.shapes[0].resources = None);
     let described = provisioning(cloud.provider).shapes[0].resources.clone().unwrap();
-    let (invalid, throttled) = (Ok(Resources::default()), Err(error(ErrorKind::Throttled)));
+    let invalid = Ok(Resources::default());
+    let throttled = Err(error(ErrorKind::Throttled));
     for (result, is_known) in [(invalid, false), (Ok(described), true), (throttled, true)] {
         let observe = ProvisionCommand::Observe(vec![Observation::Shape("small".into(), result)]);
         cloud.lab.ok(Actor::User(cloud.provider), Command::Provision(observe));
@@ -172,9 +190,11 @@ fn auto_amounts_of_an_empty_pool_follow_its_shape() {
     let (id, node) = cloud.ready();
     cloud.lab.update_facts(node, |facts| facts.amounts.memory_bytes = 8 * GIB);
     cloud.destroy(id, Reason::Idle);
-    cloud.lab.ok(cloud.lab.user(), cloud.changed(|it| it.max = 1));
+    cloud.lab.ok(cloud.lab.user(), cloud.changed(|settings| settings.max = 1));
     assert_eq!(memory(&cloud), 15 * GIB / 4);
-    cloud.lab.ok(cloud.lab.user(), cloud.changed(|it| it.vm_image = Some("new".into())));
+    cloud
+        .lab
+        .ok(cloud.lab.user(), cloud.changed(|settings| settings.vm_image = Some("new".into())));
     assert_eq!(memory(&cloud), 15 * GIB / 2);
 }
 
@@ -194,12 +214,14 @@ fn a_shape_is_measured_after_the_setup_and_its_reboot() {
     let id = cloud.lab.state.pools[cloud.pool].setup_id;
     let setup = Some(SetupReport { id, stage: SetupStage::Done, since_wall_ms: 1 });
     let boot = BootId::from_u128(2);
-    cloud.lab.update_facts(node, |it| *it = Inventory { boot, setup, ..machine_inventory("m", 4) });
+    cloud.lab.update_facts(node, |facts| {
+        *facts = Inventory { boot, setup, ..machine_inventory("m", 4) }
+    });
     assert_eq!(cloud.managed().resources("small").unwrap().gpus, 4);
 }
 
 #[test]
-fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_for_good() {
+fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
     let mut cloud = Cloud::new();
     let gpus = |cloud: &Cloud| cloud.managed().resources("small").unwrap().gpus;
     let boot = |cloud: &mut Cloud, gpus| {

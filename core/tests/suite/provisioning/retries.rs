@@ -8,7 +8,7 @@ use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::retry::{RetryPolicy, Tries};
 
 fn spot() -> Cloud {
-    Cloud::with(|it| it.capacity = Capacity::Spot)
+    Cloud::with(|settings| settings.capacity = Capacity::Spot)
 }
 
 /// Submits a job that saves checkpoints and has no retries.
@@ -27,7 +27,7 @@ fn run(cloud: &mut Cloud, job: JobId, nodes: &[NodeId]) -> AllocationId {
     id
 }
 
-/// A new machine runs a job.
+/// Boots a new machine, and starts the job on it.
 fn run_alone(cloud: &mut Cloud, job: JobId) -> (MachineId, NodeId, AllocationId) {
     let (id, node) = cloud.ready();
     (id, node, run(cloud, job, &[node]))
@@ -63,7 +63,7 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
 }
 
 #[test]
-fn an_eviction_by_hand_still_uses_a_retry() {
+fn a_manual_eviction_still_uses_a_retry() {
     let mut cloud = Cloud::new();
     let job = submit(&mut cloud, 1);
     let (_, node, allocation) = run_alone(&mut cloud, job);
@@ -77,11 +77,12 @@ fn an_eviction_by_hand_still_uses_a_retry() {
 fn a_reclaim_costs_no_retry_however_it_becomes_known() {
     let mut cloud = spot();
     let job = submit(&mut cloud, 1);
-    for how in ["provider", "lease", "notice", "shutdown"] {
+    for source in ["provider", "lease", "notice", "shutdown"] {
         let (id, node, allocation) = run_alone(&mut cloud, job);
-        let (kind, name) = (NoticeKind::Gone, "Preempt".into());
+        let kind = NoticeKind::Gone;
+        let name = "Preempt".into();
         let plan = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
-        let warning = match how {
+        let warning = match source {
             "notice" => Some(NodeCommand::Notice { node, plan }),
             "shutdown" => Some(NodeCommand::GoesDown { node, for_ms: 30_000 }),
             _ => None,
@@ -89,32 +90,32 @@ fn a_reclaim_costs_no_retry_however_it_becomes_known() {
         if let Some(warning) = warning {
             cloud.lab.ok(Actor::Node(node), Command::Node(warning));
             cloud.lab.exit(node, allocation, ExitCause::PlannedEvent);
-        } else if how == "lease" {
+        } else if source == "lease" {
             cloud.lab.lose(node);
             assert_requeued_for_free(&cloud, job);
         }
         cloud.stop(id, true);
         assert_requeued_for_free(&cloud, job);
         cloud.lab.observe(id, Observation::Deleted);
-        assert!(cloud.lab.state.nodes.is_empty(), "{how}");
+        assert!(cloud.lab.state.nodes.is_empty(), "{source}");
         // The third early loss opens the circuit breaker.
         cloud.lab.wait(yard_core::limits::BREAKER_MS);
     }
 }
 
 #[test]
-fn a_gang_whose_ranks_fail_for_a_reclaimed_peer_uses_no_retry() {
+fn a_gang_that_fails_because_a_peer_was_reclaimed_uses_no_retry() {
     let mut cloud = spot();
     let job = submit(&mut cloud, 3);
-    let [(id, gone), (_, first), (_, second)] = [(); 3].map(|()| cloud.ready());
-    let allocation = run(&mut cloud, job, &[gone, first, second]);
+    let [(id, reclaimed), (_, first), (_, second)] = [(); 3].map(|()| cloud.ready());
+    let allocation = run(&mut cloud, job, &[reclaimed, first, second]);
     cloud.lab.exit(first, allocation, ExitCause::Exited(1));
     cloud.stop(id, true);
     cloud.lab.observe(id, Observation::Deleted);
-    assert!(cloud.lab.state.nodes.get(gone).is_some(), "the attempt still names it");
+    assert!(cloud.lab.state.nodes.get(reclaimed).is_some(), "the attempt still names it");
     cloud.lab.exit(second, allocation, ExitCause::StoppedWithGang);
     assert_requeued_for_free(&cloud, job);
-    assert!(cloud.lab.state.nodes.get(gone).is_none());
+    assert!(cloud.lab.state.nodes.get(reclaimed).is_none());
 }
 
 #[test]
@@ -126,9 +127,10 @@ fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
         for expected in ["0:Queued", "0:Queued", "0:Failed"] {
             let (id, node, _) = run_alone(&mut cloud, job);
             cloud.lab.lose(node);
-            match returns {
-                true => cloud.lab.bring_back(node),
-                false => cloud.destroy(id, Reason::Unreachable),
+            if returns {
+                cloud.lab.bring_back(node);
+            } else {
+                cloud.destroy(id, Reason::Unreachable);
             }
             assert_eq!(cloud.lab.states(job), expected);
         }

@@ -82,7 +82,7 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     let allocation = cloud.run_job(node);
     cloud.lab.wait(20 * MINUTE);
     cloud.finish(node, allocation);
-    // After the pool's idle time, the machine stays for the pool's own reasons.
+    // After the pool's idle timeout, further idle time is charged to the pool.
     cloud.lab.wait(10 * MINUTE);
     cloud.lab.wait(7 * MINUTE);
     assert_eq!(rows(&cloud), ["gpu/ 7=0+7+0", "gpu/default 33=20+10+3"]);
@@ -123,7 +123,7 @@ fn the_time_in_which_no_coordinator_runs_is_charged_and_moves_no_date() {
     assert_eq!(total_micros(&cloud), expected);
     assert_eq!(cloud.lab.state.machine_time(cloud.pool, cloud.lab.now_ms).cost_micros, expected);
     assert_eq!(cloud.machine(id).meter.as_ref().unwrap().ordered_wall_ms, ordered_wall_ms);
-    // A clock that is set while the leader runs is no outage.
+    // A step of the wall clock under a running leader is not an outage.
     cloud.lab.wall_offset_ms += 24 * HOUR;
     cloud.lab.wait(MINUTE);
     restart_after(&mut cloud, 0);
@@ -199,11 +199,11 @@ fn a_budget_that_stops_jobs_requeues_only_those_of_its_workspace() {
 }
 
 #[test]
-fn only_a_managed_pool_has_a_budget_and_takes_it_along() {
+fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
     let mut cloud = Cloud::new();
     let pool = BudgetScope::Pool(cloud.pool);
     let key = set_budget(&mut cloud, pool, 0, false);
-    let settings = cloud.lab.state.spending.budgets.get(&key).map(|one| one.settings.clone());
+    let settings = cloud.lab.state.spending.budgets.get(&key).map(|budget| budget.settings.clone());
     let unmanaged = BudgetKey { scope: BudgetScope::Pool(PoolId(0)), ..key };
     let refusal =
         cloud.refusal(Command::Provision(ProvisionCommand::SetBudget(unmanaged, settings)));
