@@ -1,8 +1,8 @@
-//! Commands in orders that no client of ours would send, and machines that tell of less than they
-//! hold: whatever is in the log, the state goes on from it, with all of its books in order.
+//! Applies commands in orders that no correct client would send, including inventories below a
+//! node's allocations. The state must survive every log, and pass its audit.
 //!
-//! Ids, chains, counts and times are drawn without a look at what makes sense, next to those that
-//! exist. An agent whose disk was put back, or a client of another make, would say no worse.
+//! Ids, chains, counts and times are a mix of existing and arbitrary values. This covers an agent
+//! whose disk was rolled back, and third-party clients.
 
 use crate::provisioning::arbitrary;
 use crate::support::{self, *};
@@ -21,20 +21,20 @@ use yard_core::lease::{Lift, Lost};
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::Node;
 
-/// One command: which, and numbers that its fields are drawn by.
+/// One command: a selector for its kind, and random bytes from which its fields are derived.
 type Op = (u8, [u8; 6]);
 
-/// Something that exists, seldom something that does not.
-fn pick<T: Copy>(from: &[T], number: u8, absent: T) -> T {
-    match from.len() {
+/// Picks an element of `existing`, or rarely `absent`.
+fn pick<T: Copy>(existing: &[T], number: u8, absent: T) -> T {
+    match existing.len() {
         0 => absent,
         _ if number == u8::MAX => absent,
-        len => from[usize::from(number) % len],
+        len => existing[usize::from(number) % len],
     }
 }
 
-/// A small number, or one at the end of its type.
-fn wild(number: u8) -> u64 {
+/// Maps a byte to a small number, or to one near `u32::MAX` or `u64::MAX`.
+fn edge_value(number: u8) -> u64 {
     match number {
         0..=250 => u64::from(number) * u64::from(number) * 40,
         251 | 252 => u64::from(u32::MAX) - 1,
@@ -50,8 +50,8 @@ struct World {
 impl World {
     fn new(level: FeatureLevel) -> World {
         let mut lab = Lab::at_level(level);
-        for (nth, gpus) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
-            let node = lab.join(&format!("n{nth}"), 4, gpus);
+        for (index, gpus) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
+            let node = lab.join(&format!("n{index}"), 4, gpus);
             if level >= feature::RECOVERY {
                 lab.enable(node, capability::CHECKPOINT);
             }
@@ -63,48 +63,50 @@ impl World {
     }
 
     fn node(&self, number: u8) -> NodeId {
-        let all: Vec<_> = self.lab.state.nodes.iter().map(|(id, _)| id).collect();
-        pick(&all, number, NodeId(77))
+        let ids: Vec<_> = self.lab.state.nodes.iter().map(|(id, _)| id).collect();
+        pick(&ids, number, NodeId(77))
     }
 
     fn job(&self, number: u8) -> JobId {
-        let all: Vec<_> = self.lab.state.jobs.iter().map(|(id, _)| id).collect();
-        // The latest ones: the others have ended.
-        let last = &all[all.len().saturating_sub(6)..];
+        let ids: Vec<_> = self.lab.state.jobs.iter().map(|(id, _)| id).collect();
+        // Use only the latest jobs, since the older ones have probably finished.
+        let last = &ids[ids.len().saturating_sub(6)..];
         pick(last, number, JobId(u64::MAX))
     }
 
     fn allocation(&self, number: u8) -> AllocationId {
-        let all: Vec<_> = self.lab.state.allocations.iter().map(|(id, _)| id).collect();
-        pick(&all, number, AllocationId(u64::MAX))
+        let ids: Vec<_> = self.lab.state.allocations.iter().map(|(id, _)| id).collect();
+        pick(&ids, number, AllocationId(u64::MAX))
     }
 
     fn step(&mut self, op: &Op) {
-        let (what, [a, b, c, d, e, f]) = *op;
-        if what >= 208 && self.lab.state.feature_level >= feature::PROVISIONING {
+        // Each kind of command interprets the random bytes differently.
+        let (selector, [a, b, c, d, e, f]) = *op;
+        if selector >= 208 && self.lab.state.feature_level >= feature::PROVISIONING {
             let (actor, command) = arbitrary::command(&self.lab, [a, b, c, d]);
-            return self.say(actor, command);
+            return self.try_apply(actor, command);
         }
-        let command = match what % 32 {
+        let command = match selector % 32 {
             0..=3 => return self.submit(a, b, c, d),
             4..=9 => self.plan(a, b, c, d, e),
             10..=20 => return self.report(a, b, c, d, e, f),
             21..=23 => self.change_job(a, b, c, d),
             24..=26 => self.change_node(a, b, c),
-            31 if a.is_multiple_of(2) => return self.mend(),
-            27 | 28 => return self.tell(a, b, c, d),
+            31 if a.is_multiple_of(2) => return self.recover_nodes(),
+            27 | 28 => return self.change_inventory(a, b, c, d),
             29 => {
-                let (id, plan) = (self.job(a), plan_of(b, c));
+                let id = self.job(a);
+                let plan = plan_of(b, c);
                 let revision = self.lab.state.jobs.get(id).map_or(0, |job| job.revision);
                 let new = Box::new(self.lab.submission(plan));
                 Command::Job(JobCommand::Replace { job: id, revision, new })
             }
             30 if a == 0 => {
                 let incarnation = Incarnation(self.lab.state.incarnation.0 + 1);
-                Command::Cluster(Cluster::Restored { incarnation, after_ms: wild(b) })
+                Command::Cluster(Cluster::Restored { incarnation, after_ms: edge_value(b) })
             }
             _ => {
-                self.lab.now_ms = self.lab.now_ms.saturating_add(wild(a.min(251)));
+                self.lab.now_ms = self.lab.now_ms.saturating_add(edge_value(a.min(251)));
                 Command::Cluster(Cluster::Tick)
             }
         };
@@ -126,19 +128,19 @@ impl World {
             | Command::Cluster(_) => Actor::Leader,
             _ => self.lab.user(),
         };
-        self.say(actor, command);
+        self.try_apply(actor, command);
     }
 
-    /// Whatever comes of it.
-    fn say(&mut self, actor: Actor, command: Command) {
+    /// Applies a command, and ignores a rejection.
+    fn try_apply(&mut self, actor: Actor, command: Command) {
         let _ = self.lab.apply(actor, None, command);
     }
 
-    fn submit(&mut self, a: u8, b: u8, c: u8, d: u8) {
-        let mut plan = plan_of(a, b);
-        let other = self.job(c);
+    fn submit(&mut self, kind_seed: u8, size_seed: u8, dependency_seed: u8, dependency_kind: u8) {
+        let mut plan = plan_of(kind_seed, size_seed);
+        let other = self.job(dependency_seed);
         let range = self.lab.state.jobs.get(other).map(|job| job.tasks.range());
-        match d % 8 {
+        match dependency_kind % 8 {
             0 => plan.after.ok = vec![other],
             1 => plan.after.any = vec![other],
             2 | 3 if range == Some(plan.tasks()) => plan.after.each = vec![other],
@@ -149,42 +151,53 @@ impl World {
         let _ = self.lab.apply(self.lab.user(), Some(request), submit);
     }
 
-    fn plan(&self, a: u8, b: u8, c: u8, d: u8, e: u8) -> Command {
-        let job = self.job(a);
+    fn plan(
+        &self,
+        job_seed: u8,
+        node_seed: u8,
+        task_seed: u8,
+        gpu_seed: u8,
+        variant: u8,
+    ) -> Command {
+        let job = self.job(job_seed);
         let record = self.lab.state.jobs.get(job);
         let groups = record.map_or(1, |job| job.plan.shape.groups.len());
         let wanted = record.map_or(1, |job| job.plan.shape.groups[0].nodes_min as usize);
         let now_ms = self.lab.state.now_ms();
-        let open = |node: &Node| e % 8 == 7 || node.takes_work(now_ms);
-        let nodes = self.lab.state.nodes.iter().filter(|(_, node)| open(node));
-        let all: Vec<_> = nodes.map(|(id, _)| id).collect();
-        let position = usize::from(d);
+        let is_eligible = |node: &Node| variant % 8 == 7 || node.takes_work(now_ms);
+        let nodes = self.lab.state.nodes.iter().filter(|(_, node)| is_eligible(node));
+        let ids: Vec<_> = nodes.map(|(id, _)| id).collect();
+        let position = usize::from(gpu_seed);
         let gpus = match record.map(|job| job.plan.shape.groups[0].gpus.count) {
-            _ if e.is_multiple_of(16) => {
+            _ if variant.is_multiple_of(16) => {
                 GpuGrant { devices: DeviceSet::one(position / 2), parts: u16::MAX }
             }
             Some(GpuCount::Whole(_)) => devices([position % 3]),
             Some(GpuCount::Part(parts)) => GpuGrant::part(position % 3, parts),
-            _ if e % 16 < 3 => devices([0, 1, 2]),
+            _ if variant % 16 < 3 => devices([0, 1, 2]),
             _ => GpuGrant::NONE,
         };
         let share = |group: usize, nth: usize| {
-            let node = pick(&all, b.wrapping_add(nth as u8), NodeId(77));
+            let node = pick(&ids, node_seed.wrapping_add(index as u8), NodeId(77));
             ShareChoice { node, group: group as u8, gpus }
         };
-        let mut shares: Vec<_> = (0..wanted).map(|nth| share(0, nth)).collect();
+        let mut shares: Vec<_> = (0..wanted).map(|index| share(0, index)).collect();
         shares.extend((1..groups).map(|group| share(group, 0)));
         let queued = record.and_then(|job| job.tasks.queued().next().map(|(run, _)| run));
-        let run = queued.unwrap_or(TaskRange { first: wild(c) as u32, len: wild(d) as u32 });
-        let len = if c.is_multiple_of(4) { 1 } else { run.len };
+        let run = queued.unwrap_or(TaskRange {
+            first: edge_value(task_seed) as u32,
+            len: edge_value(gpu_seed) as u32,
+        });
+        let len = if task_seed.is_multiple_of(4) { 1 } else { run.len };
         let tasks = vec![TaskRange { len, ..run }];
-        let stops = d
+        let stops = gpu_seed
             .is_multiple_of(16)
-            .then(|| Stop { allocation: self.allocation(e), cause: ExitCause::Preempted });
-        let promise = Promise { job, task: run.first, nodes: all, from_ms: wild(a) };
-        let more = MoreNodes { allocation: self.allocation(e), shares: shares.clone() };
+            .then(|| Stop { allocation: self.allocation(variant), cause: ExitCause::Preempted });
+        let promise = Promise { job, task: run.first, nodes: ids, from_ms: edge_value(job_seed) };
+        let more_nodes_request =
+            MoreNodes { allocation: self.allocation(variant), shares: shares.clone() };
         Command::Plan(Plan {
-            more_nodes: d.is_multiple_of(3).then(|| vec![more]),
+            more_nodes: gpu_seed.is_multiple_of(3).then(|| vec![more_nodes_request]),
             placements: vec![Placement { job, tasks, shares }],
             stops: stops.into_iter().collect(),
             promises: vec![promise],
@@ -192,85 +205,119 @@ impl World {
         })
     }
 
-    /// A node says something of an assignment, whether it holds it or not.
-    fn report(&mut self, a: u8, b: u8, c: u8, d: u8, e: u8, f: u8) {
-        let allocation = self.allocation(a);
-        let found = self.lab.state.allocations.get(allocation).cloned();
-        let Some(it) = found else { return };
-        let share = &it.shares[usize::from(b) % it.shares.len()];
-        let (node, group) = (share.node, if b > 240 { b } else { share.group });
-        // Most follow on what is known; others tell of anything in the chain, or of nothing in it.
-        let from = match c % 4 {
-            0 | 1 => it.ended,
-            2 => it.started,
-            _ => u32::from(c) % (it.chain.len() + 2),
+    /// Sends a report about an assignment, which the node may not hold.
+    fn report(
+        &mut self,
+        allocation_seed: u8,
+        share_seed: u8,
+        start_seed: u8,
+        len_seed: u8,
+        kind_seed: u8,
+        detail_seed: u8,
+    ) {
+        let allocation = self.allocation(allocation_seed);
+        let existing = self.lab.state.allocations.get(allocation).cloned();
+        let Some(record) = existing else { return };
+        let share = &record.shares[usize::from(share_seed) % record.shares.len()];
+        let node = share.node;
+        let group = if share_seed > 240 { share_seed } else { share.group };
+        // Most reports continue from the known position. The rest name any part of the chain, or
+        // tasks outside it.
+        let from = match start_seed % 4 {
+            0 | 1 => record.ended,
+            2 => record.started,
+            _ => u32::from(start_seed) % (record.chain.len() + 2),
         };
-        let len = if d.is_multiple_of(2) { 1 } else { u32::from(d) % (it.chain.len() + 2) };
-        let mut part = it.chain.slice(from, from + len);
-        if f > 250 {
-            let tasks = TaskRange { first: wild(f) as u32, len: wild(d) as u32 };
-            part = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(wild(c) as u32) }]);
+        let len = if len_seed.is_multiple_of(2) {
+            1
+        } else {
+            u32::from(len_seed) % (record.chain.len() + 2)
+        };
+        let mut part = record.chain.slice(from, from + len);
+        if detail_seed > 250 {
+            let tasks = TaskRange {
+                first: edge_value(detail_seed) as u32,
+                len: edge_value(len_seed) as u32,
+            };
+            part = Chain(vec![ChainLink {
+                tasks,
+                attempt: AttemptNumber(edge_value(start_seed) as u32),
+            }]);
         }
-        let what = match e % 16 {
+        let kind = match kind_seed % 16 {
             0 | 1 => ReportKind::Ready,
             2..=4 => ReportKind::Started(part),
             5..=8 => {
                 let exit = |link: &ChainLink| Exit {
                     link: *link,
-                    cause: cause_of(f),
+                    cause: cause_of(detail_seed),
                     status: None,
                     rank: None,
                 };
                 ReportKind::Exited(part.0.iter().map(exit).collect())
             }
             9 | 10 => ReportKind::Recalled(part),
-            11 => ReportKind::Recalled(it.chain.slice(from, it.len)),
+            11 => ReportKind::Recalled(record.chain.slice(from, record.len)),
             12 | 13 => ReportKind::Reaped,
-            14 => ReportKind::Silent { for_ms: wild(f) },
-            _ if f % 3 == 1 => checkpoint(wild(d), c.is_multiple_of(2)),
-            _ if f % 3 == 2 => ReportKind::CheckpointProgress,
+            14 => ReportKind::Silent { for_ms: edge_value(detail_seed) },
+            _ if detail_seed % 3 == 1 => {
+                checkpoint(edge_value(len_seed), start_seed.is_multiple_of(2))
+            }
+            _ if detail_seed % 3 == 2 => ReportKind::CheckpointProgress,
             _ => ReportKind::Active,
         };
         let sequence = self.lab.state.nodes[node].reported.0 + 1;
         let assignment = AssignmentId { allocation, group };
-        let reports = vec![Report { sequence: Sequence(sequence), assignment, what }];
+        let reports = vec![Report { sequence: Sequence(sequence), assignment, what: kind }];
         let command = Command::Report(NodeReport { node, reports });
-        self.say(Actor::Node(node), command);
+        self.try_apply(Actor::Node(node), command);
     }
 
-    fn change_job(&mut self, a: u8, b: u8, c: u8, d: u8) -> Command {
-        let (job, reason) = (self.job(a), String::new());
-        let tasks =
-            b.is_multiple_of(2).then_some(TaskRange { first: wild(c) as u32, len: wild(d) as u32 });
-        let near = (b % 4 == 1).then_some(TaskRange { first: u32::from(c % 8), len: 1 });
-        let tasks = near.or(tasks);
+    fn change_job(
+        &mut self,
+        job_seed: u8,
+        kind_seed: u8,
+        first_value: u8,
+        second_value: u8,
+    ) -> Command {
+        let job = self.job(job_seed);
+        let reason = String::new();
+        let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
+            first: edge_value(first_value) as u32,
+            len: edge_value(second_value) as u32,
+        });
+        let nearby_task =
+            (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_value % 8), len: 1 });
+        let tasks = nearby_task.or(tasks);
         let change = Adjust {
-            priority: Some(i32::from(c) - 100),
-            time_limit_ms: Some(wild(d)),
-            running_max: d.is_multiple_of(3).then_some(u32::from(c % 3)),
+            priority: Some(i32::from(first_value) - 100),
+            time_limit_ms: Some(edge_value(second_value)),
+            running_max: second_value.is_multiple_of(3).then_some(u32::from(first_value % 3)),
         };
-        Command::Job(match b / 4 % 8 {
-            0 if c > 200 => JobCommand::Remove(job),
+        Command::Job(match kind_seed / 4 % 8 {
+            0 if first_value > 200 => JobCommand::Remove(job),
             0 => JobCommand::Cancel { job, tasks, reason },
             1 | 2 => JobCommand::Requeue { job, tasks },
-            3 if c < 90 => JobCommand::Hold { job, reason },
+            3 if first_value < 90 => JobCommand::Hold { job, reason },
             3 | 4 => JobCommand::Release(job),
-            5 if c < 90 => JobCommand::Suspend { job, reason },
+            5 if first_value < 90 => JobCommand::Suspend { job, reason },
             5 | 6 => JobCommand::Resume(job),
             _ => JobCommand::Adjust { job, change },
         })
     }
 
-    fn change_node(&mut self, a: u8, b: u8, c: u8) -> Command {
-        let node = self.node(a);
+    fn change_node(&mut self, node_seed: u8, kind_seed: u8, time_seed: u8) -> Command {
+        let node = self.node(node_seed);
         let lease = self.lab.state.nodes.get(node).map_or(LeaseId(u64::MAX), |node| node.lease);
         let membership = self.lab.state.membership.id;
-        let deadline_ms = c.is_multiple_of(2).then(|| wild(c));
-        let plan = DrainPlan { in_ms: wild(c), deadline_ms, reason: String::new() };
+        let deadline_ms = time_seed.is_multiple_of(2).then(|| edge_value(time_seed));
+        let plan = DrainPlan { in_ms: edge_value(time_seed), deadline_ms, reason: String::new() };
         let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
-        let (kind, lead_ms) = (kinds[usize::from(a / 16 % 4)], wild(a));
-        let notice = NoticePlan { kind, name: String::new(), in_ms: wild(c), lead_ms };
-        Command::Node(match b % 18 {
+        let kind = kinds[usize::from(node_seed / 16 % 4)];
+        let lead_ms = edge_value(node_seed);
+        let notice =
+            NoticePlan { kind, name: String::new(), in_ms: edge_value(time_seed), lead_ms };
+        Command::Node(match kind_seed % 18 {
             16 => NodeCommand::Notice { node, plan: Some(notice) },
             17 => NodeCommand::Notice { node, plan: None },
             0 => NodeCommand::Suspect { node, lease },
@@ -280,63 +327,66 @@ impl World {
             7 => NodeCommand::Drain { node, plan },
             8 | 9 => NodeCommand::Undrain(node),
             10 => NodeCommand::ConfirmDead(node),
-            11 if c == 0 => NodeCommand::Remove(node),
-            12 => NodeCommand::GoesDown { node, for_ms: wild(c) },
-            13 => NodeCommand::Maintenance { node, for_ms: wild(c) },
+            11 if time_seed == 0 => NodeCommand::Remove(node),
+            12 => NodeCommand::GoesDown { node, for_ms: edge_value(time_seed) },
+            13 => NodeCommand::Maintenance { node, for_ms: edge_value(time_seed) },
             14 => NodeCommand::Back(node),
             _ => NodeCommand::Check(node),
         })
     }
 
-    /// Nodes come back, and what keeps work from them ends.
-    fn mend(&mut self) {
-        let nodes: Vec<_> = self.lab.state.nodes.iter().map(|(id, n)| (id, n.lease)).collect();
+    /// Returns all nodes to service: clears losses, drains, maintenance and notices.
+    fn recover_nodes(&mut self) {
+        let nodes: Vec<_> =
+            self.lab.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
         for (node, lease) in nodes {
             let returned = NodeCommand::Returned { node, lease };
-            self.say(Actor::Leader, Command::Node(returned));
+            self.try_apply(Actor::Leader, Command::Node(returned));
             let withdrawn = NodeCommand::Notice { node, plan: None };
             for command in [NodeCommand::Undrain(node), NodeCommand::Back(node), withdrawn] {
-                self.say(self.lab.user(), Command::Node(command));
+                self.try_apply(self.lab.user(), Command::Node(command));
             }
         }
     }
 
-    /// A machine has less than before, or more; devices go, come and change places.
-    fn tell(&mut self, a: u8, b: u8, c: u8, d: u8) {
-        let node = self.node(a);
+    /// Changes a node's amounts, and removes, adds or reorders its devices.
+    fn change_inventory(&mut self, node_seed: u8, cpu_seed: u8, memory_seed: u8, disk_seed: u8) {
+        let node = self.node(node_seed);
         let Some(record) = self.lab.state.nodes.get(node) else { return };
         let mut inventory = (*record.facts).clone();
-        let size = |number: u8, most: u64| match number % 8 {
+        let size = |number: u8, max: u64| match number % 8 {
             0 => 0,
             1 => 1,
-            2 => most,
-            3 => wild(number),
-            _ => most / 1_000_000 * u64::from(number),
+            2 => max,
+            3 => edge_value(number),
+            _ => max / 1_000_000 * u64::from(number),
         };
-        inventory.amounts.cpu_milli = size(b, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(a % 9));
-        inventory.amounts.memory_bytes = size(c, 32 * GIB).min(NODE_BYTES_MAX);
-        inventory.amounts.disk_bytes = size(d, 200 * GIB).min(NODE_BYTES_MAX);
-        if b.is_multiple_of(3) {
+        inventory.amounts.cpu_milli =
+            size(cpu_seed, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(node_seed % 9));
+        inventory.amounts.memory_bytes = size(memory_seed, 32 * GIB).min(NODE_BYTES_MAX);
+        inventory.amounts.disk_bytes = size(disk_seed, 200 * GIB).min(NODE_BYTES_MAX);
+        if cpu_seed.is_multiple_of(3) {
             self.boots += 1;
             inventory.boot = BootId::from_u128(self.boots);
         }
-        match c % 6 {
+        match memory_seed % 6 {
             0 => drop(inventory.devices.pop()),
             1 => inventory.devices.clear(),
             2 => inventory.devices.reverse(),
-            3 => {
-                inventory.devices.iter_mut().for_each(|device| device.healthy = d.is_multiple_of(2))
-            }
+            3 => inventory
+                .devices
+                .iter_mut()
+                .for_each(|device| device.healthy = disk_seed.is_multiple_of(2)),
             4 => inventory.devices.iter_mut().for_each(|device| device.model = "a100".into()),
             _ => {
-                let more = support::inventory("more", 1, &["h100"; 4], 1).devices;
-                let new = more.into_iter().filter(|new| !inventory.devices.contains(new));
+                let extra_devices = support::inventory("more", 1, &["h100"; 4], 1).devices;
+                let new = extra_devices.into_iter().filter(|new| !inventory.devices.contains(new));
                 let new: Vec<_> = new.collect();
                 inventory.devices.extend(new);
             }
         }
         let command = Command::Node(NodeCommand::Update { node, inventory });
-        self.say(Actor::Node(node), command);
+        self.try_apply(Actor::Node(node), command);
     }
 }
 
@@ -350,8 +400,8 @@ fn cause_of(number: u8) -> ExitCause {
     }
 }
 
-fn plan_of(a: u8, b: u8) -> JobPlan {
-    let mut plan = match a % 8 {
+fn plan_of(kind_seed: u8, size_seed: u8) -> JobPlan {
+    let mut plan = match kind_seed % 8 {
         0 => single(),
         1 => gang(2, 1),
         2 => {
@@ -360,27 +410,31 @@ fn plan_of(a: u8, b: u8) -> JobPlan {
             plan
         }
         3 => with_gpus(1),
-        _ => array(u32::from(b) + 1),
+        _ => array(u32::from(size_seed) + 1),
     };
-    plan.sizing = (a % 8 < 3 && b > 128).then(|| {
-        let (group, spares) = (b % 16 / 14, u32::from(b % 3));
-        yard_core::job::Sizing { group, spares, regrow_after_ms: wild(b / 2) }
+    plan.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
+        let group = size_seed % 16 / 14;
+        let spares = u32::from(size_seed % 3);
+        yard_core::job::Sizing { group, spares, regrow_after_ms: edge_value(size_seed / 2) }
     });
     let group = &mut plan.shape.groups[0];
-    if b.is_multiple_of(3) {
-        group.disk = Bytes(u64::from(b) * GIB / 2);
+    if size_seed.is_multiple_of(3) {
+        group.disk = Bytes(u64::from(size_seed) * GIB / 2);
     }
-    if a % 16 == 3 {
+    if kind_seed % 16 == 3 {
         group.gpus = GpuRequest { count: GpuCount::Part(5_000), ..GpuRequest::NONE };
     }
-    plan.shape.exclusive = a % 8 < 2 && b.is_multiple_of(5);
-    plan.retry.user = u16::from(b % 3);
+    plan.shape.exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
+    plan.retry.user = u16::from(size_seed % 3);
     plan.retry.infra = 3;
-    plan.time_limit_ms = b.is_multiple_of(4).then_some(wild(a).max(1));
-    plan.stall_kill_ms = (b % 4 == 1).then_some(20_000);
-    let policy = yard_core::job::CheckpointPolicy { notice_ms: wild(a), max_grace_ms: wild(b) };
-    plan.checkpoint = (b % 5 == 2).then_some(policy);
-    plan.isolation.class = match b % 7 {
+    plan.time_limit_ms = size_seed.is_multiple_of(4).then_some(edge_value(kind_seed).max(1));
+    plan.stall_kill_ms = (size_seed % 4 == 1).then_some(20_000);
+    let policy = yard_core::job::CheckpointPolicy {
+        notice_ms: edge_value(kind_seed),
+        max_grace_ms: edge_value(size_seed),
+    };
+    plan.checkpoint = (size_seed % 5 == 2).then_some(policy);
+    plan.isolation.class = match size_seed % 7 {
         0 => IsolationClass::Tolerant,
         1 | 2 => IsolationClass::Strict,
         _ => IsolationClass::Fenced,
@@ -392,7 +446,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn nothing_in_the_log_ends_the_control_plane(
+    fn no_command_sequence_panics_or_corrupts_the_state(
         level in prop_oneof![3 => 0..=FEATURE_LEVEL_MAX.0, 1 => Just(FEATURE_LEVEL_MAX.0)],
         ops in vec((any::<u8>(), any::<[u8; 6]>()), 1..200),
     ) {

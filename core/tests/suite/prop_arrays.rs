@@ -1,5 +1,5 @@
-//! An array against the obvious version of it: as many separate jobs, one for each task. What is
-//! done to the tasks of the one is done to the others; each task must be where its job is.
+//! Compares an array with a reference of one job per task. Both get the same operations, and each
+//! task must have the same status as its job.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -8,13 +8,14 @@ use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::job::JobPlan;
-use yard_core::state::TaskStatus;
+use yard_core::state::{Phase, TaskStatus};
 
 const LEN: u32 = 9;
+const ALL_TASKS: TaskRange = TaskRange { first: 0, len: LEN };
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// A run of queued tasks runs to its end, as a chain, each with its own cause.
+    /// Runs consecutive queued tasks as a chain, each with its own exit cause.
     Run {
         first: u32,
         causes: Vec<u8>,
@@ -49,7 +50,7 @@ fn cause(number: u8) -> ExitCause {
     }
 }
 
-/// A cluster, and the tasks in it: indices of one array, or jobs of their own.
+/// One side of the comparison: a cluster whose tasks are either one array or separate jobs.
 struct Side {
     lab: Lab,
     node: NodeId,
@@ -82,7 +83,7 @@ impl Side {
         }
     }
 
-    /// Runs queued tasks to their ends: the array as one chain, jobs one after the other.
+    /// Runs queued tasks to completion: an array as one chain, separate jobs one after another.
     fn run(&mut self, first: u32, causes: &[u8]) {
         let count = causes.len() as u32;
         if let Some(job) = self.array {
@@ -106,8 +107,12 @@ impl Side {
         }
     }
 
-    /// What may be refused is refused alike: for jobs one by one, since each ends on its own.
-    fn each(&mut self, range: TaskRange, command: impl Fn(JobId, Option<TaskRange>) -> JobCommand) {
+    /// Applies a command to a range of the array, or to each job in the range. Ignores rejections.
+    fn apply_to(
+        &mut self,
+        range: TaskRange,
+        command: impl Fn(JobId, Option<TaskRange>) -> JobCommand,
+    ) {
         let user = self.lab.user();
         if let Some(job) = self.array {
             let _ = self.lab.apply(user, None, Command::Job(command(job, Some(range))));
@@ -124,45 +129,46 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn an_array_is_many_jobs(ops in vec(op(), 1..40), user in 0..3u16) {
+    fn an_array_behaves_like_separate_jobs(ops in vec(op(), 1..40), user in 0..3u16) {
         let mut plan = array(LEN);
         plan.retry.user = user;
         plan.retry.infra = 2;
-        let (mut one, mut many) = (Side::new(&plan, true), Side::new(&plan, false));
+        let mut array_side = Side::new(&plan, true);
+        let mut job_side = Side::new(&plan, false);
         for op in ops {
             match op {
                 Op::Run { first, causes } => {
                     let queued = |index: &u32| {
-                        *index < LEN && one.status(*index).phase == yard_core::state::Phase::Queued
+                        *index < LEN && array_side.status(*index).phase == Phase::Queued
                     };
-                    let len = (first..).zip(&causes).take_while(|(i, _)| queued(i)).count();
+                    let len = (first..).zip(&causes).take_while(|(task, _)| queued(task)).count();
                     if len > 0 {
-                        one.run(first, &causes[..len]);
-                        many.run(first, &causes[..len]);
+                        array_side.run(first, &causes[..len]);
+                        job_side.run(first, &causes[..len]);
                     }
                 }
                 Op::Cancel { first, len } => {
                     let range = TaskRange::between(first, (first + len).min(LEN));
                     let cancel = |job, tasks| JobCommand::Cancel { job, tasks, reason: "".into() };
-                    one.each(range, cancel);
-                    many.each(range, cancel);
+                    array_side.apply_to(range, cancel);
+                    job_side.apply_to(range, cancel);
                 }
                 Op::Hold => {
                     let hold = |job, _| JobCommand::Hold { job, reason: "".into() };
-                    one.each(TaskRange { first: 0, len: LEN }, hold);
-                    many.each(TaskRange { first: 0, len: LEN }, hold);
+                    array_side.apply_to(ALL_TASKS, hold);
+                    job_side.apply_to(ALL_TASKS, hold);
                 }
                 Op::Release => {
-                    one.each(TaskRange { first: 0, len: LEN }, |job, _| JobCommand::Release(job));
-                    many.each(TaskRange { first: 0, len: LEN }, |job, _| JobCommand::Release(job));
+                    array_side.apply_to(ALL_TASKS, |job, _| JobCommand::Release(job));
+                    job_side.apply_to(ALL_TASKS, |job, _| JobCommand::Release(job));
                 }
                 Op::Wait { seconds } => {
-                    one.lab.wait(u64::from(seconds) * 1_000);
-                    many.lab.wait(u64::from(seconds) * 1_000);
+                    array_side.lab.wait(u64::from(seconds) * 1_000);
+                    job_side.lab.wait(u64::from(seconds) * 1_000);
                 }
             }
             for index in 0..LEN {
-                prop_assert_eq!(one.status(index), many.status(index), "task {}", index);
+                prop_assert_eq!(array_side.status(index), job_side.status(index), "task {}", index);
             }
         }
     }

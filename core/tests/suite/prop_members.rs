@@ -1,6 +1,7 @@
-//! Random lives of the members: machines join, die, come back and are removed, and leaders take the
-//! steps that `voters` names. No step asks for voters of which no majority answers, nobody votes
-//! without the log, and once all are well everything comes to rest as it is wanted.
+//! Random membership histories: coordinators join, crash, return and are removed, while the leader
+//! takes the steps that `voters` chooses. No step may select voters without a live majority, or
+//! promote a member whose log is behind. Once all members are healthy, the membership must
+//! converge.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -12,7 +13,7 @@ use yard_core::voters::{Standing, Step};
 
 const SECRET: [u8; 32] = [3; 32];
 
-/// One thing that happens; numbers pick among the members that exist.
+/// An operation. Its number selects one of the existing members.
 #[derive(Clone, Debug)]
 enum Op {
     Join,
@@ -21,7 +22,7 @@ enum Op {
     Die(u8),
     Return(u8),
     Lag(u8),
-    /// The leader takes a step; or is lost in the middle of a change.
+    /// The leader takes a step. With `lost`, it is replaced in the middle of a membership change.
     Step {
         lost: bool,
     },
@@ -48,8 +49,8 @@ struct World {
     dead: BTreeSet<MemberId>,
     behind: BTreeSet<MemberId>,
     joined: u128,
-    /// Whether somebody asked for an even number.
-    asked: bool,
+    /// Whether an operator added a voter explicitly, which allows an even number of voters.
+    voter_requested: bool,
 }
 
 impl World {
@@ -68,22 +69,22 @@ impl World {
             dead: none(),
             behind: none(),
             joined: 0,
-            asked: false,
+            voter_requested: false,
         }
     }
 
-    fn all(&self) -> Vec<MemberId> {
+    fn members(&self) -> Vec<MemberId> {
         let joint = self.joint.iter().flatten();
-        let all: BTreeSet<_> = self.voters.iter().chain(joint).chain(&self.learners).collect();
-        all.into_iter().copied().collect()
+        let members: BTreeSet<_> = self.voters.iter().chain(joint).chain(&self.learners).collect();
+        members.into_iter().copied().collect()
     }
 
     fn pick(&self, number: u8) -> MemberId {
-        let all = self.all();
-        all[usize::from(number) % all.len()]
+        let members = self.members();
+        members[usize::from(number) % members.len()]
     }
 
-    fn works(&self) -> bool {
+    fn has_quorum(&self) -> bool {
         let alive = |half: &BTreeSet<MemberId>| {
             2 * half.iter().filter(|id| !self.dead.contains(id)).count() > half.len()
         };
@@ -97,19 +98,20 @@ impl World {
             voters: self.joint.clone().unwrap_or_else(|| self.voters.clone()),
             changing: self.joint.is_some(),
             learners: self.learners.clone(),
-            answers: self.all().into_iter().filter(alive).collect(),
-            caught_up: self.all().into_iter().filter(|id| !self.behind.contains(id)).collect(),
+            answers: self.members().into_iter().filter(alive).collect(),
+            caught_up: self.members().into_iter().filter(|id| !self.behind.contains(id)).collect(),
         }
     }
 
-    /// The entry of the log that says who votes.
+    /// Commits the current membership.
     fn commit(&mut self) {
-        let (voters, joint) = (self.voters.clone(), self.joint.clone());
+        let voters = self.voters.clone();
+        let joint = self.joint.clone();
         let members = Cluster::Members { voters, joint };
         self.lab.ok(Actor::Leader, Command::Cluster(members));
     }
 
-    /// Elects one that is alive and votes.
+    /// Elects a live voter.
     fn elect(&mut self) {
         let alive = self.voters.iter().find(|id| !self.dead.contains(id));
         self.leader = *alive.expect("a majority is alive");
@@ -121,8 +123,8 @@ impl World {
             self.joint = Some(voters.clone());
             self.commit();
         }
-        if lost && self.works() {
-            // Whoever leads next finds a change under way.
+        if lost && self.has_quorum() {
+            // The next leader finds an unfinished change.
             self.elect();
             return;
         }
@@ -134,7 +136,7 @@ impl World {
         }
     }
 
-    /// One step of the leader. False: there is nothing to do.
+    /// Takes one step as the leader. Returns `false` if there is nothing to do.
     fn step(&mut self, lost: bool) -> bool {
         let standing = self.standing();
         let before = standing.voters.clone();
@@ -149,7 +151,7 @@ impl World {
                 self.commit();
             }
             Step::Left(id) => {
-                assert!(!self.all().contains(&id), "{id} is still there");
+                assert!(!self.members().contains(&id), "{id} is still there");
                 self.lab.ok(Actor::Leader, Command::Cluster(Cluster::MemberLeft(id)));
             }
             Step::HandOver(to) => {
@@ -158,18 +160,21 @@ impl World {
                 self.leader = to;
             }
             Step::Vote(voters) => {
-                let answer = voters.iter().filter(|id| !self.dead.contains(id)).count();
-                assert!(2 * answer > voters.len(), "{voters:?} cannot work: {:?}", self.dead);
+                let alive_count = voters.iter().filter(|id| !self.dead.contains(id)).count();
+                assert!(2 * alive_count > voters.len(), "{voters:?} cannot work: {:?}", self.dead);
                 assert!(voters.contains(&self.leader), "the leader hands over first");
                 for new in voters.difference(&before) {
                     let is_ready = !self.behind.contains(new) && !self.dead.contains(new);
                     assert!(is_ready, "{new} is to vote");
                 }
-                for gone in before.difference(&voters) {
-                    let record = self.lab.state.members.get(gone);
-                    assert!(record.is_some_and(|it| it.leaves), "nobody said that {gone} leaves");
+                for removed in before.difference(&voters) {
+                    let record = self.lab.state.members.get(removed);
+                    assert!(
+                        record.is_some_and(|member| member.leaves),
+                        "{removed} was not asked to leave"
+                    );
                 }
-                if !self.asked && voters.is_superset(&before) && voters != before {
+                if !self.voter_requested && voters.is_superset(&before) && voters != before {
                     assert_eq!(voters.len() % 2, 1, "from {before:?} to {voters:?}");
                 }
                 self.change(voters, lost);
@@ -178,15 +183,18 @@ impl World {
         true
     }
 
-    fn take(&mut self, op: &Op) {
+    fn apply(&mut self, op: &Op) {
         match *op {
             Op::Join => {
                 self.joined += 1;
                 let token = TokenId::from_u128(self.joined);
-                let (secret_sha256, scope, life_ms) = (SECRET, Scope::Member, 60_000);
+                let secret_sha256 = SECRET;
+                let scope = Scope::Member;
+                let life_ms = 60_000;
                 let add = Access::AddToken { token, secret_sha256, scope, life_ms };
                 self.lab.ok(self.lab.user(), Command::Access(add));
-                let (key_sha256, address) = ([1; 32], format!("m{}:1", self.joined));
+                let key_sha256 = [1; 32];
+                let address = format!("m{}:1", self.joined);
                 let level_max = FEATURE_LEVEL_MAX;
                 let join =
                     Access::JoinMember { token, secret_sha256, key_sha256, address, level_max };
@@ -199,10 +207,10 @@ impl World {
             Op::Add(number) => {
                 let add = Command::Cluster(Cluster::AddMember(self.pick(number)));
                 let added = self.lab.apply(self.lab.user(), None, add).reply;
-                self.asked |= added.is_ok();
+                self.voter_requested |= added.is_ok();
             }
             Op::Remove(number) => {
-                // As the call does it: not if the rest could not work.
+                // Like the RPC, refuse if the remaining voters would have no quorum.
                 let id = self.pick(number);
                 let standing = self.standing();
                 let rest = standing.without(id, &self.lab.state.members);
@@ -214,7 +222,7 @@ impl World {
             Op::Die(number) => {
                 let id = self.pick(number);
                 self.dead.insert(id);
-                if !self.works() {
+                if !self.has_quorum() {
                     self.dead.remove(&id);
                 } else if id == self.leader {
                     self.elect();
@@ -240,18 +248,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn members_come_and_go_and_the_cluster_works_on(ops in vec(op(), 1..120)) {
+    fn membership_changes_keep_a_quorum_and_converge(ops in vec(op(), 1..120)) {
         let mut world = World::new();
         for op in &ops {
-            world.take(op);
-            prop_assert!(world.works());
+            world.apply(op);
+            prop_assert!(world.has_quorum());
         }
-        // All is well again: what is wanted comes about, in as many steps as there are members.
-        (world.dead, world.behind) = (BTreeSet::new(), BTreeSet::new());
+        // Once all members are healthy, the membership must converge in a limited number of steps.
+        world.dead = BTreeSet::new();
+        world.behind = BTreeSet::new();
         let mut steps = 0;
         while world.step(false) {
             steps += 1;
-            prop_assert!(steps < 200, "it never comes to rest");
+            prop_assert!(steps < 200, "the membership does not converge");
         }
         prop_assert!(world.joint.is_none());
         for (id, member) in world.lab.state.members.iter() {

@@ -1,5 +1,5 @@
-//! Random commands of administration by random actors: what is refused leaves no trace, what is
-//! accepted keeps all books, and no command makes the state panic.
+//! Random administrative commands from random actors: a rejected command changes nothing, an
+//! accepted one passes the audit, and none panics.
 
 use crate::provisioning::arbitrary;
 use crate::support::*;
@@ -10,15 +10,15 @@ use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::state::State;
 
-/// Ids of which some exist, some not, and some are far out.
+/// Small ids, of which some exist, and occasionally the largest id.
 fn id() -> impl Strategy<Value = u32> {
     prop_oneof![8 => 0..4u32, 1 => Just(u32::MAX)]
 }
 
 fn name() -> impl Strategy<Value = String> {
-    let legal = prop_oneof![Just("a"), Just("b"), Just("default"), Just("root-admin")];
-    let illegal = prop_oneof![Just(""), Just("A"), Just("a\0"), Just("../a")];
-    prop_oneof![8 => legal, 1 => illegal].prop_map(String::from)
+    let valid = prop_oneof![Just("a"), Just("b"), Just("default"), Just("root-admin")];
+    let invalid = prop_oneof![Just(""), Just("A"), Just("a\0"), Just("../a")];
+    prop_oneof![8 => valid, 1 => invalid].prop_map(String::from)
 }
 
 fn unix() -> impl Strategy<Value = Option<String>> {
@@ -86,7 +86,8 @@ fn access() -> impl Strategy<Value = Command> {
             .prop_map(|(workspace, name)| Access::DropSecret { workspace, name }),
         2 => (token(), secret_sha256(), 0..3u8, name(), 0..2u32).prop_map(
             |(token, secret_sha256, key, address, level)| {
-                let (key_sha256, level_max) = ([key; 32], FeatureLevel(level));
+                let key_sha256 = [key; 32];
+                let level_max = FeatureLevel(level);
                 Access::JoinMember { token, secret_sha256, key_sha256, address, level_max }
             }
         ),
@@ -146,18 +147,20 @@ fn limit() -> impl Strategy<Value = (LimitScope, Option<HolderLimit>)> {
 }
 
 fn holder() -> impl Strategy<Value = Command> {
-    let (workspace, mount) = (|| id().prop_map(WorkspaceId), || id().prop_map(MountId));
-    let (pool, queue) = (|| id().prop_map(PoolId), || id().prop_map(QueueId));
+    let workspace = || id().prop_map(WorkspaceId);
+    let mount = || id().prop_map(MountId);
+    let pool = || id().prop_map(PoolId);
+    let queue = || id().prop_map(QueueId);
     let volume = r#"{"kind":"ssh","source":"a@b:/c","secret":"a"}"#;
     let text = move || prop_oneof![Just("nfs".to_string()), Just(volume.to_string())];
     prop_oneof![
         name().prop_map(Holder::AddWorkspace),
         workspace().prop_map(Holder::RemoveWorkspace),
-        (name(), pool_change()).prop_map(|(name, set)| Holder::AddPool(name, set)),
-        (pool(), pool_change()).prop_map(|(id, set)| Holder::SetPool(id, set)),
+        (name(), pool_change()).prop_map(|(name, change)| Holder::AddPool(name, change)),
+        (pool(), pool_change()).prop_map(|(id, change)| Holder::SetPool(id, change)),
         pool().prop_map(Holder::RemovePool),
-        (name(), queue_change()).prop_map(|(name, set)| Holder::AddQueue(name, set)),
-        (queue(), queue_change()).prop_map(|(id, set)| Holder::SetQueue(id, set)),
+        (name(), queue_change()).prop_map(|(name, change)| Holder::AddQueue(name, change)),
+        (queue(), queue_change()).prop_map(|(id, change)| Holder::SetQueue(id, change)),
         queue().prop_map(Holder::RemoveQueue),
         limit().prop_map(|(scope, limit)| Holder::SetLimit(scope, limit)),
         (name(), option::of(text())).prop_map(|(name, value)| Holder::SetSetting(name, value)),
@@ -178,8 +181,8 @@ fn cluster() -> impl Strategy<Value = Command> {
             Cluster::Initialise { cluster: ClusterId::from_u128(9), admin, unix }
         }),
         Just(Cluster::LeaderStarted),
-        (0..4u32, 0..5_000u64).prop_map(|(life, after_ms)| {
-            Cluster::Restored { incarnation: Incarnation(life), after_ms }
+        (0..4u32, 0..5_000u64).prop_map(|(incarnation, after_ms)| {
+            Cluster::Restored { incarnation: Incarnation(incarnation), after_ms }
         }),
         (0..4u32, members()).prop_map(|(level, understood_by)| {
             Cluster::RaiseFeatureLevel(Raise { understood_by, ..raise_to(level) })
@@ -223,7 +226,8 @@ fn job() -> impl Strategy<Value = Command> {
         |(workspace, queue, experiment, pool)| {
             let mut plan = single();
             plan.shape.pool = pool.map(PoolId);
-            let (workspace, queue) = (WorkspaceId(workspace), QueueId(queue));
+            let workspace = WorkspaceId(workspace);
+            let queue = QueueId(queue);
             let submit = Submit { workspace, queue, experiment, plan, spec: "{}".into() };
             JobCommand::Submit(Box::new(submit))
         },
@@ -240,7 +244,7 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![4 => access(), 4 => holder(), 1 => cluster(), 2 => node(), 2 => job()]
 }
 
-/// Mostly whoever may do it, so that enough is accepted.
+/// A random actor, or usually `None` for an authorized one, so that enough commands are accepted.
 fn actor() -> impl Strategy<Value = Option<Actor>> {
     let other = prop_oneof![
         Just(Actor::Leader),
@@ -251,7 +255,7 @@ fn actor() -> impl Strategy<Value = Option<Actor>> {
     prop_oneof![3 => Just(None), 1 => other.prop_map(Some)]
 }
 
-fn fitting(command: &Command) -> Actor {
+fn authorized_actor(command: &Command) -> Actor {
     match command {
         Command::Cluster(Cluster::AddMember(_) | Cluster::RemoveMember(_)) => {
             Actor::User(PrincipalId(0))
@@ -263,11 +267,13 @@ fn fitting(command: &Command) -> Actor {
     }
 }
 
-/// The state without position, time and hashes.
+/// The encoded state, without its log position, clock and hashes.
 fn tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
-    (state.applied, state.clock, state.digest) = (blank.applied, blank.clock, blank.digest);
+    state.applied = blank.applied;
+    state.clock = blank.clock;
+    state.digest = blank.digest;
     state.history_hash = 0;
     state.to_bytes()
 }
@@ -284,19 +290,20 @@ proptest! {
         if provisions.is_some() {
             arbitrary::add_pools(&mut lab);
         }
-        for (at, (actor, command, with_request, ms)) in steps.into_iter().enumerate() {
-            // Due timers fire with any command; here only the command itself is looked at.
+        for (index, (actor, command, with_request, ms)) in steps.into_iter().enumerate() {
+            // Fire due timers first, since they would also fire with a rejected command.
             lab.wait(ms);
             let before = tables(&lab.state);
-            let (sender, command) = match provisions.as_ref().and_then(|all| all[at]) {
+            let (sender, command) = match provisions.as_ref().and_then(|seeds| seeds[index]) {
                 Some(numbers) => arbitrary::command(&lab, numbers),
-                None => (fitting(&command), command),
+                None => (authorized_actor(&command), command),
             };
             let actor = actor.unwrap_or(sender);
             let request = with_request.then(|| lab.request());
             let applied = lab.apply(actor, request, command.clone());
-            if let Err(why) = applied.reply {
-                prop_assert!(tables(&lab.state) == before, "{:?} by {:?}: {}", command, actor, why);
+            if let Err(rejection) = applied.reply {
+                let is_unchanged = tables(&lab.state) == before;
+                prop_assert!(is_unchanged, "{:?} by {:?}: {}", command, actor, rejection);
                 prop_assert!(applied.events.is_empty(), "{:?}: {:?}", command, applied.events);
             }
         }

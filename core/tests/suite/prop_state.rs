@@ -1,6 +1,6 @@
-//! Random lives of a small cluster. After every command the whole state is audited by
-//! `State::check`, the slow and obvious version of all books; a state that went through a
-//! snapshot goes on exactly like the one that did not; refused commands change nothing.
+//! Random histories of a small cluster. After every command, `State::check` recomputes all indexes
+//! and counters. A state restored from a snapshot must behave exactly like the original, and
+//! rejected commands must change nothing.
 
 use crate::provisioning::arbitrary;
 use crate::support::*;
@@ -16,14 +16,14 @@ use yard_core::job::{IsolationClass, JobPlan, RequiredPaths};
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::State;
 
-/// One thing that happens; numbers pick among what exists.
+/// An operation. Its numbers select among existing objects and variants.
 #[derive(Clone, Debug)]
 enum Op {
     Submit { kind: u8, after: u8 },
     Place { job: u8, node: u8, chain: u8 },
-    Progress { allocation: u8, how: u8 },
-    Job { job: u8, what: u8, task: u8 },
-    Node { node: u8, what: u8 },
+    Progress { allocation: u8, kind: u8 },
+    Job { job: u8, variant: u8, task: u8 },
+    Node { node: u8, variant: u8 },
     Provision([u8; 4]),
     Wait { seconds: u16 },
     Restore { seconds: u16 },
@@ -33,9 +33,9 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         3 => any::<(u8, u8)>().prop_map(|(kind, after)| Op::Submit { kind, after }),
         6 => any::<(u8, u8, u8)>().prop_map(|(job, node, chain)| Op::Place { job, node, chain }),
-        12 => any::<(u8, u8)>().prop_map(|(allocation, how)| Op::Progress { allocation, how }),
-        4 => any::<(u8, u8, u8)>().prop_map(|(job, what, task)| Op::Job { job, what, task }),
-        3 => any::<(u8, u8)>().prop_map(|(node, what)| Op::Node { node, what }),
+        12 => any::<(u8, u8)>().prop_map(|(allocation, kind)| Op::Progress { allocation, kind }),
+        4 => any::<(u8, u8, u8)>().prop_map(|(job, variant, task)| Op::Job { job, variant, task }),
+        3 => any::<(u8, u8)>().prop_map(|(node, variant)| Op::Node { node, variant }),
         5 => any::<[u8; 4]>().prop_map(Op::Provision),
         3 => (0..2_000u16).prop_map(|seconds| Op::Wait { seconds }),
         1 => (0..2_000u16).prop_map(|seconds| Op::Restore { seconds }),
@@ -97,7 +97,7 @@ impl World {
     fn new() -> World {
         let mut lab = Lab::new();
         let nodes: Vec<_> =
-            (0..4).map(|i| lab.join(&format!("n{i}"), 4, &["h100", "h100"])).collect();
+            (0..4).map(|index| lab.join(&format!("n{index}"), 4, &["h100", "h100"])).collect();
         nodes.iter().for_each(|node| lab.enable(*node, capability::CHECKPOINT));
         arbitrary::add_pools(&mut lab);
         World { lab, nodes, jobs: Vec::new(), boots: 10 }
@@ -112,13 +112,13 @@ impl World {
         match *op {
             Op::Submit { kind, after } => self.submit(kind, after),
             Op::Place { job, node, chain } => self.place(job, node, chain),
-            Op::Progress { allocation, how } => {
+            Op::Progress { allocation, kind } => {
                 if let Some(id) = pick(&self.allocations(), allocation) {
-                    self.progress(id, how);
+                    self.progress(id, kind);
                 }
             }
-            Op::Job { job, what, task } => self.change_job(job, what, task),
-            Op::Node { node, what } => self.change_node(node, what),
+            Op::Job { job, variant, task } => self.change_job(job, variant, task),
+            Op::Node { node, variant } => self.change_node(node, variant),
             Op::Provision(numbers) => {
                 let (actor, command) = arbitrary::command(&self.lab, numbers);
                 self.try_command(actor, command);
@@ -151,12 +151,12 @@ impl World {
         let user = self.lab.user();
         if let Ok(Reply::Job(job)) = self.lab.apply(user, Some(request), submit.clone()).reply {
             self.jobs.push(job);
-            let again = self.lab.apply(user, Some(request), submit).reply;
-            assert_eq!(again, Ok(Reply::Job(job)), "a retry finds the same job");
+            let retried = self.lab.apply(user, Some(request), submit).reply;
+            assert_eq!(retried, Ok(Reply::Job(job)), "a retry finds the same job");
         }
     }
 
-    /// Tries to place; the state says whether it fits.
+    /// Proposes a placement, which the state may reject.
     fn place(&mut self, job: u8, node: u8, chain: u8) {
         let Some(job) = pick(&self.jobs, job) else { return };
         let Some(record) = self.lab.state.jobs.get(job) else { return };
@@ -180,15 +180,18 @@ impl World {
         let _ = self.lab.try_place(placement);
     }
 
-    /// One node of an allocation goes one step on, as an agent would.
-    fn progress(&mut self, id: AllocationId, how: u8) {
-        let it = self.lab.state.allocations[id].clone();
-        let Some(share) = it.shares.get(usize::from(how) % it.shares.len()) else { return };
-        let (node, alone) = (share.node, it.shares.len() == 1);
+    /// Sends the next report from one node of an allocation, as an agent would.
+    fn progress(&mut self, id: AllocationId, kind: u8) {
+        let record = self.lab.state.allocations[id].clone();
+        let Some(share) = record.shares.get(usize::from(kind) % record.shares.len()) else {
+            return;
+        };
+        let node = share.node;
+        let is_single_node = record.shares.len() == 1;
         if self.lab.state.nodes[node].state == yard_common::state::NodeState::Lost {
             return;
         }
-        let cause = match how % 11 {
+        let cause = match kind % 11 {
             0..=4 => ExitCause::Exited(0),
             5 => ExitCause::Exited(1),
             6 => ExitCause::OutOfMemory,
@@ -197,38 +200,40 @@ impl World {
             9 => ExitCause::PrepareFailed(PrepareStep::Workdir),
             _ => ExitCause::Signaled(11),
         };
-        match how / 11 % 8 {
+        match kind / 11 % 8 {
             0 => drop(self.lab.report(node, id, ReportKind::Ready)),
-            1 if it.started < it.keep || !alone => self.lab.start(node, id, 1),
-            4 if alone && it.keep < it.len => {
-                let tail = it.chain.slice(it.keep.max(it.started), it.len);
+            1 if record.started < record.keep || !is_single_node => self.lab.start(node, id, 1),
+            4 if is_single_node && record.keep < record.len => {
+                let tail = record.chain.slice(record.keep.max(record.started), record.len);
                 self.lab.report(node, id, ReportKind::Recalled(tail));
             }
             5 => self.lab.reap(node, id),
             6 => {
-                let for_ms = u64::from(how) * 100;
+                let for_ms = u64::from(kind) * 100;
                 self.lab.report(node, id, ReportKind::Silent { for_ms });
             }
-            7 if how % 3 == 1 => drop(self.lab.report(node, id, checkpoint(how.into(), how > 170))),
-            7 if how % 3 == 2 => drop(self.lab.report(node, id, ReportKind::CheckpointProgress)),
+            7 if kind % 3 == 1 => {
+                drop(self.lab.report(node, id, checkpoint(kind.into(), kind > 170)))
+            }
+            7 if kind % 3 == 2 => drop(self.lab.report(node, id, ReportKind::CheckpointProgress)),
             7 => drop(self.lab.report(node, id, ReportKind::Active)),
-            _ if !it.left().is_empty() => self.lab.exit(node, id, cause),
+            _ if !record.left().is_empty() => self.lab.exit(node, id, cause),
             _ => (),
         }
     }
 
-    fn change_job(&mut self, job: u8, what: u8, task: u8) {
+    fn change_job(&mut self, job: u8, variant: u8, task: u8) {
         let Some(job) = pick(&self.jobs, job) else { return };
         let tasks =
-            what.is_multiple_of(2).then(|| TaskRange { first: u32::from(task % 6), len: 3 });
+            variant.is_multiple_of(2).then(|| TaskRange { first: u32::from(task % 6), len: 3 });
         let reason = String::new();
         let change = Adjust {
             priority: Some(i32::from(task % 9) - 4),
             time_limit_ms: Some(u64::from(task) * 1_000 + 1),
             running_max: None,
         };
-        let command = match what / 2 % 8 {
-            0 if what >= 128 => JobCommand::Remove(job),
+        let command = match variant / 2 % 8 {
+            0 if variant >= 128 => JobCommand::Remove(job),
             0 | 1 => JobCommand::Cancel { job, tasks, reason },
             2 => JobCommand::Requeue { job, tasks },
             3 => JobCommand::Hold { job, reason },
@@ -241,20 +246,22 @@ impl World {
         self.try_command(user, Command::Job(command));
     }
 
-    fn change_node(&mut self, node: u8, what: u8) {
+    fn change_node(&mut self, node: u8, variant: u8) {
         let Some(node) = pick(&self.nodes, node) else { return };
         let record = &self.lab.state.nodes[node];
-        let (lease, membership) = (record.lease, self.lab.state.membership.id);
+        let lease = record.lease;
+        let membership = self.lab.state.membership.id;
         let plan = DrainPlan {
-            in_ms: u64::from(what) * 100,
-            deadline_ms: what.is_multiple_of(3).then_some(60_000),
+            in_ms: u64::from(variant) * 100,
+            deadline_ms: variant.is_multiple_of(3).then_some(60_000),
             reason: String::new(),
         };
-        let gpu = || format!("GPU-n{}-{}", node.0, what % 3);
+        let gpu = || format!("GPU-n{}-{}", node.0, variant % 3);
         let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
-        let (kind, in_ms) = (kinds[usize::from(what % 4)], plan.in_ms);
+        let kind = kinds[usize::from(variant % 4)];
+        let in_ms = plan.in_ms;
         let notice = NoticePlan { kind, name: String::new(), in_ms, lead_ms: 10_000 };
-        let command = match what % 17 {
+        let command = match variant % 17 {
             15 => NodeCommand::Notice { node, plan: Some(notice) },
             16 => NodeCommand::Notice { node, plan: None },
             0 => NodeCommand::Suspect { node, lease },
@@ -266,8 +273,8 @@ impl World {
             8 => NodeCommand::DrainGpu { node, gpu: gpu(), reason: String::new() },
             9 => NodeCommand::UndrainGpu { node, gpu: gpu() },
             10 => NodeCommand::Check(node),
-            11 => return self.change_health(node, what),
-            12 => return self.change_setup(what),
+            11 => return self.change_health(node, variant),
+            12 => return self.change_setup(variant),
             13 => NodeCommand::GoesDown { node, for_ms: 1_000 },
             _ => {
                 self.boots += 1;
@@ -289,29 +296,29 @@ impl World {
         self.try_command(actor, Command::Node(command));
     }
 
-    /// The pool wants another setup, or none.
-    fn change_setup(&mut self, what: u8) {
+    /// Changes or removes the pool's setup.
+    fn change_setup(&mut self, variant: u8) {
         let setup = Setup {
-            command: format!("echo {}", what % 3),
+            command: format!("echo {}", variant % 3),
             variables: Vec::new(),
             timeout_ms: 1_000,
         };
-        let setup = Some(setup).filter(|_| !what.is_multiple_of(5));
+        let setup = Some(setup).filter(|_| !variant.is_multiple_of(5));
         let command = Command::Holder(Holder::SetSetup(self.lab.pool, setup));
         self.try_command(self.lab.user(), command);
     }
 
-    /// The node does the check that it was asked for, and finds other things wrong than before.
-    fn change_health(&mut self, node: NodeId, what: u8) {
-        let Some(found) = self.lab.state.nodes.get(node) else { return };
-        let mut inventory = (*found.facts).clone();
-        inventory.checked = found.check;
-        let id = self.lab.state.pools[found.pool].setup_id;
+    /// Reports the requested health check as done, with a different set of conditions.
+    fn change_health(&mut self, node: NodeId, variant: u8) {
+        let Some(record) = self.lab.state.nodes.get(node) else { return };
+        let mut inventory = (*record.facts).clone();
+        inventory.checked = record.check;
+        let id = self.lab.state.pools[record.pool].setup_id;
         let stages = [SetupStage::Running, SetupStage::Failed, SetupStage::Done];
-        let stage = stages[usize::from(what) % stages.len()];
+        let stage = stages[usize::from(variant) % stages.len()];
         inventory.setup = Some(SetupReport { id, stage, since_wall_ms: 1 });
         let kinds = [ConditionKind::GpuFault, ConditionKind::CheckFailed, ConditionKind::ClockOff];
-        let some = kinds.into_iter().filter(|kind| what.is_multiple_of(2 + *kind as u8));
+        let selected = kinds.into_iter().filter(|kind| variant.is_multiple_of(2 + *kind as u8));
         let condition = |kind| Condition {
             kind,
             device: (kind == ConditionKind::GpuFault).then_some(0),
@@ -319,21 +326,22 @@ impl World {
             why: String::new(),
             until_boot: false,
         };
-        inventory.conditions = some.map(condition).collect();
-        inventory.conditions.sort_by_key(|one| (one.kind, one.device));
+        inventory.conditions = selected.map(condition).collect();
+        inventory.conditions.sort_by_key(|condition| (condition.kind, condition.device));
         for device in inventory.devices.iter_mut().take(1) {
-            device.healthy = !inventory.conditions.iter().any(|one| one.device == Some(0));
+            device.healthy =
+                !inventory.conditions.iter().any(|condition| condition.device == Some(0));
         }
-        let lack = what.is_multiple_of(2).then(|| Lack::of("/share"));
-        let looked = self.lab.state.looks(node).into_iter();
-        let looked = looked.map(|look| PathResult { look, lack: lack.clone(), since_wall_ms: 1 });
-        inventory.looked = Some(looked.collect());
+        let lack = variant.is_multiple_of(2).then(|| Lack::of("/share"));
+        let checks = self.lab.state.looks(node).into_iter();
+        let checks =
+            checks.map(|check| PathResult { look: check, lack: lack.clone(), since_wall_ms: 1 });
+        inventory.looked = Some(checks.collect());
         let command = Command::Node(NodeCommand::Update { node, inventory });
         self.try_command(Actor::Node(node), command);
     }
 
-    /// Applies a command that may be refused; then nothing may have changed but the clock and
-    /// what it let happen.
+    /// Applies a command, and asserts that a rejection leaves the tables unchanged.
     fn try_command(&mut self, actor: Actor, command: Command) {
         let before = tables(&self.lab.state);
         if self.lab.apply(actor, None, command).reply.is_err() {
@@ -342,7 +350,7 @@ impl World {
     }
 }
 
-/// The tables without position, clock and hashes.
+/// The encoded state, without its log position, clock and hashes.
 fn tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
@@ -357,7 +365,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_life_keeps_the_books(ops in vec(op(), 1..120)) {
+    fn every_history_passes_the_audit(ops in vec(op(), 1..120)) {
         let mut world = World::new();
         for op in &ops {
             world.step(op);
@@ -365,19 +373,22 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_goes_on_like_the_original(ops in vec(op(), 1..80), at in 0..80usize) {
+    fn a_restored_snapshot_behaves_like_the_original(
+        ops in vec(op(), 1..80),
+        snapshot_at in 0..80usize,
+    ) {
         let mut world = World::new();
         world.lab.audit = false;
         let mut copy = None;
-        for (i, op) in ops.iter().enumerate() {
-            if i == at.min(ops.len() - 1) {
+        for (index, op) in ops.iter().enumerate() {
+            if index == snapshot_at.min(ops.len() - 1) {
                 copy = Some(State::from_bytes(&world.lab.state.to_bytes()).unwrap());
             }
             world.lab.log = Some(Vec::new());
             world.step(op);
-            for (index, envelope, command) in world.lab.log.iter().flatten() {
+            for (log_index, envelope, command) in world.lab.log.iter().flatten() {
                 if let Some(copy) = &mut copy {
-                    let _ = copy.apply(*index, envelope, command);
+                    let _ = copy.apply(*log_index, envelope, command);
                 }
             }
         }

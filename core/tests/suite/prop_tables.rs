@@ -1,5 +1,5 @@
-//! The containers of the state against the slow, obvious versions of them, under clones that
-//! must not change, and through their encoding.
+//! Compares the state's containers with simple reference implementations. Also checks that clones
+//! are unaffected by later changes, and that the encoding round-trips.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -51,8 +51,8 @@ proptest! {
             prop_assert_eq!(map.first(), oracle.first_key_value());
             prop_assert_eq!(map.last(), oracle.last_key_value());
             let bytes = minicbor::to_vec(&map).unwrap();
-            let read: Ordered<u16, u8> = minicbor::decode(&bytes).unwrap();
-            prop_assert!(read.iter().eq(oracle.iter()));
+            let decoded: Ordered<u16, u8> = minicbor::decode(&bytes).unwrap();
+            prop_assert!(decoded.iter().eq(oracle.iter()));
         }
     }
 
@@ -64,7 +64,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Put(k, v) => {
-                    // Gaps, from none to far more than any table has records.
+                    // Create id gaps, from none to far larger than the table.
                     if k % 50 == 0 {
                         table.skip_to(JobId(table.next_id().0 + u64::from(k) * 5_000));
                     }
@@ -87,7 +87,7 @@ proptest! {
                 prop_assert!(oracle.get(id) == old_oracle.get(id) || changed.contains(id));
             }
         }
-        // Somewhere among them, or in a gap.
+        // Start at an existing id, or in a gap.
         let nth = oracle.keys().nth(from as usize % 60).map_or(from, |id| id.0);
         let from = JobId((nth + from % 3 * 1_000).saturating_sub(from % 7));
         let before: Vec<_> = table.iter_before(from).map(|(k, v)| (k, *v)).collect();
@@ -97,9 +97,9 @@ proptest! {
         }
         prop_assert!(table.iter_from(from).map(|(k, v)| (k, *v)).eq(oracle.split_off(&from)));
         let bytes = minicbor::to_vec(&table).unwrap();
-        let read: Table<JobId, u8> = minicbor::decode(&bytes).unwrap();
-        prop_assert!(read.iter().eq(table.iter()));
-        prop_assert_eq!(read.next_id(), table.next_id());
+        let decoded: Table<JobId, u8> = minicbor::decode(&bytes).unwrap();
+        prop_assert!(decoded.iter().eq(table.iter()));
+        prop_assert_eq!(decoded.next_id(), table.next_id());
     }
 
     #[test]
@@ -107,34 +107,34 @@ proptest! {
         first in 0..5u32,
         len in 1..60u32,
         sets in vec((0..60u32, 1..60u32, 0..4u8), 0..60),
-        ask in (0..70u32, 1..70u32),
+        query in (0..70u32, 1..70u32),
     ) {
         let range = TaskRange { first, len };
         let mut runs = Runs::new(range, 0u8);
         let mut oracle = vec![0u8; len as usize];
-        for (at, count, status) in sets {
-            let at = first + at % len;
-            let end = (at + count).min(range.end());
-            runs.set(TaskRange::between(at, end), status);
-            oracle[(at - first) as usize..(end - first) as usize].fill(status);
+        for (start, count, status) in sets {
+            let start = first + start % len;
+            let end = (start + count).min(range.end());
+            runs.set(TaskRange::between(start, end), status);
+            oracle[(start - first) as usize..(end - first) as usize].fill(status);
             let changes = oracle.windows(2).filter(|pair| pair[0] != pair[1]).count();
-            prop_assert_eq!(runs.count(), changes + 1, "runs are as few as can be");
+            prop_assert_eq!(runs.count(), changes + 1, "equal neighbors are merged");
         }
         for index in 0..70u32 {
             let expected = index.checked_sub(first).and_then(|i| oracle.get(i as usize));
             prop_assert_eq!(runs.get(index), expected);
         }
-        let ask = TaskRange { first: ask.0, len: ask.1 };
+        let query = TaskRange { first: query.0, len: query.1 };
         let mut seen = Vec::new();
-        for (run, status) in runs.within(ask) {
+        for (run, status) in runs.within(query) {
             for index in run.indices() {
                 seen.push((index, *status));
             }
         }
-        let expected: Vec<_> = ask.indices().filter_map(|i| Some((i, *runs.get(i)?))).collect();
+        let expected: Vec<_> = query.indices().filter_map(|i| Some((i, *runs.get(i)?))).collect();
         prop_assert_eq!(seen, expected);
         let bytes = minicbor::to_vec(&runs).unwrap();
-        let read: Runs<u8> = minicbor::decode(&bytes).unwrap();
-        prop_assert!(read.iter().eq(runs.iter()));
+        let decoded: Runs<u8> = minicbor::decode(&bytes).unwrap();
+        prop_assert!(decoded.iter().eq(runs.iter()));
     }
 }
