@@ -1,4 +1,4 @@
-//! The life of attempts, told as stories.
+//! The lifecycle of attempts: start, exit, retry, cancellation, dependencies and node loss.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -9,7 +9,7 @@ use yard_core::agent::{ChainLink, DesiredPhase, Exit, ReportKind};
 use yard_core::command::*;
 use yard_core::job::{Dependencies, IsolationClass};
 
-const ALL: TaskRange = TaskRange { first: 0, len: 1 };
+const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_task_runs_and_succeeds() {
@@ -17,25 +17,26 @@ fn a_task_runs_and_succeeds() {
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
     assert_eq!(lab.state.pending.len(), 1);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     let desired = lab.state.desired(node).unwrap();
-    assert_eq!(desired.assignments[0].phase, DesiredPhase::Run, "nobody to wait for");
+    assert_eq!(desired.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
     lab.start(node, allocation, 1);
     assert_eq!(lab.state.jobs[job].state, JobState::Running);
     lab.exit(node, allocation, ExitCause::Exited(0));
     assert_eq!(lab.state.jobs[job].state, JobState::Succeeded);
-    assert_eq!(lab.state.nodes[node].leftovers.len(), 1, "not seen reaped yet");
+    assert_eq!(lab.state.nodes[node].leftovers.len(), 1, "not reaped yet");
     lab.reap(node, allocation);
     assert!(lab.state.nodes[node].is_idle());
     assert!(lab.state.desired(node).unwrap().assignments.is_empty());
 }
 
 #[test]
-fn a_gang_starts_when_all_are_ready_and_ends_with_the_first_failure() {
+fn a_gang_starts_when_all_nodes_are_ready_and_stops_at_the_first_failure() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(gang(2, 2));
-    let allocation = lab.place(job, ALL, &[a, b]);
+    let allocation = lab.place(job, FIRST_TASK, &[a, b]);
     lab.report(a, allocation, ReportKind::Ready);
     let phase = |lab: &Lab, node| lab.state.desired(node).unwrap().assignments[0].phase;
     assert_eq!(phase(&lab, a), DesiredPhase::Prepare);
@@ -58,26 +59,27 @@ fn a_gang_starts_when_all_are_ready_and_ends_with_the_first_failure() {
 #[test]
 fn a_lost_node_leaves_its_share_in_doubt_and_the_task_moves() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &["h100"]), lab.join("b", 4, &["h100"]));
+    let a = lab.join("a", 4, &["h100"]);
+    let b = lab.join("b", 4, &["h100"]);
     let job = lab.submit(with_gpus(1));
     let share = |node| ShareChoice { node, group: 0, gpus: devices([0]) };
-    let placement = |node| Placement { job, tasks: vec![ALL], shares: vec![share(node)] };
+    let placement = |node| Placement { job, tasks: vec![FIRST_TASK], shares: vec![share(node)] };
     let first = lab.try_place(placement(a)).unwrap();
     lab.start(a, first, 1);
     lab.lose(a);
     assert_eq!(lab.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
-    assert!(lab.state.nodes[a].leftovers.iter().all(|(_, left)| left.in_doubt));
+    assert!(lab.state.nodes[a].leftovers.iter().all(|(_, leftover)| leftover.in_doubt));
     lab.wait(60_000);
     let second = lab.try_place(placement(b)).unwrap();
     assert_eq!(lab.state.allocations[second].chain.to_string(), "0#2");
     let command = lab.report_of(a, first, ReportKind::Reaped);
     let stale = lab.refused(Actor::Node(a), command.clone());
-    assert_eq!(stale, Rejection::Stale(Object::Node(a)), "a lost node comes back first");
+    assert_eq!(stale, Rejection::Stale(Object::Node(a)), "a lost node must return first");
     lab.bring_back(a);
     let desired = lab.state.desired(a).unwrap();
     assert!(
         matches!(desired.assignments[0].phase, DesiredPhase::Stop { grace_ms: 0, .. }),
-        "nothing of the old attempt may remain, and the agent answers for it"
+        "the agent must kill the old attempt and confirm it"
     );
     assert_eq!(lab.state.nodes[a].free_devices().len(), 0, "still in doubt");
     lab.ok(Actor::Node(a), command);
@@ -87,7 +89,7 @@ fn a_lost_node_leaves_its_share_in_doubt_and_the_task_moves() {
 }
 
 #[test]
-fn a_strict_attempt_ends_when_nothing_of_it_is_left() {
+fn a_strict_attempt_finishes_only_when_it_is_reaped() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = single();
@@ -95,19 +97,19 @@ fn a_strict_attempt_ends_when_nothing_of_it_is_left() {
     plan.retry.user = 1;
     plan.retry.backoff_min_ms = 0;
     let job = lab.submit(plan);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.exit(node, allocation, ExitCause::Exited(1));
     assert_eq!(lab.states(job), "0:Stopping", "a descendant of the rank may still run");
     lab.reap(node, allocation);
     assert_eq!(lab.states(job), "0:Queued");
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.run_to_end(node, allocation, ExitCause::Exited(0));
     assert_eq!(lab.state.jobs[job].state, JobState::Succeeded);
 }
 
-/// A node whose agent saves what jobs leave.
-fn join_that_saves(lab: &mut Lab, name: &str) -> NodeId {
+/// Adds a node whose agent can save the files that jobs write.
+fn join_with_save_capability(lab: &mut Lab, name: &str) -> NodeId {
     let node = lab.join(name, 4, &[]);
     let save = Capability { name: capability::SAVE.into(), found: "".into(), lacks: None };
     let capabilities = Some([save].into());
@@ -119,31 +121,32 @@ fn join_that_saves(lab: &mut Lab, name: &str) -> NodeId {
 #[test]
 fn the_next_attempt_waits_until_all_nodes_have_saved() {
     let mut lab = Lab::new();
-    let nodes = ["a", "b"].map(|name| join_that_saves(&mut lab, name));
+    let nodes = ["a", "b"].map(|name| join_with_save_capability(&mut lab, name));
     let mut plan = gang(2, 2);
     plan.shape.place.needs = Some(vec![capability::SAVE.into()]);
-    (plan.retry.user, plan.retry.backoff_min_ms) = (1, 0);
+    plan.retry.user = 1;
+    plan.retry.backoff_min_ms = 0;
     plan.time_limit_ms = Some(60_000);
     let job = lab.submit(plan);
-    let begin = |lab: &mut Lab| {
-        let allocation = lab.place(job, ALL, &nodes);
+    let start_attempt = |lab: &mut Lab| {
+        let allocation = lab.place(job, FIRST_TASK, &nodes);
         for node in nodes {
             lab.report(node, allocation, ReportKind::Ready);
         }
         nodes.iter().for_each(|node| lab.start(*node, allocation, 1));
         allocation
     };
-    let failed = begin(&mut lab);
+    let failed = start_attempt(&mut lab);
     lab.exit(nodes[1], failed, ExitCause::Exited(3));
     lab.exit(nodes[0], failed, ExitCause::Signaled(15));
     lab.reap(nodes[1], failed);
     lab.wait(120_000);
-    assert_eq!(lab.states(job), "0:Stopping", "one still saves, whatever the time limit");
+    assert_eq!(lab.states(job), "0:Stopping", "a node still saves, despite the time limit");
     lab.reap(nodes[0], failed);
     assert_eq!(lab.states(job), "0:Queued");
     assert_eq!(lab.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::Exited(3)));
-    // What is not saved yet goes with its node, and the success with it.
-    let lost = begin(&mut lab);
+    // Unsaved files are lost with their node, so the attempt does not succeed.
+    let lost = start_attempt(&mut lab);
     nodes.iter().for_each(|node| lab.exit(*node, lost, ExitCause::Exited(0)));
     lab.reap(nodes[0], lost);
     lab.wait(120_000);
@@ -156,7 +159,8 @@ fn the_next_attempt_waits_until_all_nodes_have_saved() {
 /// A cluster with a node, whose pool has a volume that its jobs write to.
 fn with_pool_volume() -> (Lab, NodeId) {
     let mut lab = Lab::new();
-    let (workspace, name) = (lab.workspace, "share".to_string());
+    let workspace = lab.workspace;
+    let name = "share".to_string();
     let definition = r#"{"kind":"nfs","source":"nas:/a"}"#.to_string();
     let add = Holder::AddMount { workspace, name: name.clone(), definition };
     lab.ok(lab.user(), Command::Holder(add));
@@ -164,66 +168,73 @@ fn with_pool_volume() -> (Lab, NodeId) {
     let set = Holder::SetPool(lab.pool, PoolChange { mounts, ..PoolChange::default() });
     lab.ok(lab.user(), Command::Holder(set));
     let node = lab.join("a", 4, &[]);
-    let can = ["mount.nfs", "save"];
-    let can = can.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
-    let inventory =
-        Inventory { capabilities: Some(can.into()), ..(*lab.state.nodes[node].facts).clone() };
+    let capabilities = ["mount.nfs", "save"];
+    let capabilities =
+        capabilities.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
+    let inventory = Inventory {
+        capabilities: Some(capabilities.into()),
+        ..(*lab.state.nodes[node].facts).clone()
+    };
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     (lab, node)
 }
 
-/// Jobs ask for nothing of it.
+/// The jobs do not request saving themselves.
 #[test]
-fn what_is_written_on_volumes_of_a_pool_is_saved_too() {
+fn writes_to_pool_volumes_are_saved_too() {
     let (mut lab, node) = with_pool_volume();
     let tasks = lab.submit(array(4));
     let share = ShareChoice { node, group: 0, gpus: devices([]) };
     let chain = TaskRange { first: 0, len: 2 };
     let placement = Placement { job: tasks, tasks: vec![chain], shares: vec![share] };
-    assert!(lab.try_place(placement).is_err(), "the second would begin before the first is saved");
+    assert!(
+        lab.try_place(placement).is_err(),
+        "the second task would start before the first is saved"
+    );
     for class in [single().isolation.class, IsolationClass::Strict] {
         let (mut lab, node) = with_pool_volume();
         let mut plan = single();
-        (plan.time_limit_ms, plan.isolation.class) = (Some(60_000), class);
+        plan.time_limit_ms = Some(60_000);
+        plan.isolation.class = class;
         let job = lab.submit(plan);
-        let allocation = lab.place(job, ALL, &[node]);
+        let allocation = lab.place(job, FIRST_TASK, &[node]);
         lab.start(node, allocation, 1);
         lab.exit(node, allocation, ExitCause::Exited(0));
         lab.wait(120_000);
-        assert_eq!(lab.state.allocations[allocation].cause, None, "its ranks ended in time");
+        assert_eq!(lab.state.allocations[allocation].cause, None, "its ranks exited in time");
         lab.lose(node);
         assert_eq!(lab.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
     }
 }
 
 #[test]
-fn a_success_counts_whose_start_nobody_told_of() {
+fn a_success_counts_even_if_no_start_was_reported() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = single();
     plan.isolation.class = IsolationClass::Strict;
     let job = lab.submit(plan);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.exit(node, allocation, ExitCause::Exited(0));
     lab.reap(node, allocation);
     assert_eq!(lab.states(job), "0:Succeeded");
 }
 
 #[test]
-fn an_attempt_that_was_stopped_before_its_start_ends_for_the_cause_of_the_stop() {
+fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.wait(2_000_000);
     let chain = lab.state.allocations[allocation].chain.clone();
     lab.report(node, allocation, ReportKind::Recalled(chain));
     let status = *lab.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!(status.cause, Some(ExitCause::PrepareFailed(PrepareStep::Barrier)));
-    assert_eq!(status.tries.infra, 1, "or it would be tried without end");
+    assert_eq!(status.tries.infra, 1, "otherwise it would be retried forever");
     lab.reap(node, allocation);
     lab.wait(10_000);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     let stop = Stop { allocation, cause: ExitCause::Preempted };
     lab.ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
     let chain = lab.state.allocations[allocation].chain.clone();
@@ -233,20 +244,20 @@ fn an_attempt_that_was_stopped_before_its_start_ends_for_the_cause_of_the_stop()
 }
 
 #[test]
-fn a_reboot_clears_all_doubt() {
+fn a_reboot_frees_the_node_and_requeues_its_tasks() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let inventory = inventory("a", 4, &[], 2);
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     assert!(lab.state.nodes[node].is_idle());
-    assert_eq!(lab.states(job), "0:Queued", "nothing is won by a wait");
+    assert_eq!(lab.states(job), "0:Queued", "a backoff would not help");
 }
 
-/// Loses its machine again and again, after so long each time; returns how often until it fails.
-fn losses_until_the_end(run_ms: u64, healthy_ms: Option<u64>) -> usize {
+/// Reboots a job's node after each `run_ms`. Returns the reboots until the job fails, at most 50.
+fn losses_until_failure(run_ms: u64, healthy_ms: Option<u64>) -> usize {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = single();
@@ -256,7 +267,7 @@ fn losses_until_the_end(run_ms: u64, healthy_ms: Option<u64>) -> usize {
         if lab.states(job) != "0:Queued" {
             return lost;
         }
-        let allocation = lab.place(job, ALL, &[node]);
+        let allocation = lab.place(job, FIRST_TASK, &[node]);
         lab.start(node, allocation, 1);
         lab.wait(run_ms);
         let inventory = inventory("a", 4, &[], lost as u128 + 2);
@@ -269,38 +280,38 @@ fn losses_until_the_end(run_ms: u64, healthy_ms: Option<u64>) -> usize {
 }
 
 #[test]
-fn tries_begin_anew_after_hours_of_healthy_running() {
-    assert_eq!(losses_until_the_end(60_000, None), 21, "retry.infra is 20");
-    assert_eq!(losses_until_the_end(3_600_000, None), 50);
-    assert_eq!(losses_until_the_end(3_600_000, Some(7_200_000)), 21);
-    assert_eq!(losses_until_the_end(60_000, Some(60_000)), 50);
+fn retry_counts_reset_after_a_long_healthy_run() {
+    assert_eq!(losses_until_failure(60_000, None), 21, "retry.infra is 20");
+    assert_eq!(losses_until_failure(3_600_000, None), 50);
+    assert_eq!(losses_until_failure(3_600_000, Some(7_200_000)), 21);
+    assert_eq!(losses_until_failure(60_000, Some(60_000)), 50);
 }
 
 #[test]
-fn a_tolerant_job_is_left_alone_for_hours() {
+fn a_tolerant_job_stays_on_a_lost_node_for_hours() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = single();
     plan.isolation.class = IsolationClass::Tolerant;
     let job = lab.submit(plan);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.lose(node);
     assert_eq!(lab.state.jobs[job].state, JobState::Running);
     lab.wait(3_600_000);
     lab.bring_back(node);
-    assert_eq!(lab.state.desired(node).unwrap().assignments.len(), 1, "it simply goes on");
+    assert_eq!(lab.state.desired(node).unwrap().assignments.len(), 1, "the job keeps running");
     lab.lose(node);
     lab.wait(7 * 3_600_000);
     assert_eq!(lab.state.jobs[job].state, JobState::Queued);
 }
 
 #[test]
-fn a_cancel_wins_over_everything_but_an_end() {
+fn a_cancel_overrides_other_stops_and_is_refused_for_a_finished_job() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let stop = Stop { allocation, cause: ExitCause::Preempted };
     let plan = Plan { stops: vec![stop], ..Plan::default() };
@@ -314,11 +325,11 @@ fn a_cancel_wins_over_everything_but_an_end() {
 }
 
 #[test]
-fn work_that_was_done_before_a_preemption_counts() {
+fn a_task_that_succeeds_during_a_preemption_is_not_requeued() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let stop = Stop { allocation, cause: ExitCause::Preempted };
     lab.ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
@@ -327,7 +338,7 @@ fn work_that_was_done_before_a_preemption_counts() {
 }
 
 #[test]
-fn a_chain_runs_in_turn_and_its_tail_comes_back() {
+fn a_chain_runs_in_order_and_its_tail_can_be_recalled() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(10));
@@ -351,7 +362,7 @@ fn a_chain_runs_in_turn_and_its_tail_comes_back() {
 }
 
 #[test]
-fn no_more_of_an_array_starts_when_too_many_failed() {
+fn an_array_starts_no_more_tasks_after_too_many_failures() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &[]);
     let mut plan = array(100);
@@ -366,7 +377,7 @@ fn no_more_of_an_array_starts_when_too_many_failed() {
         lab.start(node, chain, 1);
         lab.exit(node, chain, ExitCause::Exited(1));
     }
-    // What runs goes on, and so does the one that comes next if its node has started it by now.
+    // Running tasks continue, as does the next task if its node has already started it.
     assert_eq!(lab.state.desired(node).unwrap().assignments[1].keep, 2);
     let states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
     assert_eq!(lab.states(job), states);
@@ -379,15 +390,16 @@ fn no_more_of_an_array_starts_when_too_many_failed() {
     lab.exit(node, other, ExitCause::Exited(0));
     assert_eq!(lab.state.jobs[job].tasks.counts().of(TaskState::Succeeded), 2);
     assert_eq!(lab.state.jobs[job].state, JobState::Failed);
-    assert_eq!(lab.state.jobs[job].cancels, [], "nobody asked for it");
+    assert_eq!(lab.state.jobs[job].cancels, [], "no user canceled the job");
 }
 
 #[test]
-fn who_cancelled_is_remembered_and_why() {
+fn a_cancel_records_its_actor_and_reason() {
     let mut lab = Lab::new();
     let job = lab.submit(array(100));
     for task in 0..10 {
-        let (tasks, reason) = (Some(TaskRange::one(task)), format!("no {task}"));
+        let tasks = Some(TaskRange::one(task));
+        let reason = format!("no {task}");
         lab.job(JobCommand::Cancel { job, tasks, reason });
     }
     let cancel = lab.state.jobs[job].cancel_of(9).unwrap();
@@ -399,11 +411,11 @@ fn who_cancelled_is_remembered_and_why() {
 }
 
 #[test]
-fn infrastructure_pays_for_itself() {
+fn an_infrastructure_failure_uses_no_user_retry() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.exit(node, allocation, ExitCause::PrepareFailed(PrepareStep::Mount));
     let status = *lab.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!((status.tries.infra, status.tries.user), (1, 0));
@@ -416,7 +428,7 @@ fn a_node_that_fails_several_jobs_in_a_row_is_cordoned() {
     let node = lab.join("a", 4, &[]);
     for _ in 0..2 {
         let job = lab.submit(single());
-        let allocation = lab.place(job, ALL, &[node]);
+        let allocation = lab.place(job, FIRST_TASK, &[node]);
         lab.exit(node, allocation, ExitCause::PrepareFailed(PrepareStep::GpuCheck));
         lab.reap(node, allocation);
     }
@@ -426,11 +438,12 @@ fn a_node_that_fails_several_jobs_in_a_row_is_cordoned() {
 }
 
 #[test]
-fn what_never_became_ready_is_given_up() {
+fn a_gang_that_never_becomes_ready_times_out() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(gang(2, 1));
-    let allocation = lab.place(job, ALL, &[a, b]);
+    let allocation = lab.place(job, FIRST_TASK, &[a, b]);
     lab.report(a, allocation, ReportKind::Ready);
     lab.wait(2_000_000);
     let barrier = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -450,7 +463,7 @@ fn the_time_limit_counts_from_the_start() {
     let mut plan = single();
     plan.time_limit_ms = Some(50_000);
     let job = lab.submit(plan);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.wait(40_000);
     lab.start(node, allocation, 1);
     lab.wait(40_000);
@@ -463,11 +476,11 @@ fn the_time_limit_counts_from_the_start() {
 }
 
 #[test]
-fn a_time_limit_that_comes_later_counts_from_the_start_too() {
+fn a_time_limit_set_later_also_counts_from_the_start() {
     let mut lab = Lab::at_level(FEATURE_LEVEL_MAX);
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.wait(40_000);
     let set = |limit_ms| Adjust { time_limit_ms: Some(limit_ms), ..Adjust::default() };
@@ -477,27 +490,27 @@ fn a_time_limit_that_comes_later_counts_from_the_start_too() {
     lab.job(JobCommand::Adjust { job, change: set(0) });
     lab.wait(40_000);
     assert_eq!(lab.state.jobs[job].state, JobState::Running);
-    // It has run for longer already.
+    // The attempt has already run for longer than the new limit.
     lab.job(JobCommand::Adjust { job, change: set(60_000) });
     lab.wait(1);
     assert_eq!(lab.state.allocations[allocation].cause, Some(ExitCause::TimedOut));
 }
 
 #[test]
-fn dependencies_start_end_and_cascade() {
+fn dependencies_release_or_fail_jobs_transitively() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let first = lab.submit(single());
     let after = |ok: Vec<_>, failed: Vec<_>| Dependencies { ok, failed, ..Dependencies::default() };
-    let good = lab.submit(support_plan(after(vec![first], vec![])));
-    let bad = lab.submit(support_plan(after(vec![], vec![first])));
-    let chained = lab.submit(support_plan(after(vec![bad], vec![])));
+    let good = lab.submit(plan_after(after(vec![first], vec![])));
+    let bad = lab.submit(plan_after(after(vec![], vec![first])));
+    let chained = lab.submit(plan_after(after(vec![bad], vec![])));
     assert_eq!(lab.states(good), "0:Blocked");
-    let allocation = lab.place(first, ALL, &[node]);
+    let allocation = lab.place(first, FIRST_TASK, &[node]);
     lab.run_to_end(node, allocation, ExitCause::Exited(0));
     assert_eq!(lab.states(good), "0:Queued");
-    assert_eq!(lab.states(bad), "0:Failed", "it asked for a failure that cannot come any more");
-    assert_eq!(lab.states(chained), "0:Failed", "and so on down the line");
+    assert_eq!(lab.states(bad), "0:Failed", "it waits for a failure that can no longer happen");
+    assert_eq!(lab.states(chained), "0:Failed", "the failure propagates");
     let cause = lab.state.jobs[chained].tasks.get(0).unwrap().cause;
     assert_eq!(cause, Some(ExitCause::DependencyFailed));
 }
@@ -521,7 +534,7 @@ fn arrays_wait_for_each_other_index_by_index() {
 }
 
 #[test]
-fn a_visit_is_written_down_and_changes_nothing() {
+fn an_interaction_is_audited_and_does_not_change_the_job() {
     let mut lab = Lab::new();
     let job = lab.submit(single());
     let interaction = |task| {
@@ -546,14 +559,14 @@ fn holds_suspensions_and_requeues() {
     lab.job(JobCommand::Hold { job, reason: "wait for data".into() });
     assert_eq!((lab.states(job).as_str(), lab.state.pending.len()), ("0:Blocked", 0));
     lab.job(JobCommand::Release(job));
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.job(JobCommand::Suspend { job, reason: "night".into() });
     lab.exit(node, allocation, ExitCause::Suspended);
     lab.reap(node, allocation);
     assert_eq!(lab.states(job), "0:Blocked");
     lab.job(JobCommand::Resume(job));
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.job(JobCommand::Requeue { job, tasks: None });
     lab.exit(node, allocation, ExitCause::Requeued);
@@ -566,7 +579,7 @@ fn duplicate_and_late_reports_change_nothing() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let exit = lab.state.allocations[allocation].chain.0[0];
     let exit = yard_core::agent::Exit {
@@ -590,7 +603,7 @@ fn a_report_that_was_refused_is_not_overtaken_by_the_next() {
     let mut plan = single();
     plan.isolation.class = IsolationClass::Tolerant;
     let job = lab.submit(plan);
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let link = lab.state.allocations[allocation].chain.0[0];
     let exit =
@@ -609,14 +622,14 @@ fn a_report_that_was_refused_is_not_overtaken_by_the_next() {
 }
 
 #[test]
-fn an_agent_that_knows_nothing_is_believed() {
+fn an_attempt_that_its_agent_does_not_know_is_retried() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     lab.exit(node, allocation, ExitCause::Lost(LostReason::Unknown));
-    assert_eq!(lab.states(job), "0:Backoff", "never success, never invented");
+    assert_eq!(lab.states(job), "0:Backoff", "an unknown result is never a success");
 }
 
 #[test]
@@ -624,7 +637,7 @@ fn a_drained_node_empties_at_its_deadline() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
-    let allocation = lab.place(job, ALL, &[node]);
+    let allocation = lab.place(job, FIRST_TASK, &[node]);
     lab.start(node, allocation, 1);
     let plan = DrainPlan { in_ms: 1_000, deadline_ms: Some(9_000), reason: "disk".into() };
     lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node, plan }));
@@ -640,7 +653,7 @@ fn a_drained_node_empties_at_its_deadline() {
 }
 
 #[test]
-fn silence_during_maintenance_means_nothing() {
+fn a_node_in_maintenance_is_not_suspected() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let maintenance = NodeCommand::Maintenance { node, for_ms: 120_000 };
@@ -655,44 +668,45 @@ fn silence_during_maintenance_means_nothing() {
 }
 
 #[test]
-fn an_agent_that_is_back_gets_work_and_keeps_its_time() {
+fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
-    let does = |lab: &mut Lab, command| lab.ok(Actor::Node(node), Command::Node(command));
-    does(&mut lab, NodeCommand::Maintenance { node, for_ms: 120_000 });
+    let send_as_agent = |lab: &mut Lab, command| lab.ok(Actor::Node(node), Command::Node(command));
+    send_as_agent(&mut lab, NodeCommand::Maintenance { node, for_ms: 120_000 });
     let until_ms = lab.state.nodes[node].maintenance_until_ms;
     assert!(!lab.state.nodes[node].takes_work(lab.state.now_ms()));
     lab.wait(5_000);
-    does(&mut lab, NodeCommand::Back(node));
+    send_as_agent(&mut lab, NodeCommand::Back(node));
     assert!(lab.state.nodes[node].takes_work(lab.state.now_ms()));
     let job = lab.submit(single());
-    lab.place(job, ALL, &[node]);
-    // Silence keeps more work away; what ran when it left counts on the time for all that.
+    lab.place(job, FIRST_TASK, &[node]);
+    // The node can become suspect, but not lost: its earlier jobs rely on the whole window.
     let lease = lab.state.nodes[node].lease;
     lab.ok(Actor::Leader, Command::Node(NodeCommand::Suspect { node, lease }));
     let membership = lab.state.membership.id;
     let lost = Command::Node(NodeCommand::Lost(yard_core::lease::Lost { node, lease, membership }));
     let refused = lab.refused(Actor::Leader, lost.clone());
     assert_eq!(refused.code(), yard_common::ErrorCode::WrongState);
-    // To leave again for less than is left takes nothing back.
-    does(&mut lab, NodeCommand::Maintenance { node, for_ms: 1_000 });
+    // A second, shorter maintenance does not shorten the window.
+    send_as_agent(&mut lab, NodeCommand::Maintenance { node, for_ms: 1_000 });
     assert_eq!(lab.state.nodes[node].maintenance_until_ms, until_ms);
     lab.refused(Actor::Leader, Command::Node(NodeCommand::Returned { node, lease }));
     lab.wait(116_000);
     lab.ok(Actor::Leader, lost);
-    // Nothing to come back from.
+    // `Back` has no effect outside a maintenance window.
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Back(node)));
     assert!(!lab.state.nodes[node].back);
 }
 
 #[test]
-fn what_runs_on_a_machine_that_goes_down_runs_elsewhere_and_has_spent_nothing() {
+fn a_node_shutdown_requeues_its_jobs_without_using_a_retry() {
     let mut lab = Lab::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| lab.join(name, 4, &[]));
     let mut plan = gang(2, 2);
-    (plan.retry.user, plan.retry.infra) = (0, 0);
+    plan.retry.user = 0;
+    plan.retry.infra = 0;
     let job = lab.submit(plan);
-    let first = lab.place(job, ALL, &[a, b]);
+    let first = lab.place(job, FIRST_TASK, &[a, b]);
     lab.report(a, first, ReportKind::Ready);
     lab.report(b, first, ReportKind::Ready);
     lab.start(a, first, 1);
@@ -701,30 +715,31 @@ fn what_runs_on_a_machine_that_goes_down_runs_elsewhere_and_has_spent_nothing() 
     lab.ok(Actor::Node(a), Command::Node(down));
     assert!(!lab.state.nodes[a].takes_work(lab.state.now_ms()));
     assert_eq!(lab.state.allocations[first].cause, Some(ExitCause::PlannedEvent));
-    // The other half fails for want of its peer, and is heard first: nobody is blamed for that.
+    // The other node fails without its peer, and reports first. That failure uses no retry.
     lab.exit(b, first, ExitCause::Exited(1));
     lab.exit(a, first, ExitCause::PlannedEvent);
     assert_eq!(lab.states(job), "0:Queued");
     lab.reap(b, first);
-    lab.place(job, ALL, &[b, c]);
+    lab.place(job, FIRST_TASK, &[b, c]);
     assert_eq!(lab.states(job), "0:Preparing");
-    // Once it is there again, the node is as any other.
+    // After its maintenance, the node takes work again.
     let end = NodeCommand::Maintenance { node: a, for_ms: 0 };
     lab.reap(a, first);
     lab.ok(Actor::Node(a), Command::Node(end));
     assert!(lab.state.nodes[a].takes_work(lab.state.now_ms()));
 }
 
-fn support_plan(after: Dependencies) -> yard_core::job::JobPlan {
+fn plan_after(after: Dependencies) -> yard_core::job::JobPlan {
     yard_core::job::JobPlan { after, ..single() }
 }
 
 #[test]
-fn a_start_before_the_gang_is_ready_is_not_believed() {
+fn a_start_report_before_the_gang_is_ready_is_ignored() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(gang(2, 2));
-    let allocation = lab.place(job, ALL, &[a, b]);
+    let allocation = lab.place(job, FIRST_TASK, &[a, b]);
     lab.start(a, allocation, 1);
     assert_eq!(lab.states(job), "0:Preparing");
     lab.wait(3_600_000);
@@ -732,7 +747,7 @@ fn a_start_before_the_gang_is_ready_is_not_believed() {
 }
 
 #[test]
-fn a_cancel_leaves_the_others_of_a_backoff_their_timer() {
+fn canceling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = array(4);
@@ -751,9 +766,10 @@ fn a_cancel_leaves_the_others_of_a_backoff_their_timer() {
 }
 
 #[test]
-fn promises_go_with_their_task_and_their_node() {
+fn promises_are_removed_with_their_task_or_node() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(array(3));
     let promise = |task, node| Promise { job, task, nodes: vec![node], from_ms: 0 };
     let promises = vec![promise(0, a), promise(1, a), promise(2, b)];
@@ -762,8 +778,8 @@ fn promises_go_with_their_task_and_their_node() {
     let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
     lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node: b, plan }));
     lab.ok(lab.user(), Command::Node(NodeCommand::Remove(b)));
-    let left: Vec<_> = lab.state.reservations.iter().map(|(key, _)| key.1).collect();
-    assert_eq!(left, [1]);
+    let remaining: Vec<_> = lab.state.reservations.iter().map(|(key, _)| key.1).collect();
+    assert_eq!(remaining, [1]);
 }
 
 #[test]
@@ -776,7 +792,7 @@ fn a_report_beyond_a_gap_waits_until_the_gap_is_filled() {
     let started = lab.report_of(node, allocation, ReportKind::Started(chain));
     let reaped = lab.report_of(node, allocation, ReportKind::Reaped);
     let before = lab.state.nodes[node].reported;
-    assert_eq!(lab.ok(Actor::Node(node), reaped), Reply::Reported(before), "nothing of it counts");
+    assert_eq!(lab.ok(Actor::Node(node), reaped), Reply::Reported(before), "the report is ignored");
     assert!(lab.state.allocations.contains(allocation));
     assert_ne!(lab.ok(Actor::Node(node), started), Reply::Reported(before));
 }

@@ -1,4 +1,4 @@
-//! Every command by every kind of actor: who is let in, and what the others are told.
+//! Authorization of every command for every kind of actor, and the rejections that actors receive.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ use yard_core::provision::{
 };
 use yard_core::sharing::SharingCommand;
 
-/// The actors, one letter each.
-struct Cast {
+/// A cluster with one actor of each kind. A letter identifies each actor: see [`fixture`].
+struct Fixture {
     lab: Lab,
     actors: Vec<(char, Actor)>,
     node: NodeId,
@@ -24,13 +24,14 @@ struct Cast {
 
 const SECRET: [u8; 32] = [9; 32];
 
-/// `L`eader, `B`earer, agent of the `n`ode and of a`m`other; users: `A`dmin and `O`perator of the
-/// cluster; in the job's workspace `a`dmin, `o`perator, its owner `u`, another user `w`, `v`iewer;
-/// a `f`ormer owner of another job without a role, and a user of a f`e`rent workspace; a
-/// `P`rovider service.
-fn cast() -> Cast {
+/// Creates the actors. `L` is the leader, `B` a token bearer, `n` the node's agent, `m` another
+/// node's agent and `P` a provider service. `A` and `O` are the cluster's admin and operator. In
+/// the job's workspace, `a` is an admin, `o` an operator, `u` the job's owner, `w` another user and
+/// `v` a viewer. `f` has lost all roles, and `e` is an admin of another workspace.
+fn fixture() -> Fixture {
     let mut lab = Lab::new();
-    let (node, other) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let node = lab.join("a", 4, &[]);
+    let other = lab.join("b", 4, &[]);
     let home = lab.workspace;
     let away = match lab.ok(lab.user(), Command::Holder(Holder::AddWorkspace("away".into()))) {
         Reply::Made(Object::Workspace(id)) => id,
@@ -59,30 +60,32 @@ fn cast() -> Cast {
         actors.push((letter, lab.add_user(&name, grants)));
     }
     actors.push(('P', Actor::User(lab.add_provider("cloud"))));
-    let actor =
-        |letter| actors.iter().find(|(it, _)| *it == letter).expect("a letter of the cast").1;
+    let actor = |letter| {
+        actors.iter().find(|(actor_letter, _)| *actor_letter == letter).expect("a known letter").1
+    };
     let job = lab.submit_as(actor('u'), single());
     let token = TokenId::from_u128(77);
     let Actor::User(former) = actor('f') else { panic!("f is a user") };
-    let (scope, life_ms) = (Scope::Login(former), 60_000);
+    let scope = Scope::Login(former);
+    let life_ms = 60_000;
     let add = Access::AddToken { token, secret_sha256: SECRET, scope, life_ms };
     lab.ok(lab.user(), Command::Access(add));
     let set = Access::SetUser { user: former, unix: None, grants: Vec::new() };
     lab.ok(lab.user(), Command::Access(set));
-    Cast { lab, actors, node, job, token, home }
+    Fixture { lab, actors, node, job, token, home }
 }
 
-/// Who may ask for it, as letters. Written apart from the table in apply; a new command does not
-/// compile without a row here.
-fn who(command: &Command) -> &'static str {
+/// The letters of the actors that may send `command`. Deliberately independent of the table in
+/// apply. A new command does not compile without a row here.
+fn allowed_actors(command: &Command) -> &'static str {
     match command {
         Command::Plan(_) => "L",
         Command::Report(_) => "n",
-        Command::Provision(command) => who_of_provision(command),
+        Command::Provision(command) => allowed_provision_actors(command),
         Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => "L",
         Command::Sharing(_) => "AO",
         Command::Portal(PortalCommand::SetSso(..) | PortalCommand::LinkSubject(..)) => "A",
-        // The cast has no portal; see `portal.rs`.
+        // The fixture has no portal; see `portal.rs`.
         Command::Portal(_) => "",
         Command::Cluster(command) => match command {
             Cluster::Initialise { .. }
@@ -127,7 +130,7 @@ fn who(command: &Command) -> &'static str {
             | Holder::SetMount(..)
             | Holder::RemoveMount(_) => "AO",
         },
-        Command::Node(command) => who_of_node(command),
+        Command::Node(command) => allowed_node_actors(command),
         Command::Job(command) => match command {
             JobCommand::Submit(_) => "AOaouw",
             JobCommand::Replace { .. }
@@ -145,7 +148,7 @@ fn who(command: &Command) -> &'static str {
     }
 }
 
-fn who_of_provision(command: &ProvisionCommand) -> &'static str {
+fn allowed_provision_actors(command: &ProvisionCommand) -> &'static str {
     match command {
         ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => "A",
         ProvisionCommand::Configure { .. }
@@ -165,9 +168,10 @@ fn who_of_provision(command: &ProvisionCommand) -> &'static str {
 
 fn provision_commands() -> Vec<Command> {
     let mut other = Lab::new();
-    let (service, machine) = (other.add_provider("cloud"), MachineId(1));
+    let service = other.add_provider("cloud");
+    let machine = MachineId(1);
     let pool = other.add_managed_pool("gpu", machines::provisioning(service));
-    let all = [
+    let commands = [
         ProvisionCommand::AddService { name: "new".into(), kind: ServiceKind::Provider },
         ProvisionCommand::RemoveService(service),
         ProvisionCommand::SetInstance(service, None),
@@ -186,10 +190,10 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::DeleteUnknown(service, "gpu-3f9k2m0c7tq1x".into()),
     ];
     let configure = |create| machines::configure("gpu", create, machines::provisioning(service), 0);
-    all.into_iter().map(Command::Provision).chain([true, false].map(configure)).collect()
+    commands.into_iter().map(Command::Provision).chain([true, false].map(configure)).collect()
 }
 
-fn who_of_node(command: &NodeCommand) -> &'static str {
+fn allowed_node_actors(command: &NodeCommand) -> &'static str {
     match command {
         NodeCommand::Join { .. } => "B",
         NodeCommand::Update { .. } | NodeCommand::PinImage { .. } => "n",
@@ -211,22 +215,25 @@ fn who_of_node(command: &NodeCommand) -> &'static str {
     }
 }
 
-fn access_commands(cast: &Cast) -> Vec<Command> {
-    let (user, workspace) = (PrincipalId(1), cast.home);
-    let (token, secret_sha256, life_ms) = (TokenId::from_u128(5), [0; 32], 1_000);
+fn access_commands(fixture: &Fixture) -> Vec<Command> {
+    let user = PrincipalId(1);
+    let workspace = fixture.home;
+    let token = TokenId::from_u128(5);
+    let secret_sha256 = [0; 32];
+    let life_ms = 1_000;
     let add = |scope| Access::AddToken { token, secret_sha256, scope, life_ms };
-    let all = vec![
+    let commands = vec![
         Access::AddUser { name: "new".into(), unix: None, grants: Vec::new() },
         Access::SetUser { user, unix: None, grants: Vec::new() },
         Access::DisableUser { user, disabled: true },
         Access::RevokeUser(user),
-        add(Scope::Join(cast.lab.pool)),
-        add(Scope::Renew(cast.node)),
+        add(Scope::Join(fixture.lab.pool)),
+        add(Scope::Renew(fixture.node)),
         add(Scope::Login(user)),
         add(Scope::Member),
-        Access::DropToken(cast.token),
+        Access::DropToken(fixture.token),
         Access::DropToken(TokenId::from_u128(404)),
-        Access::RedeemLogin { token: cast.token, secret_sha256: SECRET },
+        Access::RedeemLogin { token: fixture.token, secret_sha256: SECRET },
         Access::Revoke { serial: vec![1], reason: "lost".into(), expires_wall_ms: u64::MAX },
         Access::PutSecret { workspace, name: "s".into(), ciphertext: vec![1], version: 1 },
         Access::DropSecret { workspace, name: "s".into() },
@@ -240,13 +247,17 @@ fn access_commands(cast: &Cast) -> Vec<Command> {
             level_max: FEATURE_LEVEL_MAX,
         },
     ];
-    all.into_iter().map(Command::Access).collect()
+    commands.into_iter().map(Command::Access).collect()
 }
 
-fn holder_commands(cast: &Cast) -> Vec<Command> {
-    let (pool, queue, workspace, mount) = (cast.lab.pool, cast.lab.queue, cast.home, MountId(0));
-    let (name, definition) = ("data".to_string(), String::new());
-    let all = vec![
+fn holder_commands(fixture: &Fixture) -> Vec<Command> {
+    let pool = fixture.lab.pool;
+    let queue = fixture.lab.queue;
+    let workspace = fixture.home;
+    let mount = MountId(0);
+    let name = "data".to_string();
+    let definition = String::new();
+    let commands = vec![
         Holder::AddWorkspace("new".into()),
         Holder::RemoveWorkspace(workspace),
         Holder::AddPool("new".into(), PoolChange::default()),
@@ -262,16 +273,19 @@ fn holder_commands(cast: &Cast) -> Vec<Command> {
         Holder::RemoveMount(mount),
         Holder::SetSetup(pool, None),
     ];
-    all.into_iter().map(Command::Holder).collect()
+    commands.into_iter().map(Command::Holder).collect()
 }
 
-fn node_commands(cast: &Cast) -> Vec<Command> {
-    let (node, lease) = (cast.node, cast.lab.state.nodes[cast.node].lease);
-    let membership = cast.lab.state.membership.id;
+fn node_commands(fixture: &Fixture) -> Vec<Command> {
+    let node = fixture.node;
+    let lease = fixture.lab.state.nodes[fixture.node].lease;
+    let membership = fixture.lab.state.membership.id;
     let inventory = inventory("a", 4, &[], 1);
-    let (token, secret_sha256, name) = (cast.token, SECRET, "c".to_string());
+    let token = fixture.token;
+    let secret_sha256 = SECRET;
+    let name = "c".to_string();
     let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
-    let all = vec![
+    let commands = vec![
         NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() },
         NodeCommand::Update { node, inventory },
         NodeCommand::Maintenance { node, for_ms: 1_000 },
@@ -291,13 +305,13 @@ fn node_commands(cast: &Cast) -> Vec<Command> {
         NodeCommand::Check(node),
         NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
     ];
-    all.into_iter().map(Command::Node).collect()
+    commands.into_iter().map(Command::Node).collect()
 }
 
-fn job_commands(cast: &Cast, job: JobId) -> Vec<Command> {
-    let new = Box::new(cast.lab.submission(single()));
+fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
+    let new = Box::new(fixture.lab.submission(single()));
     let reason = String::new;
-    let all = vec![
+    let commands = vec![
         JobCommand::Replace { job, revision: 0, new },
         JobCommand::Adjust { job, change: Adjust::default() },
         JobCommand::Cancel { job, tasks: None, reason: reason() },
@@ -310,14 +324,15 @@ fn job_commands(cast: &Cast, job: JobId) -> Vec<Command> {
         JobCommand::AdvanceSearch { job, revision: 0, draws: Vec::new() },
         JobCommand::Interact { job, task: 0, interaction: Interaction::Exec },
     ];
-    all.into_iter().map(Command::Job).collect()
+    commands.into_iter().map(Command::Job).collect()
 }
 
-fn commands(cast: &Cast) -> Vec<Command> {
+fn commands(fixture: &Fixture) -> Vec<Command> {
     let voters = BTreeSet::from([MemberId(1)]);
-    let (cluster, admin) = (ClusterId::from_u128(1), "x".to_string());
-    let node = cast.node;
-    let mut all = vec![
+    let cluster = ClusterId::from_u128(1);
+    let admin = "x".to_string();
+    let node = fixture.node;
+    let mut commands = vec![
         Command::Plan(Plan::default()),
         Command::Report(NodeReport { node, reports: Vec::new() }),
         Command::Cluster(Cluster::Initialise { cluster, admin, unix: None }),
@@ -330,68 +345,72 @@ fn commands(cast: &Cast) -> Vec<Command> {
         Command::Cluster(Cluster::CallRoll { after: 0 }),
         Command::Cluster(Cluster::AddMember(MemberId(1))),
         Command::Cluster(Cluster::RemoveMember(MemberId(1))),
-        Command::Job(JobCommand::Submit(Box::new(cast.lab.submission(single())))),
+        Command::Job(JobCommand::Submit(Box::new(fixture.lab.submission(single())))),
     ];
-    all.extend(access_commands(cast));
-    all.extend(holder_commands(cast));
-    all.extend(node_commands(cast));
-    all.extend(provision_commands());
-    all.extend(job_commands(cast, cast.job));
-    all
+    commands.extend(access_commands(fixture));
+    commands.extend(holder_commands(fixture));
+    commands.extend(node_commands(fixture));
+    commands.extend(provision_commands());
+    commands.extend(job_commands(fixture, fixture.job));
+    commands
 }
 
 #[test]
-fn every_command_lets_in_whom_the_table_names() {
-    let mut cast = cast();
-    let clean = cast.lab.state.clone();
-    for command in commands(&cast) {
-        let expected: BTreeSet<char> = who(&command).chars().collect();
-        for (letter, actor) in cast.actors.clone() {
-            let reply = cast.lab.apply(actor, None, command.clone()).reply;
-            let hidden = Err(Rejection::NotFound(Object::Job(cast.job)));
+fn every_command_is_allowed_for_exactly_the_listed_actors() {
+    let mut fixture = fixture();
+    let clean = fixture.lab.state.clone();
+    for command in commands(&fixture) {
+        let expected: BTreeSet<char> = allowed_actors(&command).chars().collect();
+        for (letter, actor) in fixture.actors.clone() {
+            let reply = fixture.lab.apply(actor, None, command.clone()).reply;
+            let hidden = Err(Rejection::NotFound(Object::Job(fixture.job)));
             let refused = matches!(reply, Err(Rejection::NotAllowed(_))) || reply == hidden;
-            let let_in = expected.contains(&letter);
-            assert_eq!(!refused, let_in, "{command:?} by {letter}: {reply:?}");
-            cast.lab.state = clean.clone();
+            let is_allowed = expected.contains(&letter);
+            assert_eq!(!refused, is_allowed, "{command:?} by {letter}: {reply:?}");
+            fixture.lab.state = clean.clone();
         }
     }
 }
 
 #[test]
-fn a_foreign_job_is_like_an_absent_one() {
-    let mut cast = cast();
+fn a_job_of_another_workspace_is_reported_as_not_found() {
+    let mut fixture = fixture();
     let absent = JobId(404);
     for letter in ['f', 'e'] {
-        let actor = cast.actors.iter().find(|(it, _)| *it == letter).unwrap().1;
-        let pairs = job_commands(&cast, cast.job).into_iter().zip(job_commands(&cast, absent));
-        let is_internal =
-            |it: &Command| matches!(it, Command::Job(JobCommand::AdvanceSearch { .. }));
-        for (foreign, missing) in pairs.filter(|(it, _)| !is_internal(it)) {
-            let foreign = cast.lab.refused(actor, foreign);
-            let missing = cast.lab.refused(actor, missing);
-            assert_eq!(foreign, Rejection::NotFound(Object::Job(cast.job)));
+        let actor =
+            fixture.actors.iter().find(|(actor_letter, _)| *actor_letter == letter).unwrap().1;
+        let pairs =
+            job_commands(&fixture, fixture.job).into_iter().zip(job_commands(&fixture, absent));
+        let is_leader_only =
+            |command: &Command| matches!(command, Command::Job(JobCommand::AdvanceSearch { .. }));
+        for (foreign, missing) in pairs.filter(|(command, _)| !is_leader_only(command)) {
+            let foreign = fixture.lab.refused(actor, foreign);
+            let missing = fixture.lab.refused(actor, missing);
+            assert_eq!(foreign, Rejection::NotFound(Object::Job(fixture.job)));
             assert_eq!(missing, Rejection::NotFound(Object::Job(absent)));
         }
     }
 }
 
 #[test]
-fn who_may_not_drop_a_token_does_not_learn_whether_it_exists() {
-    let mut cast = cast();
-    let operator = cast.actors.iter().find(|(it, _)| *it == 'O').unwrap().1;
-    let login = cast.lab.refused(operator, Command::Access(Access::DropToken(cast.token)));
+fn an_unauthorized_drop_does_not_reveal_whether_a_token_exists() {
+    let mut fixture = fixture();
+    let operator = fixture.actors.iter().find(|(actor_letter, _)| *actor_letter == 'O').unwrap().1;
+    let login = fixture.lab.refused(operator, Command::Access(Access::DropToken(fixture.token)));
     let absent = Access::DropToken(TokenId::from_u128(404));
-    assert_eq!(login, cast.lab.refused(operator, Command::Access(absent)));
+    assert_eq!(login, fixture.lab.refused(operator, Command::Access(absent)));
 }
 
 #[test]
-fn an_owner_who_only_views_may_not_change_the_job() {
-    let mut cast = cast();
-    let owner = cast.actors.iter().find(|(it, _)| *it == 'u').unwrap().1;
+fn an_owner_with_the_viewer_role_may_not_change_the_job() {
+    let mut fixture = fixture();
+    let owner = fixture.actors.iter().find(|(actor_letter, _)| *actor_letter == 'u').unwrap().1;
     let Actor::User(user) = owner else { panic!("the owner is a user") };
-    let grants = vec![Grant { workspace: Some(cast.home), role: Role::Viewer }];
-    cast.lab.ok(cast.lab.user(), Command::Access(Access::SetUser { user, unix: None, grants }));
-    let refused = cast.lab.refused(owner, Command::Job(JobCommand::Release(cast.job)));
+    let grants = vec![Grant { workspace: Some(fixture.home), role: Role::Viewer }];
+    fixture
+        .lab
+        .ok(fixture.lab.user(), Command::Access(Access::SetUser { user, unix: None, grants }));
+    let refused = fixture.lab.refused(owner, Command::Job(JobCommand::Release(fixture.job)));
     assert_eq!(
         refused.to_string(),
         "permission denied: this operation requires the owner of job 0, or the role Operator in \
@@ -400,29 +419,29 @@ fn an_owner_who_only_views_may_not_change_the_job() {
 }
 
 #[test]
-fn disabled_users_and_unknown_actors_are_shut_out() {
-    let mut cast = cast();
-    let admin = cast.actors.iter().find(|(it, _)| *it == 'A').unwrap().1;
+fn disabled_users_and_unknown_actors_are_rejected() {
+    let mut fixture = fixture();
+    let admin = fixture.actors.iter().find(|(actor_letter, _)| *actor_letter == 'A').unwrap().1;
     let Actor::User(user) = admin else { panic!("the admin is a user") };
     let disable = |disabled| Command::Access(Access::DisableUser { user, disabled });
-    cast.lab.ok(cast.lab.user(), disable(true));
-    for command in commands(&cast) {
-        let refused = cast.lab.refused(admin, command.clone());
+    fixture.lab.ok(fixture.lab.user(), disable(true));
+    for command in commands(&fixture) {
+        let refused = fixture.lab.refused(admin, command.clone());
         assert_eq!(refused, Rejection::Revoked(Object::User(user)), "{command:?}");
     }
-    cast.lab.ok(cast.lab.user(), disable(false));
-    cast.lab.ok(admin, Command::Holder(Holder::AddWorkspace("again".into())));
+    fixture.lab.ok(fixture.lab.user(), disable(false));
+    fixture.lab.ok(admin, Command::Holder(Holder::AddWorkspace("again".into())));
     for (actor, object) in [
         (Actor::User(PrincipalId(404)), Object::User(PrincipalId(404))),
         (Actor::Node(NodeId(404)), Object::Node(NodeId(404))),
     ] {
-        let refused = cast.lab.refused(actor, Command::Cluster(Cluster::Tick));
+        let refused = fixture.lab.refused(actor, Command::Cluster(Cluster::Tick));
         assert_eq!(refused, Rejection::NotFound(object));
     }
 }
 
 #[test]
-fn of_two_leaders_in_one_term_the_first_is_fenced_once_the_second_has_started() {
+fn a_second_leader_in_the_same_term_fences_the_first() {
     let mut lab = Lab::new();
     let first = lab.leader;
     let second = LeaderId { member: MemberId(first.member.0 + 1), ..first };

@@ -1,11 +1,11 @@
-//! What attempts held is billed, whatever ended them.
+//! An attempt is billed for the resources that it held, regardless of why it stopped.
 
 use crate::support::*;
 use yard_common::id::TaskRange;
 use yard_core::command::*;
 
 #[test]
-fn a_machine_that_booted_anew_is_billed_until_then() {
+fn an_attempt_on_a_rebooted_node_is_billed_until_the_reboot() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &["h100"]);
     let job = lab.submit(with_gpus(1));

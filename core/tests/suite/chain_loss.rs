@@ -1,4 +1,4 @@
-//! What is lost with a chain is lost, however well the task before it ended.
+//! A lost or recalled task of a chain does not inherit the result of the previous task.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -7,7 +7,7 @@ use yard_core::agent::ReportKind;
 use yard_core::command::JobCommand;
 
 #[test]
-fn the_success_of_a_task_is_not_that_of_the_next() {
+fn a_lost_task_does_not_inherit_the_success_of_the_previous_task() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(2));
@@ -21,7 +21,7 @@ fn the_success_of_a_task_is_not_that_of_the_next() {
 }
 
 #[test]
-fn a_task_that_was_recalled_did_not_end_as_the_one_before_it() {
+fn a_recalled_task_does_not_inherit_the_success_of_the_previous_task() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(3));

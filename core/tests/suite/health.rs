@@ -1,4 +1,4 @@
-//! Health of nodes in the state: what they tell, what operators hold back, and cordons that end.
+//! Node health in the state: reported conditions, drained GPUs, and automatic cordons.
 
 use crate::support::*;
 use yard_common::Bytes;
@@ -12,20 +12,24 @@ use yard_core::feature;
 use yard_core::job::RequestedAmount;
 use yard_core::limits::{CONDITION_BYTES_MAX, CORDON_MS, HELD_BACK_MAX, REASON_BYTES_MAX};
 
-const BROKEN: ExitCause = ExitCause::PrepareFailed(PrepareStep::GpuCheck);
+const GPU_CHECK_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::GpuCheck);
 
-fn one(node: NodeId, gpu: usize) -> Placement {
+fn gpu_placement(node: NodeId, gpu: usize) -> Placement {
     let share = ShareChoice { node, group: 0, gpus: devices([gpu]) };
     Placement { job: JobId(0), tasks: vec![TaskRange::one(0)], shares: vec![share] }
 }
 
 fn place(lab: &mut Lab, node: NodeId, gpu: usize) -> Result<AllocationId, Rejection> {
     let job = lab.submit(with_gpus(1));
-    lab.try_place(Placement { job, ..one(node, gpu) })
+    lab.try_place(Placement { job, ..gpu_placement(node, gpu) })
 }
 
-/// The node tells what is wrong with it.
-fn tell(lab: &mut Lab, node: NodeId, change: impl FnOnce(&mut Inventory)) -> Result<(), Rejection> {
+/// Reports a changed inventory as the node's agent.
+fn update_inventory(
+    lab: &mut Lab,
+    node: NodeId,
+    change: impl FnOnce(&mut Inventory),
+) -> Result<(), Rejection> {
     let mut inventory = (*lab.state.nodes[node].facts).clone();
     change(&mut inventory);
     let command = Command::Node(NodeCommand::Update { node, inventory });
@@ -38,35 +42,36 @@ fn condition(kind: ConditionKind, device: Option<u16>) -> Condition {
 }
 
 #[test]
-fn a_gpu_that_is_held_back_is_granted_to_nobody_and_the_other_one_is() {
+fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &["H100", "H100"]);
-    let (user, gpu) = (lab.user(), "GPU-a-0".to_string());
+    let user = lab.user();
+    let gpu = "GPU-a-0".to_string();
     let reason = "noisy fan".to_string();
     let held = place(&mut lab, node, 0).unwrap();
     let drain = NodeCommand::DrainGpu { node, gpu: gpu.clone(), reason };
     lab.ok(user, Command::Node(drain));
-    assert!(lab.state.allocations.contains(held), "what runs there goes on");
+    assert!(lab.state.allocations.contains(held), "the running attempt continues");
     lab.run_to_end(node, held, ExitCause::Exited(0));
     assert!(place(&mut lab, node, 0).is_err());
     assert_eq!(lab.state.nodes[node].free_devices().len(), 1);
     place(&mut lab, node, 1).unwrap();
-    // Another boot may list them in another order.
+    // After a reboot, the GPUs may be listed in a different order.
     let boot = inventory("b", 8, &["H100"], 9).boot;
-    tell(&mut lab, node, |facts| {
+    update_inventory(&mut lab, node, |facts| {
         facts.boot = boot;
         facts.devices.reverse();
     })
     .unwrap();
     assert!(place(&mut lab, node, 1).is_err());
     lab.ok(user, Command::Node(NodeCommand::UndrainGpu { node, gpu }));
-    assert_eq!(lab.state.nodes[node].check, 1, "the node looks at it anew");
+    assert_eq!(lab.state.nodes[node].check, 1, "the node must check its health again");
     place(&mut lab, node, 1).unwrap();
     assert_eq!(lab.state.check(), []);
 }
 
 #[test]
-fn a_machine_may_tell_of_less_than_its_jobs_hold() {
+fn a_node_may_report_fewer_resources_than_its_jobs_hold() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &[]);
     let mut large = single();
@@ -74,8 +79,8 @@ fn a_machine_may_tell_of_less_than_its_jobs_hold() {
     large.shape.groups[0].disk = Bytes(100 * GIB);
     let large = lab.submit(large);
     let held = lab.place(large, TaskRange::one(0), &[node]);
-    // A disk that others of its file system fill shrinks, and the system keeps memory for itself.
-    tell(&mut lab, node, |facts| {
+    // Other users of the file system fill the disk, and the operating system reserves memory.
+    update_inventory(&mut lab, node, |facts| {
         facts.amounts.disk_bytes -= 10 * GIB;
         facts.amounts.memory_bytes -= 2 * GIB;
     })
@@ -83,19 +88,19 @@ fn a_machine_may_tell_of_less_than_its_jobs_hold() {
     let mut small = single();
     small.shape.groups[0].memory = RequestedAmount::Exactly(0);
     let small = lab.submit(small);
-    let beside = lab.place(small, TaskRange::one(0), &[node]);
-    let more = lab.submit(single());
+    let small_allocation = lab.place(small, TaskRange::one(0), &[node]);
+    let third = lab.submit(single());
     let share = ShareChoice { node, group: 0, gpus: GpuGrant::NONE };
-    let more = Placement { job: more, tasks: vec![TaskRange::one(0)], shares: vec![share] };
-    assert!(lab.try_place(more.clone()).is_err(), "its memory is held");
+    let third = Placement { job: third, tasks: vec![TaskRange::one(0)], shares: vec![share] };
+    assert!(lab.try_place(third.clone()).is_err(), "its memory is held");
     lab.run_to_end(node, held, ExitCause::Exited(0));
-    lab.run_to_end(node, beside, ExitCause::Exited(0));
-    lab.try_place(more).unwrap();
+    lab.run_to_end(node, small_allocation, ExitCause::Exited(0));
+    lab.try_place(third).unwrap();
     assert_eq!(lab.state.check(), []);
 }
 
 #[test]
-fn only_what_is_there_can_be_held_back() {
+fn only_existing_gpus_can_be_drained_and_their_number_is_limited() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &["H100"]);
     let user = lab.user();
@@ -109,47 +114,47 @@ fn only_what_is_there_can_be_held_back() {
     lab.ok(user, drain("GPU-a-0", "two".into()));
     let held = &lab.state.nodes[node].held_back;
     assert_eq!((held.len(), &*held[0].reason), (1, "two"));
-    // GPUs that went for good may fill the list.
+    // GPUs that were removed from the node can fill the list.
     for boot in 2..2 + HELD_BACK_MAX as u128 - 1 {
         let other = inventory(&format!("b{boot}"), 8, &["H100"], boot);
         let uuid = other.devices[0].uuid.clone();
-        tell(&mut lab, node, |facts| *facts = other).unwrap();
+        update_inventory(&mut lab, node, |facts| *facts = other).unwrap();
         lab.ok(user, drain(&uuid, String::new()));
     }
     let other = inventory("last", 8, &["H100"], 999);
-    tell(&mut lab, node, |facts| *facts = other).unwrap();
+    update_inventory(&mut lab, node, |facts| *facts = other).unwrap();
     let refused = lab.refused(user, drain("GPU-last-0", String::new()));
     assert!(matches!(refused, Rejection::LimitReached { .. }), "{refused}");
 }
 
 #[test]
-fn what_bars_the_node_bars_it_and_what_is_for_people_does_not() {
+fn a_blocking_condition_prevents_placement_and_a_warning_does_not() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &["H100"]);
-    tell(&mut lab, node, |facts| {
+    update_inventory(&mut lab, node, |facts| {
         facts.conditions = vec![condition(ConditionKind::GpuSlow, Some(0))];
     })
     .unwrap();
     let held = place(&mut lab, node, 0).unwrap();
     lab.run_to_end(node, held, ExitCause::Exited(0));
-    tell(&mut lab, node, |facts| {
+    update_inventory(&mut lab, node, |facts| {
         facts.conditions = vec![condition(ConditionKind::CheckFailed, None)];
     })
     .unwrap();
     assert!(lab.state.nodes[node].unwell);
     assert!(place(&mut lab, node, 0).is_err());
-    tell(&mut lab, node, |facts| facts.conditions.clear()).unwrap();
+    update_inventory(&mut lab, node, |facts| facts.conditions.clear()).unwrap();
     place(&mut lab, node, 0).unwrap();
     assert_eq!(lab.state.check(), []);
 }
 
 #[test]
-fn conditions_are_checked_where_they_come_in() {
+fn invalid_conditions_are_rejected() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &["H100"]);
     let mut refused = |conditions: Vec<Condition>| {
-        let told = tell(&mut lab, node, |facts| facts.conditions = conditions);
-        assert!(told.is_err());
+        let result = update_inventory(&mut lab, node, |facts| facts.conditions = conditions);
+        assert!(result.is_err());
     };
     let slow = || condition(ConditionKind::GpuSlow, Some(0));
     refused(vec![slow(), slow()]);
@@ -159,13 +164,13 @@ fn conditions_are_checked_where_they_come_in() {
     assert!(lab.state.nodes[node].facts.conditions.is_empty());
 }
 
-/// Two jobs fail on the node.
+/// Cordons a node by failing two jobs on it, and returns their ids.
 fn cordon(lab: &mut Lab, node: NodeId) -> Vec<String> {
     let mut jobs = Vec::new();
     for _ in 0..2 {
         let job = lab.submit(single());
         let allocation = lab.place(job, TaskRange::one(0), &[node]);
-        lab.exit(node, allocation, BROKEN);
+        lab.exit(node, allocation, GPU_CHECK_FAILED);
         lab.reap(node, allocation);
         jobs.push(job.to_string());
     }
@@ -174,21 +179,21 @@ fn cordon(lab: &mut Lab, node: NodeId) -> Vec<String> {
 }
 
 #[test]
-fn a_cordoned_node_comes_back_by_a_clean_check_and_later_each_time() {
+fn a_passed_check_lifts_a_cordon_and_each_cordon_lasts_longer() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let jobs = cordon(&mut lab, node).join(", ");
     let reason = lab.state.nodes[node].cordon.as_ref().unwrap().reason.to_string();
-    assert_eq!(reason, format!("attempts of jobs {jobs} failed here, at last: {BROKEN}"));
-    // A check that an operator asks for is no way out before its time.
+    assert_eq!(reason, format!("attempts of jobs {jobs} failed here, at last: {GPU_CHECK_FAILED}"));
+    // A check that an operator requests does not lift the cordon early.
     lab.ok(lab.user(), Command::Node(NodeCommand::Check(node)));
-    tell(&mut lab, node, |facts| facts.checked = 1).unwrap();
+    update_inventory(&mut lab, node, |facts| facts.checked = 1).unwrap();
     assert!(lab.state.nodes[node].cordoned);
     lab.wait(CORDON_MS);
-    assert_eq!(lab.state.nodes[node].check, 2, "it is asked");
+    assert_eq!(lab.state.nodes[node].check, 2, "a check is requested");
     assert_eq!(lab.state.desired(node).unwrap().check, 2);
-    // Not well: it is asked again later.
-    tell(&mut lab, node, |facts| {
+    // The check fails, so it is requested again later.
+    update_inventory(&mut lab, node, |facts| {
         facts.checked = 2;
         facts.conditions = vec![condition(ConditionKind::CheckFailed, None)];
     })
@@ -196,7 +201,7 @@ fn a_cordoned_node_comes_back_by_a_clean_check_and_later_each_time() {
     assert!(lab.state.nodes[node].cordoned);
     lab.wait(CORDON_MS);
     assert_eq!(lab.state.nodes[node].check, 3);
-    tell(&mut lab, node, |facts| {
+    update_inventory(&mut lab, node, |facts| {
         facts.checked = 3;
         facts.conditions.clear();
     })
@@ -209,8 +214,8 @@ fn a_cordoned_node_comes_back_by_a_clean_check_and_later_each_time() {
     assert_eq!(lab.state.nodes[node].check, 3, "twice as long");
     lab.wait(CORDON_MS);
     assert_eq!(lab.state.nodes[node].check, 4);
-    tell(&mut lab, node, |facts| facts.checked = 4).unwrap();
-    // A success makes up for it.
+    update_inventory(&mut lab, node, |facts| facts.checked = 4).unwrap();
+    // A successful job resets the count of cordons.
     let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
     lab.run_to_end(node, allocation, ExitCause::Exited(0));
@@ -218,7 +223,7 @@ fn a_cordoned_node_comes_back_by_a_clean_check_and_later_each_time() {
     assert_eq!(lab.state.check(), []);
 }
 
-/// Whether so many jobs that end like this in a row cordon a node, at a feature level.
+/// Whether up to six consecutive jobs that exit with `cause` cordon a node at `level`.
 fn is_cordoned_by(level: FeatureLevel, cause: ExitCause) -> bool {
     let mut lab = Lab::at_level(level);
     let node = lab.join("a", 4, &[]);
@@ -235,23 +240,23 @@ fn is_cordoned_by(level: FeatureLevel, cause: ExitCause) -> bool {
 }
 
 #[test]
-fn a_node_is_cordoned_for_what_is_blamed_on_the_machine_and_for_nothing_else() {
+fn a_node_is_cordoned_only_for_node_faults() {
     let step = ExitCause::PrepareFailed;
-    for (cause, at_first, now) in [
+    for (cause, at_initial_level, at_latest_level) in [
         (ExitCause::GpuFault(79), true, true),
         (step(PrepareStep::NodeCheck), true, true),
         // Mistakes of users.
         (ExitCause::StartFailed(2), true, false),
         (ExitCause::DiskFull, true, false),
         (step(PrepareStep::Account), true, false),
-        // The agent was stopped together with what it ran, or the machine was switched off.
+        // The agent was stopped together with its shims, or the node was powered off.
         (ExitCause::Lost(LostReason::Shim), true, false),
         (ExitCause::Lost(LostReason::Reboot), true, false),
-        // The coordinators were away.
+        // The coordinators were unreachable.
         (ExitCause::Lost(LostReason::LeaseExpired), true, false),
         (ExitCause::Exited(1), false, false),
     ] {
-        assert_eq!(is_cordoned_by(feature::INITIAL, cause), at_first, "{cause}");
-        assert_eq!(is_cordoned_by(FEATURE_LEVEL_MAX, cause), now, "{cause}");
+        assert_eq!(is_cordoned_by(feature::INITIAL, cause), at_initial_level, "{cause}");
+        assert_eq!(is_cordoned_by(FEATURE_LEVEL_MAX, cause), at_latest_level, "{cause}");
     }
 }

@@ -1,4 +1,4 @@
-//! Workspaces, pools, queues, limits, settings and volumes, told as stories.
+//! Workspaces, pools, queues, quotas, settings and volumes.
 
 use crate::support::*;
 use yard_common::gpu::GpuGrant;
@@ -13,7 +13,7 @@ use yard_core::launch::{
 use yard_core::limits;
 
 #[track_caller]
-fn operator(lab: &mut Lab, command: Holder) -> Reply {
+fn apply_as_admin(lab: &mut Lab, command: Holder) -> Reply {
     lab.ok(lab.user(), Command::Holder(command))
 }
 
@@ -23,36 +23,36 @@ fn refused(lab: &mut Lab, command: Holder) -> Rejection {
 }
 
 #[track_caller]
-fn made(lab: &mut Lab, command: Holder) -> Object {
-    match operator(lab, command) {
+fn create(lab: &mut Lab, command: Holder) -> Object {
+    match apply_as_admin(lab, command) {
         Reply::Made(object) => object,
         other => panic!("{other:?}"),
     }
 }
 
 fn add_pool(lab: &mut Lab, name: &str) -> PoolId {
-    match made(lab, Holder::AddPool(name.into(), PoolChange::default())) {
+    match create(lab, Holder::AddPool(name.into(), PoolChange::default())) {
         Object::Pool(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
 fn add_queue(lab: &mut Lab, name: &str) -> QueueId {
-    match made(lab, Holder::AddQueue(name.into(), QueueChange::default())) {
+    match create(lab, Holder::AddQueue(name.into(), QueueChange::default())) {
         Object::Queue(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
 fn add_workspace(lab: &mut Lab, name: &str) -> WorkspaceId {
-    match made(lab, Holder::AddWorkspace(name.into())) {
+    match create(lab, Holder::AddWorkspace(name.into())) {
         Object::Workspace(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn names_are_legal_and_taken_once() {
+fn names_must_be_valid_and_unique() {
     let mut lab = Lab::new();
     let add: [fn(String) -> Holder; 3] = [
         Holder::AddWorkspace,
@@ -60,17 +60,17 @@ fn names_are_legal_and_taken_once() {
         |name| Holder::AddQueue(name, QueueChange::default()),
     ];
     for add in add {
-        operator(&mut lab, add("mine".into()));
+        apply_as_admin(&mut lab, add("mine".into()));
         let taken = refused(&mut lab, add("mine".into()));
         assert_eq!(taken.code(), ErrorCode::AlreadyExists);
-        let illegal = refused(&mut lab, add("Not Legal".into()));
-        assert_eq!(illegal.code(), ErrorCode::InvalidArgument);
-        assert!(!illegal.to_string().contains("Not Legal"), "hostile text is not repeated");
+        let invalid = refused(&mut lab, add("Not Legal".into()));
+        assert_eq!(invalid.code(), ErrorCode::InvalidArgument);
+        assert!(!invalid.to_string().contains("Not Legal"), "hostile text is not repeated");
     }
 }
 
 #[test]
-fn what_is_called_default_stays() {
+fn default_objects_cannot_be_removed() {
     let mut lab = Lab::new();
     for remove in [
         Holder::RemoveWorkspace(lab.workspace),
@@ -82,9 +82,11 @@ fn what_is_called_default_stays() {
 }
 
 #[test]
-fn what_does_not_exist_is_not_found() {
+fn commands_on_missing_objects_return_not_found() {
     let mut lab = Lab::new();
-    let (pool, queue, set) = (PoolId(404), QueueId(404), PoolChange::default());
+    let pool = PoolId(404);
+    let queue = QueueId(404);
+    let set = PoolChange::default();
     for command in [
         Holder::RemoveWorkspace(WorkspaceId(404)),
         Holder::SetPool(pool, set),
@@ -100,39 +102,43 @@ fn what_does_not_exist_is_not_found() {
         Holder::RemoveMount(MountId(404)),
         Holder::SetSetup(pool, None),
     ] {
-        let why = refused(&mut lab, command.clone());
-        assert_eq!(why.code(), ErrorCode::NotFound, "{command:?}");
+        let rejection = refused(&mut lab, command.clone());
+        assert_eq!(rejection.code(), ErrorCode::NotFound, "{command:?}");
     }
 }
 
 #[test]
-fn a_workspace_with_something_in_it_stays() {
+fn a_workspace_with_volumes_or_jobs_cannot_be_removed() {
     let mut lab = Lab::new();
     let id = add_workspace(&mut lab, "vision");
     let grants = vec![Grant { workspace: Some(id), role: Role::User }];
     let bob = lab.add_user("bob", grants);
-    operator(&mut lab, Holder::SetLimit(LimitScope::Workspace(id), Some(HolderLimit::default())));
+    apply_as_admin(
+        &mut lab,
+        Holder::SetLimit(LimitScope::Workspace(id), Some(HolderLimit::default())),
+    );
     let remove = Holder::RemoveWorkspace(id);
-    let (name, definition) = ("data".to_string(), "nfs".to_string());
-    let mount = made(&mut lab, Holder::AddMount { workspace: id, name, definition });
+    let name = "data".to_string();
+    let definition = "nfs".to_string();
+    let mount = create(&mut lab, Holder::AddMount { workspace: id, name, definition });
     assert_eq!(refused(&mut lab, remove.clone()).code(), ErrorCode::InUse);
     let Object::Mount(mount) = mount else { panic!("{mount:?}") };
-    operator(&mut lab, Holder::RemoveMount(mount));
+    apply_as_admin(&mut lab, Holder::RemoveMount(mount));
     let home = std::mem::replace(&mut lab.workspace, id);
     let job = lab.submit_as(bob, single());
     lab.workspace = home;
     assert_eq!(refused(&mut lab, remove.clone()).code(), ErrorCode::InUse);
     lab.cancel(job, None);
-    assert_eq!(refused(&mut lab, remove.clone()).code(), ErrorCode::InUse, "ended, not forgotten");
+    assert_eq!(refused(&mut lab, remove.clone()).code(), ErrorCode::InUse, "job is retained");
     lab.wait(limits::ENDED_LIFE_MS + 1);
-    operator(&mut lab, remove);
-    assert_eq!(lab.state.holdings.limits().count(), 0, "its limit goes with it");
+    apply_as_admin(&mut lab, remove);
+    assert_eq!(lab.state.holdings.limits().count(), 0, "its quota is removed too");
     let Actor::User(bob) = bob else { panic!("bob is a user") };
-    assert!(lab.state.principals[bob].grants.is_empty(), "and the roles in it");
+    assert!(lab.state.principals[bob].grants.is_empty(), "its roles are removed too");
 }
 
 #[test]
-fn a_pool_that_is_named_stays() {
+fn a_referenced_pool_cannot_be_removed() {
     let mut lab = Lab::new();
     let pool = add_pool(&mut lab, "gpus");
     let remove = Holder::RemovePool(pool);
@@ -143,30 +149,33 @@ fn a_pool_that_is_named_stays() {
     let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
     lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node, plan }));
     lab.ok(lab.user(), Command::Node(NodeCommand::Remove(node)));
-    let (queue, names) = (lab.queue, QueueChange { pools: vec![pool], ..QueueChange::default() });
-    operator(&mut lab, Holder::SetQueue(queue, names));
+    let queue = lab.queue;
+    let names = QueueChange { pools: vec![pool], ..QueueChange::default() };
+    apply_as_admin(&mut lab, Holder::SetQueue(queue, names));
     assert!(refused(&mut lab, remove.clone()).to_string().contains("queue default refers"));
-    operator(&mut lab, Holder::SetQueue(queue, QueueChange::default()));
+    apply_as_admin(&mut lab, Holder::SetQueue(queue, QueueChange::default()));
     let mut plan = single();
     plan.any_of = vec![plan.shape.clone()];
     plan.any_of[0].pool = Some(pool);
     let job = lab.submit(plan);
     assert!(refused(&mut lab, remove.clone()).to_string().contains("job 0 refers"));
     lab.cancel(job, None);
-    let (scope, life_ms) = (Scope::Join(pool), 60_000);
-    let (token, secret_sha256) = (TokenId::from_u128(99), [0; 32]);
+    let scope = Scope::Join(pool);
+    let life_ms = 60_000;
+    let token = TokenId::from_u128(99);
+    let secret_sha256 = [0; 32];
     let add = Access::AddToken { token, secret_sha256, scope, life_ms };
     lab.ok(lab.user(), Command::Access(add));
-    operator(&mut lab, remove);
-    assert!(lab.state.tokens.is_empty(), "nobody can join it any more");
+    apply_as_admin(&mut lab, remove);
+    assert!(lab.state.tokens.is_empty(), "the pool's join tokens are removed");
 }
 
 #[test]
-fn a_queue_with_jobs_stays() {
+fn a_queue_with_jobs_cannot_be_removed() {
     let mut lab = Lab::new();
     let queue = add_queue(&mut lab, "night");
     for scope in [LimitScope::Queue(queue), LimitScope::EachOwner(queue)] {
-        operator(&mut lab, Holder::SetLimit(scope, Some(HolderLimit::default())));
+        apply_as_admin(&mut lab, Holder::SetLimit(scope, Some(HolderLimit::default())));
     }
     let default = std::mem::replace(&mut lab.queue, queue);
     let job = lab.submit(single());
@@ -174,14 +183,16 @@ fn a_queue_with_jobs_stays() {
     assert_eq!(refused(&mut lab, Holder::RemoveQueue(queue)).code(), ErrorCode::InUse);
     lab.cancel(job, None);
     lab.wait(limits::ENDED_LIFE_MS + 1);
-    operator(&mut lab, Holder::RemoveQueue(queue));
+    apply_as_admin(&mut lab, Holder::RemoveQueue(queue));
     assert_eq!(lab.state.holdings.limits().count(), 0);
 }
 
 #[test]
-fn queues_are_set_to_what_makes_sense() {
+fn queue_settings_are_validated() {
     let mut lab = Lab::new();
-    let (queue, pool, default) = (lab.queue, lab.pool, QueueChange::default());
+    let queue = lab.queue;
+    let pool = lab.pool;
+    let default = QueueChange::default();
     let day_ms = 24 * 3_600_000;
     for bad in [
         QueueChange { priority: 1_001, ..default.clone() },
@@ -199,8 +210,8 @@ fn queues_are_set_to_what_makes_sense() {
         for command in
             [Holder::SetQueue(queue, bad.clone()), Holder::AddQueue("new".into(), bad.clone())]
         {
-            let why = refused(&mut lab, command);
-            assert_eq!(why.code(), ErrorCode::InvalidArgument, "{bad:?}");
+            let rejection = refused(&mut lab, command);
+            assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{bad:?}");
         }
     }
     let good = QueueChange {
@@ -211,80 +222,81 @@ fn queues_are_set_to_what_makes_sense() {
         pools: vec![pool],
         ..default
     };
-    operator(&mut lab, Holder::SetQueue(queue, good.clone()));
+    apply_as_admin(&mut lab, Holder::SetQueue(queue, good.clone()));
     assert_eq!(lab.state.queues[queue].set, good);
 }
 
 #[test]
-fn leases_of_pools_are_those_that_the_lease_allows() {
+fn the_lease_and_description_of_a_pool_are_validated() {
     let mut lab = Lab::new();
     let set =
         |lease_ms| PoolChange { description: "rack 1".into(), lease_ms, ..PoolChange::default() };
     let pool = lab.pool;
     for bad in [1, 999, 60_001, u64::MAX] {
-        let why = refused(&mut lab, Holder::SetPool(pool, set(bad)));
-        assert_eq!(why.code(), ErrorCode::InvalidArgument, "{bad}");
+        let rejection = refused(&mut lab, Holder::SetPool(pool, set(bad)));
+        assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{bad}");
     }
     for good in [0, 1_000, 60_000] {
-        operator(&mut lab, Holder::SetPool(pool, set(good)));
+        apply_as_admin(&mut lab, Holder::SetPool(pool, set(good)));
     }
     assert_eq!(lab.state.lease_ms(pool), 60_000);
-    let wordy = PoolChange {
+    let long_description = PoolChange {
         description: "x".repeat(limits::REASON_BYTES_MAX + 1),
         ..PoolChange::default()
     };
-    let why = refused(&mut lab, Holder::SetPool(pool, wordy));
-    assert_eq!(why.code(), ErrorCode::InvalidArgument);
+    let rejection = refused(&mut lab, Holder::SetPool(pool, long_description));
+    assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
 }
 
 #[test]
-fn a_limit_bounds_what_comes_after_it() {
+fn a_quota_applies_to_later_submissions() {
     let mut lab = Lab::new();
     lab.submit(single());
-    let one = HolderLimit { jobs: Some(1), ..HolderLimit::default() };
+    let one_job = HolderLimit { jobs: Some(1), ..HolderLimit::default() };
     let scope = LimitScope::Owner(lab.admin);
-    operator(&mut lab, Holder::SetLimit(scope, Some(one)));
+    apply_as_admin(&mut lab, Holder::SetLimit(scope, Some(one_job)));
     let request = lab.request();
     let submit = Command::Job(JobCommand::Submit(Box::new(lab.submission(single()))));
     let full = lab.apply(lab.user(), Some(request), submit.clone()).reply;
     assert_eq!(full.unwrap_err().code(), ErrorCode::LimitReached);
-    operator(&mut lab, Holder::SetLimit(scope, None));
+    apply_as_admin(&mut lab, Holder::SetLimit(scope, None));
     assert!(lab.apply(lab.user(), Some(request), submit).reply.is_ok());
 }
 
 #[test]
-fn settings_and_volumes_are_bounded_texts() {
+fn settings_and_volume_definitions_have_a_size_limit() {
     let mut lab = Lab::new();
     let workspace = lab.workspace;
     let long = "x".repeat(limits::DEFINITION_BYTES_MAX + 1);
     let setting = |value: &str| Holder::SetSetting("motd".into(), Some(value.into()));
     assert_eq!(refused(&mut lab, setting(&long)).code(), ErrorCode::InvalidArgument);
-    operator(&mut lab, setting("hello"));
-    operator(&mut lab, setting("hello again"));
-    assert_eq!(lab.state.settings.get(&"motd".into()).map(|it| &**it), Some("hello again"));
-    operator(&mut lab, Holder::SetSetting("motd".into(), None));
+    apply_as_admin(&mut lab, setting("hello"));
+    apply_as_admin(&mut lab, setting("hello again"));
+    assert_eq!(lab.state.settings.get(&"motd".into()).map(|value| &**value), Some("hello again"));
+    apply_as_admin(&mut lab, Holder::SetSetting("motd".into(), None));
     assert!(lab.state.settings.is_empty());
     let mount = |definition: &str| {
-        let (name, definition) = ("data".to_string(), definition.to_string());
+        let name = "data".to_string();
+        let definition = definition.to_string();
         Holder::AddMount { workspace, name, definition }
     };
     assert_eq!(refused(&mut lab, mount(&long)).code(), ErrorCode::InvalidArgument);
-    let Object::Mount(id) = made(&mut lab, mount("nfs")) else { panic!("a volume") };
+    let Object::Mount(id) = create(&mut lab, mount("nfs")) else { panic!("a volume") };
     assert_eq!(refused(&mut lab, mount("smb")), Rejection::AlreadyExists(Object::Mount(id)));
-    operator(&mut lab, Holder::SetMount(id, "smb".into()));
+    apply_as_admin(&mut lab, Holder::SetMount(id, "smb".into()));
     assert_eq!(&*lab.state.mounts[id].definition, "smb");
-    operator(&mut lab, Holder::RemoveMount(id));
+    apply_as_admin(&mut lab, Holder::RemoveMount(id));
     assert_eq!(lab.state.workspaces[workspace].holds, 0);
 }
 
-/// An agent tells what it can do, and what it lacks for it.
-fn tell(lab: &mut Lab, node: NodeId, can: &[(&str, Option<&str>)]) {
-    let one = |(name, lacks): &(&str, Option<&str>)| Capability {
+/// Reports a node's capabilities, each as a name and the missing prerequisite, if any.
+fn report_capabilities(lab: &mut Lab, node: NodeId, reported: &[(&str, Option<&str>)]) {
+    let to_capability = |(name, lacks): &(&str, Option<&str>)| Capability {
         name: (*name).into(),
         found: "".into(),
         lacks: lacks.map(Into::into),
     };
-    let mut capabilities: Vec<Capability> = can.iter().map(one).collect();
+    let mut capabilities: Vec<Capability> = reported.iter().map(to_capability).collect();
     capabilities.sort_by(|a, b| a.name.cmp(&b.name));
     let capabilities = Some(capabilities.into());
     let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };
@@ -292,130 +304,149 @@ fn tell(lab: &mut Lab, node: NodeId, can: &[(&str, Option<&str>)]) {
 }
 
 #[test]
-fn machines_of_a_pool_take_work_when_they_can_mount_its_volumes() {
+fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     let mut lab = Lab::new();
-    let (workspace, pool, node) = (lab.workspace, lab.pool, lab.join("n1", 4, &[]));
+    let workspace = lab.workspace;
+    let pool = lab.pool;
+    let node = lab.join("n1", 4, &[]);
     let add = |source: &str| {
         let definition = format!(r#"{{"kind":"nfs","source":"{source}"}}"#);
         Holder::AddMount { workspace, name: "sets".into(), definition }
     };
     let mount =
         |name: &str, path: &str| PoolMount { workspace, name: name.into(), path: path.into() };
-    let with = |mounts: Vec<PoolMount>| {
+    let set_mounts = |mounts: Vec<PoolMount>| {
         Holder::SetPool(pool, PoolChange { mounts: Some(mounts), ..PoolChange::default() })
     };
-    assert!(refused(&mut lab, with(vec![mount("sets", "/data")])).to_string().contains("sets"));
-    let Object::Mount(volume) = made(&mut lab, add("nas:/sets")) else { panic!("no volume") };
-    refused(&mut lab, with(vec![mount("sets", "data")]));
-    refused(&mut lab, with(vec![mount("sets", "/a"), mount("sets", "/a")]));
-    operator(&mut lab, with(vec![mount("sets", "/data")]));
+    assert!(
+        refused(&mut lab, set_mounts(vec![mount("sets", "/data")])).to_string().contains("sets")
+    );
+    let Object::Mount(volume) = create(&mut lab, add("nas:/sets")) else { panic!("no volume") };
+    refused(&mut lab, set_mounts(vec![mount("sets", "data")]));
+    refused(&mut lab, set_mounts(vec![mount("sets", "/a"), mount("sets", "/a")]));
+    apply_as_admin(&mut lab, set_mounts(vec![mount("sets", "/data")]));
     assert!(lab.state.nodes[node].unwell, "its agent is of an earlier version");
-    let able = [("mount.nfs", None), ("save", None)];
-    tell(&mut lab, node, &able);
+    let capabilities = [("mount.nfs", None), ("save", None)];
+    report_capabilities(&mut lab, node, &capabilities);
     assert!(!lab.state.nodes[node].unwell);
-    // Its server hangs there.
-    let answers = lab.state.pools[pool].able.clone().unwrap();
-    let answers = answers.iter().find(|name| name.starts_with("volume.")).unwrap();
-    tell(&mut lab, node, &[able[0], able[1], (answers, Some("nas:/sets does not answer"))]);
+    // The volume's server does not respond to this node.
+    let volume_check = lab.state.pools[pool].able.clone().unwrap();
+    let volume_check = volume_check.iter().find(|name| name.starts_with("volume.")).unwrap();
+    report_capabilities(
+        &mut lab,
+        node,
+        &[capabilities[0], capabilities[1], (volume_check, Some("nas:/sets does not answer"))],
+    );
     assert!(lab.state.nodes[node].unwell);
-    // It is elsewhere from now on.
+    // The volume moves to another server.
     let moved = r#"{"kind":"nfs","source":"other:/sets"}"#;
-    operator(&mut lab, Holder::SetMount(volume, moved.into()));
+    apply_as_admin(&mut lab, Holder::SetMount(volume, moved.into()));
     assert!(!lab.state.nodes[node].unwell);
     assert_eq!(lab.state.check(), []);
-    // Clients that know nothing of volumes leave them.
-    operator(&mut lab, Holder::SetPool(pool, PoolChange::default()));
-    let why = refused(&mut lab, Holder::RemoveMount(volume));
-    assert!(matches!(why, Rejection::InUse(..)), "{why}");
-    operator(&mut lab, with(Vec::new()));
-    operator(&mut lab, Holder::RemoveMount(volume));
+    // A change from a client that predates pool volumes keeps them.
+    apply_as_admin(&mut lab, Holder::SetPool(pool, PoolChange::default()));
+    let rejection = refused(&mut lab, Holder::RemoveMount(volume));
+    assert!(matches!(rejection, Rejection::InUse(..)), "{rejection}");
+    apply_as_admin(&mut lab, set_mounts(Vec::new()));
+    apply_as_admin(&mut lab, Holder::RemoveMount(volume));
     assert_eq!((lab.state.pools[pool].able.clone(), lab.state.check()), (None, vec![]));
 
-    let mut before = Lab::at_level(feature::JOB_DATA);
-    let (pool, workspace) = (before.pool, before.workspace);
-    operator(&mut before, add("nas:/sets"));
+    let mut older = Lab::at_level(feature::JOB_DATA);
+    let pool = older.pool;
+    let workspace = older.workspace;
+    apply_as_admin(&mut older, add("nas:/sets"));
     let mounts = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
     let set = Holder::SetPool(pool, PoolChange { mounts, ..PoolChange::default() });
-    assert!(matches!(refused(&mut before, set), Rejection::FeatureLevelTooLow { .. }));
+    assert!(matches!(refused(&mut older, set), Rejection::FeatureLevelTooLow { .. }));
 }
 
-const FILES: &str =
+const SSH_VOLUME: &str =
     r#"{"kind":"ssh","source":"a@b:/c","options":{"host_key":"x y"},"secret":"key"}"#;
 
-/// A volume over SSH with a secret, in a workspace; returns its id.
-fn files(lab: &mut Lab, workspace: WorkspaceId) -> MountId {
-    let (name, definition) = ("files".to_string(), FILES.to_string());
+/// Adds an SSH volume that uses a secret to a workspace, and returns its id.
+fn add_ssh_volume(lab: &mut Lab, workspace: WorkspaceId) -> MountId {
+    let name = "files".to_string();
+    let definition = SSH_VOLUME.to_string();
     let add = Holder::AddMount { workspace, name, definition };
-    let Object::Mount(id) = made(lab, add) else { panic!("no volume") };
+    let Object::Mount(id) = create(lab, add) else { panic!("no volume") };
     id
 }
 
 #[test]
-fn a_volume_of_a_pool_keeps_its_secret() {
+fn the_secret_of_a_pool_volume_cannot_be_removed() {
     let mut lab = Lab::new();
-    let (user, workspace, pool) = (lab.user(), lab.workspace, lab.pool);
-    let volume = files(&mut lab, workspace);
+    let user = lab.user();
+    let workspace = lab.workspace;
+    let pool = lab.pool;
+    let volume = add_ssh_volume(&mut lab, workspace);
     let mount = |path: &str| PoolMount { workspace, name: "files".into(), path: path.into() };
-    let with = |mounts: Vec<PoolMount>| {
+    let set_mounts = |mounts: Vec<PoolMount>| {
         Holder::SetPool(pool, PoolChange { mounts: Some(mounts), ..PoolChange::default() })
     };
-    assert!(refused(&mut lab, with(vec![mount("/data")])).to_string().contains("no secret key"));
-    let (name, ciphertext) = ("key".to_string(), vec![7; 40]);
+    assert!(
+        refused(&mut lab, set_mounts(vec![mount("/data")])).to_string().contains("no secret key")
+    );
+    let name = "key".to_string();
+    let ciphertext = vec![7; 40];
     let put = Access::PutSecret { workspace, name: name.clone(), ciphertext, version: 1 };
     lab.ok(user, Command::Access(put));
-    // One would have to appear within the other.
-    refused(&mut lab, with(vec![mount("/data"), mount("/data/own")]));
-    operator(&mut lab, with(vec![mount("/data"), mount("/data2")]));
+    // Mount points must not be nested.
+    refused(&mut lab, set_mounts(vec![mount("/data"), mount("/data/own")]));
+    apply_as_admin(&mut lab, set_mounts(vec![mount("/data"), mount("/data2")]));
     let drop = || Command::Access(Access::DropSecret { workspace, name: name.clone() });
     assert!(matches!(lab.refused(user, drop()), Rejection::InUse(..)));
-    let other = FILES.replace("\"key\"", "\"none\"");
+    let other = SSH_VOLUME.replace("\"key\"", "\"none\"");
     refused(&mut lab, Holder::SetMount(volume, other.clone()));
-    operator(&mut lab, with(Vec::new()));
+    apply_as_admin(&mut lab, set_mounts(Vec::new()));
     lab.ok(user, drop());
-    operator(&mut lab, Holder::SetMount(volume, other));
+    apply_as_admin(&mut lab, Holder::SetMount(volume, other));
 }
 
-/// A machine tells of a volume as the job finds it, and the pool needs it as it was described.
+/// A node names a volume's capability by the definition that a job gets, and the pool by the stored
+/// definition. The two names must match.
 #[test]
-fn a_volume_has_one_name_for_jobs_of_all_workspaces() {
+fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
     let mut lab = Lab::new();
-    let (user, pool, own) = (lab.user(), lab.pool, lab.workspace);
-    let Object::Workspace(team) = made(&mut lab, Holder::AddWorkspace("team".into())) else {
+    let user = lab.user();
+    let pool = lab.pool;
+    let own = lab.workspace;
+    let Object::Workspace(team) = create(&mut lab, Holder::AddWorkspace("team".into())) else {
         panic!("no workspace")
     };
     for workspace in [own, team] {
-        let (name, ciphertext) = ("key".to_string(), vec![7; 40]);
+        let name = "key".to_string();
+        let ciphertext = vec![7; 40];
         lab.ok(
             user,
             Command::Access(Access::PutSecret { workspace, name, ciphertext, version: 1 }),
         );
-        files(&mut lab, workspace);
+        add_ssh_volume(&mut lab, workspace);
     }
     let mounts =
         Some(vec![PoolMount { workspace: team, name: "files".into(), path: "/a/b".into() }]);
-    operator(&mut lab, Holder::SetPool(pool, PoolChange { mounts, ..PoolChange::default() }));
-    let able = lab.state.pools[pool].able.clone().unwrap();
+    apply_as_admin(&mut lab, Holder::SetPool(pool, PoolChange { mounts, ..PoolChange::default() }));
+    let required = lab.state.pools[pool].able.clone().unwrap();
     for workspace in [own, team] {
-        let found = pool_volumes(&lab.state, pool, workspace);
-        assert!(able.contains(found[0].1.answers.as_ref().unwrap()), "{found:?}");
+        let volumes = pool_volumes(&lab.state, pool, workspace);
+        assert!(required.contains(volumes[0].1.answers.as_ref().unwrap()), "{volumes:?}");
     }
     // The key of another workspace may be wrong.
-    let its = volume(&lab.state, own, "files").unwrap().answers.unwrap();
-    assert!(!able.contains(&its));
+    let own_check = volume(&lab.state, own, "files").unwrap().answers.unwrap();
+    assert!(!required.contains(&own_check));
 
-    // What a job has at, below or above the place, it has alone.
-    let found = || pool_volumes(&lab.state, pool, own);
-    let beside = |path: &str| is_beside(&found()[0].1, [path].into_iter());
-    for (path, is_there) in
+    // A job's own mount at, below or above the path replaces the pool's volume.
+    let volumes = || pool_volumes(&lab.state, pool, own);
+    let is_mounted_with = |path: &str| is_beside(&volumes()[0].1, [path].into_iter());
+    for (path, is_mounted) in
         [("/a", false), ("/a/b/", false), ("/a/b/c", false), ("/a/bc", true), ("a/b", true)]
     {
-        assert_eq!(beside(path), is_there, "{path}");
+        assert_eq!(is_mounted_with(path), is_mounted, "{path}");
     }
     let launch = |yaml: &str| {
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let node = [GangNode { group: 0, address: "a", ranks: 1 }];
         let gang = Gang::new(&node, 0, Amounts::ZERO);
-        with_pool(compile(&spec, &gang, &Sources::NONE).unwrap(), found())
+        with_pool(compile(&spec, &gang, &Sources::NONE).unwrap(), volumes())
     };
     assert_eq!(launch("command: a").mounts.len(), 1);
     let own = launch("{command: a, mounts: [{nfs: 'nas:/x', path: /a/b/c}]}").mounts;
@@ -423,7 +454,7 @@ fn a_volume_has_one_name_for_jobs_of_all_workspaces() {
 }
 
 #[test]
-fn kinds_of_volumes_that_older_coordinators_do_not_know_wait_for_them() {
+fn new_volume_kinds_require_their_feature_level() {
     let mut lab = Lab::at_level(feature::JOB_DATA);
     let add = |name: &str, definition: &str| Holder::AddMount {
         workspace: WorkspaceId(0),
@@ -431,7 +462,7 @@ fn kinds_of_volumes_that_older_coordinators_do_not_know_wait_for_them() {
         definition: definition.into(),
     };
     let cloud = r#"{"kind":"gcs","source":"sets"}"#;
-    let old = made(&mut lab, add("old", r#"{"kind":"nfs","source":"a:/b"}"#));
+    let old = create(&mut lab, add("old", r#"{"kind":"nfs","source":"a:/b"}"#));
     let Object::Mount(id) = old else { panic!("{old:?}") };
     let port = r#"{"kind":"nfs","source":"a:/b","options":{"port":"2050"}}"#;
     for command in [add("new", cloud), Holder::SetMount(id, cloud.into()), add("port", port)] {
@@ -439,7 +470,7 @@ fn kinds_of_volumes_that_older_coordinators_do_not_know_wait_for_them() {
         assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
     }
     let mut later = Lab::at_level(feature::POOL_VOLUMES);
-    made(&mut later, add("new", cloud));
+    create(&mut later, add("new", cloud));
     let rejection = refused(&mut later, add("own", r#"{"kind":"node","source":"n1:/srv/data"}"#));
     assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
 }
@@ -452,20 +483,22 @@ fn bucket_options_wait_for_the_feature_level_and_for_agents_that_apply_them() {
         definition: definition.into(),
     };
     let tuned = r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
-    let mut before = Lab::at_level(feature::PROVISIONING);
-    assert_eq!(refused(&mut before, add(tuned)).code(), ErrorCode::FeatureLevelTooLow);
+    let mut older = Lab::at_level(feature::PROVISIONING);
+    assert_eq!(refused(&mut older, add(tuned)).code(), ErrorCode::FeatureLevelTooLow);
     let custom = r#"{"kind":"custom","source":"x","options":{"part_size":"1","program":"p"}}"#;
-    made(&mut before, add(custom));
+    create(&mut older, add(custom));
 
     let mut lab = Lab::new();
-    let (workspace, pool, node) = (lab.workspace, lab.pool, lab.join("n1", 4, &[]));
-    made(&mut lab, add(tuned));
+    let workspace = lab.workspace;
+    let pool = lab.pool;
+    let node = lab.join("n1", 4, &[]);
+    create(&mut lab, add(tuned));
     let mounts = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
-    operator(&mut lab, Holder::SetPool(pool, PoolChange { mounts, ..PoolChange::default() }));
-    let able = [(capability::BUCKET_OPTIONS, None), ("mount.s3", None), ("save", None)];
-    tell(&mut lab, node, &able[1..]);
+    apply_as_admin(&mut lab, Holder::SetPool(pool, PoolChange { mounts, ..PoolChange::default() }));
+    let capabilities = [(capability::BUCKET_OPTIONS, None), ("mount.s3", None), ("save", None)];
+    report_capabilities(&mut lab, node, &capabilities[1..]);
     assert!(lab.state.nodes[node].unwell);
-    tell(&mut lab, node, &able);
+    report_capabilities(&mut lab, node, &capabilities);
     assert!(!lab.state.nodes[node].unwell);
 }
 
@@ -480,16 +513,18 @@ fn unfinished_jobs_follow_a_volume_to_nodes_that_support_its_new_definition() {
         (feature::PROVISIONING, S3, "mount.nfs"),
     ] {
         let mut lab = Lab::at_level(level);
-        let (workspace, node) = (lab.workspace, lab.join("n1", 4, &[]));
+        let workspace = lab.workspace;
+        let node = lab.join("n1", 4, &[]);
         lab.enable(node, "mount.nfs");
         let add = Holder::AddMount { workspace, name: "sets".into(), definition: NFS.into() };
-        let Object::Mount(id) = made(&mut lab, add) else { panic!("no volume") };
+        let Object::Mount(id) = create(&mut lab, add) else { panic!("no volume") };
         let [sweep, other] = ["sets", "other"].map(|volume| {
             let yaml = format!("name: sets\ncommand: a\nmounts: [{{name: {volume}, path: /a}}]");
             let mut submit = lab.submission(array(2));
             submit.spec = JobSpec::from_yaml(&yaml).unwrap().to_json().into();
             submit.plan.require("mount.nfs");
-            let (request, command) = (lab.request(), JobCommand::Submit(Box::new(submit)));
+            let request = lab.request();
+            let command = JobCommand::Submit(Box::new(submit));
             match lab.apply(lab.user(), Some(request), Command::Job(command)).reply {
                 Ok(Reply::Job(job)) => job,
                 reply => panic!("{reply:?}"),
@@ -497,7 +532,7 @@ fn unfinished_jobs_follow_a_volume_to_nodes_that_support_its_new_definition() {
         });
         let running = lab.place(sweep, TaskRange::one(0), &[node]);
 
-        operator(&mut lab, Holder::SetMount(id, definition.into()));
+        apply_as_admin(&mut lab, Holder::SetMount(id, definition.into()));
         let needs = |job: JobId| lab.state.jobs[job].plan.shape.place.needs.clone().unwrap();
         assert_eq!([needs(sweep).join(" "), needs(other).join(" ")], [expected, "mount.nfs"]);
         let shares = vec![ShareChoice { node, group: 0, gpus: GpuGrant::NONE }];

@@ -1,5 +1,5 @@
-//! What the leader makes of silent nodes by the isolation of their work and by their arbiters, and
-//! what people are told meanwhile.
+//! When the leader marks unreachable nodes `Lost`, depending on their jobs' isolation and on their
+//! arbiters, and which reason for the wait users see until then.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -17,12 +17,13 @@ use yard_lease::{FailureDetector, Verdict};
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
 
-/// Three members, nodes that are arbiters of each other, and a leader that looks twice a second.
+/// Three coordinators, nodes that are each other's arbiters, and a failure detector that runs twice
+/// a second.
 struct Fleet {
     lab: Lab,
     detector: FailureDetector,
-    /// Nodes that nobody hears; members have promised their leases away.
-    silent: BTreeSet<NodeId>,
+    /// Nodes that send no heartbeats. The coordinators have promised not to renew their leases.
+    unreachable: BTreeSet<NodeId>,
 }
 
 impl Fleet {
@@ -33,23 +34,24 @@ impl Fleet {
     fn in_lab(mut lab: Lab, nodes: u32) -> Fleet {
         let voters = [1, 2, 3].map(MemberId).into();
         lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-        let mut fleet = Fleet { lab, detector: FailureDetector::default(), silent: [].into() };
+        let mut fleet = Fleet { lab, detector: FailureDetector::default(), unreachable: [].into() };
         fleet.grow(nodes);
-        fleet.runs_for(2_000);
+        fleet.run_for(2_000);
         fleet
     }
 
     fn grow(&mut self, nodes: u32) {
         for _ in 0..nodes {
             let node = self.lab.join(&format!("n{}", self.lab.state.nodes.len()), 4, &[]);
-            let can = [(capability::FENCING, ""), (capability::GANG, "7101")];
-            let one = |(name, found): (&str, &str)| Capability {
+            let capabilities = [(capability::FENCING, ""), (capability::GANG, "7101")];
+            let to_capability = |(name, found): (&str, &str)| Capability {
                 name: name.into(),
                 found: found.into(),
                 lacks: None,
             };
             let facts = (*self.lab.state.nodes[node].facts).clone();
-            let inventory = Inventory { capabilities: Some(can.map(one).into()), ..facts };
+            let inventory =
+                Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..facts };
             self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
         }
     }
@@ -62,7 +64,7 @@ impl Fleet {
         let pool = self.lab.add_managed_pool("spot", settings);
         let ids = self.lab.order_machines(pool, count);
         ids.iter().for_each(|id| _ = self.lab.boot_machine(*id, 0));
-        self.runs_for(2_000);
+        self.run_for(2_000);
         ids
     }
 
@@ -73,20 +75,20 @@ impl Fleet {
         self.lab.ok(self.lab.user(), Command::Node(NodeCommand::Drain { node, plan }));
         let down = NodeCommand::GoesDown { node, for_ms: 120_000 };
         self.lab.ok(Actor::Node(node), Command::Node(down));
-        self.silent.insert(node);
+        self.unreachable.insert(node);
     }
 
-    /// Nodes get a job each, and fall silent.
-    fn cut(&mut self, nodes: &[u32], isolation: Isolation) {
+    /// Starts a job on each of the nodes, and makes them unreachable.
+    fn partition(&mut self, nodes: &[u32], isolation: Isolation) {
         for node in nodes.iter().copied().map(NodeId) {
             let job = self.lab.submit(JobPlan { isolation, ..single() });
             let allocation = self.lab.place(job, TaskRange::one(0), &[node]);
             self.lab.start(node, allocation, 1);
-            self.silent.insert(node);
+            self.unreachable.insert(node);
         }
     }
 
-    fn runs_for(&mut self, ms: u64) {
+    fn run_for(&mut self, ms: u64) {
         for _ in 0..ms / 500 {
             self.lab.wait(500);
             let Verdict { commands, given_up, roll, .. } = self.sweep();
@@ -95,25 +97,28 @@ impl Fleet {
                 self.lab.ok(Actor::Leader, command);
             }
             let state = &self.lab.state;
-            for (id, _) in state.nodes.iter().filter(|(id, _)| !self.silent.contains(id)) {
-                let told = state.terms(id, given_up.get(&id).cloned().unwrap_or_default()).unwrap();
-                self.detector.on_receipt(id, told.receipt(&told));
+            for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable.contains(id)) {
+                let terms =
+                    state.terms(id, given_up.get(&id).cloned().unwrap_or_default()).unwrap();
+                self.detector.on_receipt(id, terms.receipt(&terms));
             }
         }
     }
 
     fn sweep(&mut self) -> Verdict {
-        let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
+        let state = &self.lab.state;
+        let now_ms = self.lab.now_ms;
         self.detector.prepare(state);
-        let quiet_ms = |id| (id, if self.silent.contains(&id) { 3_300 } else { 0 });
-        let silent_ms: Vec<_> = state.nodes.iter().map(|(id, _)| quiet_ms(id)).collect();
+        let heartbeat_age = |id| (id, if self.unreachable.contains(&id) { 3_300 } else { 0 });
+        let silent_ms: Vec<_> = state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
         for member in [1, 2, 3].map(MemberId) {
             let promise = |&node: &NodeId| {
-                let (lease, membership) = (state.nodes[node].lease, state.membership.id);
+                let lease = state.nodes[node].lease;
+                let membership = state.membership.id;
                 LeaseVote::Promised(Promise { member, node, lease, membership })
             };
-            let said: Vec<LeaseVote> = self.silent.iter().map(promise).collect();
-            self.detector.count(member, &silent_ms, &said, now_ms);
+            let votes: Vec<LeaseVote> = self.unreachable.iter().map(promise).collect();
+            self.detector.count(member, &silent_ms, &votes, now_ms);
         }
         self.detector.judge(state, |_| None, now_ms)
     }
@@ -123,7 +128,7 @@ impl Fleet {
         nodes.filter(|(_, node)| node.state == NodeState::Lost).map(|(id, _)| id.0).collect()
     }
 
-    fn waits(&self, node: u32) -> Option<LossWait> {
+    fn loss_wait(&self, node: u32) -> Option<LossWait> {
         self.lab.state.loss_wait(NodeId(node))
     }
 
@@ -133,110 +138,115 @@ impl Fleet {
 }
 
 #[test]
-fn half_of_a_fleet_is_given_up_once_the_other_half_has_promised() {
+fn half_of_a_fleet_is_marked_lost_once_the_other_half_has_promised() {
     let mut fleet = Fleet::of(4);
-    fleet.cut(&[0, 1], FENCED);
-    fleet.runs_for(500);
-    assert_eq!((fleet.lost(), fleet.waits(0)), (vec![], Some(LossWait::Lease { lease_ms: 3_000 })));
-    fleet.runs_for(500);
+    fleet.partition(&[0, 1], FENCED);
+    fleet.run_for(500);
+    assert_eq!(
+        (fleet.lost(), fleet.loss_wait(0)),
+        (vec![], Some(LossWait::Lease { lease_ms: 3_000 }))
+    );
+    fleet.run_for(500);
     assert_eq!(fleet.lost(), [0, 1]);
-    // The two that are left are the fleet now: one of them is half of it.
-    fleet.runs_for(2_000);
-    fleet.cut(&[2], FENCED);
-    fleet.runs_for(1_000);
+    // The fleet now consists of the two surviving nodes, so one node is half of it.
+    fleet.run_for(2_000);
+    fleet.partition(&[2], FENCED);
+    fleet.run_for(1_000);
     assert_eq!(fleet.lost(), [0, 1, 2]);
 }
 
 #[test]
-fn most_of_a_fleet_waits_for_somebodys_word_however_many_machines_join() {
+fn losing_most_of_a_fleet_needs_confirmation_even_if_new_nodes_join() {
     let mut fleet = Fleet::of(5);
-    fleet.cut(&[0, 1, 2], FENCED);
+    fleet.partition(&[0, 1, 2], FENCED);
     fleet.grow(20);
-    fleet.runs_for(120_000);
-    assert_eq!((fleet.lost(), fleet.waits(2)), (vec![], Some(LossWait::Confirmation)));
+    fleet.run_for(120_000);
+    assert_eq!((fleet.lost(), fleet.loss_wait(2)), (vec![], Some(LossWait::Confirmation)));
     let before = fleet.lab.state.nodes[NodeId(2)].lease;
     fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
     assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
-    assert!(fleet.lab.state.nodes[NodeId(2)].lease > before, "members answer that one no more");
+    assert!(fleet.lab.state.nodes[NodeId(2)].lease > before, "the old lease is invalid");
 }
 
 #[test]
-fn most_of_a_fleet_is_given_up_at_the_time_at_which_its_provider_takes_it() {
+fn most_of_a_fleet_is_marked_lost_at_the_announced_reclaim_time() {
     let mut fleet = Fleet::of(5);
-    fleet.cut(&[0, 1, 2, 3], FENCED);
+    fleet.partition(&[0, 1, 2, 3], FENCED);
     for node in [0, 1, 2].map(NodeId) {
-        let (kind, name) = (NoticeKind::Gone, "Preempt".into());
+        let kind = NoticeKind::Gone;
+        let name = "Preempt".into();
         let plan = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
         fleet.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
     }
-    fleet.runs_for(29_000);
+    fleet.run_for(29_000);
     assert_eq!(fleet.lost(), [0; 0]);
-    fleet.runs_for(1_000);
+    fleet.run_for(1_000);
     assert_eq!(fleet.lost(), [0, 1, 2]);
     assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
 }
 
 #[test]
-fn strict_work_and_idle_nodes_need_no_arbiters_and_no_turn() {
+fn strict_jobs_and_idle_nodes_bypass_arbiters_and_the_eviction_limit() {
     let mut fleet = Fleet::of(5);
-    fleet.cut(&[0, 1, 2], STRICT);
-    fleet.silent.insert(NodeId(3));
-    fleet.runs_for(500);
+    fleet.partition(&[0, 1, 2], STRICT);
+    fleet.unreachable.insert(NodeId(3));
+    fleet.run_for(500);
     assert_eq!(fleet.lost(), [0, 1, 2, 3]);
 }
 
 #[test]
-fn the_only_node_of_a_fleet_is_given_up() {
+fn the_only_node_of_a_fleet_is_marked_lost() {
     let mut fleet = Fleet::of(1);
-    fleet.cut(&[0], FENCED);
-    fleet.runs_for(500);
+    fleet.partition(&[0], FENCED);
+    fleet.run_for(500);
     assert_eq!(fleet.lost(), [0]);
 }
 
 #[test]
-fn many_go_one_by_one_until_their_ranks_have_ended_anyway() {
+fn the_eviction_limit_applies_until_the_fence_time_has_passed() {
     let mut fleet = Fleet::of(12);
     fleet.set_pool(PoolChange { fence_ms: Some(20_000), ..PoolChange::default() });
-    fleet.cut(&[0, 1, 2, 3, 4], FENCED);
-    fleet.runs_for(15_000);
-    let turn = LossWait::EvictionLimit { every_ms: 10_000 };
-    assert_eq!((fleet.lost(), fleet.waits(4)), (vec![0, 1], Some(turn)));
-    fleet.runs_for(6_000);
+    fleet.partition(&[0, 1, 2, 3, 4], FENCED);
+    fleet.run_for(15_000);
+    let rate_limited = LossWait::EvictionLimit { every_ms: 10_000 };
+    assert_eq!((fleet.lost(), fleet.loss_wait(4)), (vec![0, 1], Some(rate_limited)));
+    fleet.run_for(6_000);
     assert_eq!(fleet.lost(), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn when_a_cut_heals_the_first_to_be_heard_does_not_outvote_the_rest_at_once() {
+fn after_a_partition_the_first_node_to_return_does_not_immediately_outvote_the_rest() {
     let mut fleet = Fleet::of(5);
-    fleet.cut(&[0, 1, 2], FENCED);
-    fleet.runs_for(600_000);
-    fleet.silent.remove(&NodeId(0));
-    fleet.runs_for(9_000);
-    fleet.silent.remove(&NodeId(1));
-    fleet.runs_for(2_000);
+    fleet.partition(&[0, 1, 2], FENCED);
+    fleet.run_for(600_000);
+    fleet.unreachable.remove(&NodeId(0));
+    fleet.run_for(9_000);
+    fleet.unreachable.remove(&NodeId(1));
+    fleet.run_for(2_000);
     assert_eq!(fleet.lost(), [2]);
 }
 
 #[test]
-fn the_lease_of_a_job_is_told_to_its_node_and_waited_out() {
+fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     let mut fleet = Fleet::of(3);
-    fleet.cut(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
+    fleet.partition(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
     let desired = fleet.lab.state.desired(NodeId(0)).unwrap();
     assert_eq!(desired.assignments[0].lease_extra_ms, Some(27_000));
-    fleet.runs_for(29_000);
+    fleet.run_for(29_000);
     assert_eq!(
-        (fleet.lost(), fleet.waits(0)),
+        (fleet.lost(), fleet.loss_wait(0)),
         (vec![], Some(LossWait::Lease { lease_ms: 30_000 }))
     );
-    fleet.runs_for(1_500);
+    fleet.run_for(1_500);
     assert_eq!(fleet.lost(), [0]);
 }
 
 #[test]
-fn a_tolerant_job_has_all_of_its_time_at_each_loss() {
+fn the_tolerance_period_restarts_at_each_loss() {
     let mut fleet = Fleet::of(3);
-    fleet.cut(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
-    let (lab, node) = (&mut fleet.lab, NodeId(0));
+    fleet.partition(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
+    let lab = &mut fleet.lab;
+    let node = NodeId(0);
     lab.lose(node);
     assert_eq!(lab.state.loss_wait(node), Some(LossWait::Tolerance));
     lab.bring_back(node);
@@ -249,27 +259,29 @@ fn a_tolerant_job_has_all_of_its_time_at_each_loss() {
 }
 
 #[test]
-fn a_pool_says_how_long_ranks_outlive_a_cut_and_what_jobs_get_that_name_nothing() {
+fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     let mut fleet = Fleet::of(1);
-    let bound = |fleet: &Fleet, isolation| {
+    let cut_off_ms = |fleet: &Fleet, isolation| {
         fleet.lab.state.cut_off_ms(&JobPlan { isolation, ..single() }, fleet.lab.queue)
     };
-    assert_eq!([FENCED, STRICT].map(|one| bound(&fleet, one)), [60_000, 3_000]);
+    assert_eq!([FENCED, STRICT].map(|isolation| cut_off_ms(&fleet, isolation)), [60_000, 3_000]);
     let strict = Some(IsolationClass::Strict);
     fleet.set_pool(PoolChange { fence_ms: Some(10_000), isolation: strict, ..Default::default() });
-    // An earlier client knows of neither.
+    // A change from a client that predates both settings keeps them.
     fleet.set_pool(PoolChange::default());
-    assert_eq!(bound(&fleet, FENCED), 10_000);
-    let (state, queue) = (&fleet.lab.state, fleet.lab.queue);
+    assert_eq!(cut_off_ms(&fleet, FENCED), 10_000);
+    let state = &fleet.lab.state;
+    let queue = fleet.lab.queue;
     assert_eq!(state.default_isolation(None, queue), IsolationClass::Strict);
     fleet.set_pool(PoolChange { lease_ms: 30_000, fence_ms: Some(0), ..PoolChange::default() });
-    assert_eq!(bound(&fleet, FENCED), 90_000, "arbiters need time after the lease");
+    assert_eq!(cut_off_ms(&fleet, FENCED), 90_000, "arbiters need time after the lease");
 
-    let (mut lab, own) = (fleet.lab, Some(PoolId(0)));
+    let mut lab = fleet.lab;
+    let own = Some(PoolId(0));
     lab.ok(lab.user(), Command::Holder(Holder::AddPool("other".into(), PoolChange::default())));
     let classes = [None, own].map(|pool| lab.state.default_isolation(pool, queue));
     assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
-    assert_eq!(lab.state.fence_ms(PoolId(1), false), 90_000, "its arbiters are of every pool");
+    assert_eq!(lab.state.fence_ms(PoolId(1), false), 90_000, "arbiters come from every pool");
     for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
         let set = Holder::SetPool(lab.pool, PoolChange { fence_ms, ..PoolChange::default() });
         assert!(lab.refused(lab.user(), Command::Holder(set)).to_string().contains("fence_ms"));
@@ -277,7 +289,7 @@ fn a_pool_says_how_long_ranks_outlive_a_cut_and_what_jobs_get_that_name_nothing(
 }
 
 #[test]
-fn one_proposal_calls_one_roll() {
+fn a_repeated_arbiter_set_proposal_is_stale() {
     let mut lab = Fleet::of(2).lab;
     let call = Command::Cluster(Cluster::CallRoll { after: lab.state.rolls.number });
     lab.ok(Actor::Leader, call.clone());
@@ -289,9 +301,9 @@ fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
     for (level, expected) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])] {
         let mut fleet = Fleet::in_lab(Lab::at_level(level), 3);
         fleet.shut_down(0);
-        fleet.runs_for(2_000);
-        fleet.cut(&[2], FENCED);
-        fleet.runs_for(1_000);
+        fleet.run_for(2_000);
+        fleet.partition(&[2], FENCED);
+        fleet.run_for(1_000);
         assert_eq!(fleet.lost(), expected, "at level {level}");
     }
 }
@@ -300,11 +312,11 @@ fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
 fn a_node_that_is_undrained_is_an_arbiter_again() {
     let mut fleet = Fleet::of(3);
     fleet.shut_down(0);
-    fleet.runs_for(2_000);
+    fleet.run_for(2_000);
     assert!(!fleet.lab.state.rolls.names(NodeId(0)));
-    fleet.silent.clear();
+    fleet.unreachable.clear();
     fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::Undrain(NodeId(0))));
-    fleet.runs_for(2_000);
+    fleet.run_for(2_000);
     assert_eq!(*fleet.lab.state.rolls.before, [0, 1, 2].map(NodeId));
 }
 
@@ -312,9 +324,9 @@ fn a_node_that_is_undrained_is_an_arbiter_again() {
 fn drained_nodes_do_not_count_toward_the_eviction_limit() {
     let mut fleet = Fleet::of(8);
     (0..3).for_each(|node| fleet.shut_down(node));
-    fleet.runs_for(2_000);
-    fleet.cut(&[3, 4], FENCED);
-    fleet.runs_for(1_000);
+    fleet.run_for(2_000);
+    fleet.partition(&[3, 4], FENCED);
+    fleet.run_for(1_000);
     assert_eq!(fleet.lost(), [3, 4]);
 }
 
@@ -323,17 +335,17 @@ fn a_reclaim_of_most_nodes_leaves_no_other_waiting_for_an_operator() {
     let mut fleet = Fleet::of(2);
     let ids = fleet.order(5);
     // A node that was installed by hand fails at the same moment.
-    fleet.cut(&[0, 2, 3, 4, 5, 6], FENCED);
-    fleet.runs_for(5_000);
-    assert_eq!((fleet.lost(), fleet.waits(0)), (vec![], Some(LossWait::Confirmation)));
+    fleet.partition(&[0, 2, 3, 4, 5, 6], FENCED);
+    fleet.run_for(5_000);
+    assert_eq!((fleet.lost(), fleet.loss_wait(0)), (vec![], Some(LossWait::Confirmation)));
     for id in ids {
         fleet.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
         fleet.lab.observe(id, Observation::Deleted);
     }
     assert_eq!(fleet.lab.states(JobId(5)), "0:Queued");
-    fleet.silent = [NodeId(0)].into();
-    fleet.runs_for(11_000);
+    fleet.unreachable = [NodeId(0)].into();
+    fleet.run_for(11_000);
     assert_eq!(fleet.lost(), [0]);
-    fleet.runs_for(2_000);
+    fleet.run_for(2_000);
     assert_eq!(fleet.lab.state.rolls.deleted, None);
 }

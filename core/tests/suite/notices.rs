@@ -1,4 +1,4 @@
-//! Notices of clouds, told as stories.
+//! Cloud notices: how announced freezes, restarts and reclaims affect nodes and their jobs.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -12,97 +12,101 @@ use yard_core::notice::{KEPT_MS, NoticeKind, NoticePlan};
 
 const LEAD_MS: u64 = 60_000;
 
-fn plan(kind: NoticeKind, in_ms: u64) -> NoticePlan {
+fn notice_plan(kind: NoticeKind, in_ms: u64) -> NoticePlan {
     NoticePlan { kind, name: "a notice".into(), in_ms, lead_ms: LEAD_MS }
 }
 
-fn tell(lab: &mut Lab, node: NodeId, plan: Option<NoticePlan>) {
+fn report_notice(lab: &mut Lab, node: NodeId, plan: Option<NoticePlan>) {
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
 }
 
-/// A node with a job that runs, may not fail, and tolerates silence.
-fn busy() -> (Lab, NodeId, JobId, AllocationId) {
+/// A node with a running job that has no retries and `tolerant` isolation.
+fn node_with_running_job() -> (Lab, NodeId, JobId, AllocationId) {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let mut plan = single();
-    (plan.retry.user, plan.retry.infra, plan.isolation.class) = (0, 0, IsolationClass::Tolerant);
+    plan.retry.user = 0;
+    plan.retry.infra = 0;
+    plan.isolation.class = IsolationClass::Tolerant;
     let job = lab.submit(plan);
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
     lab.start(node, allocation, 1);
     (lab, node, job, allocation)
 }
 
-fn open(lab: &Lab, node: NodeId, limit_ms: Option<u64>) -> Result<(), Unfit> {
+fn check_open(lab: &Lab, node: NodeId, limit_ms: Option<u64>) -> Result<(), Unfit> {
     fit::open(&lab.state.nodes[node], lab.state.now_ms(), limit_ms)
 }
 
 #[test]
-fn a_node_takes_what_ends_before_and_is_emptied_in_time() {
-    let (mut lab, node, job, allocation) = busy();
-    tell(&mut lab, node, Some(plan(NoticeKind::Down, 100_000 + LEAD_MS)));
-    assert_eq!(open(&lab, node, Some(90_000)), Ok(()));
-    assert_eq!(open(&lab, node, Some(100_001)), Err(Unfit::PlannedDrain));
+fn a_node_takes_only_jobs_that_finish_before_a_notice_and_is_drained_in_time() {
+    let (mut lab, node, job, allocation) = node_with_running_job();
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::Down, 100_000 + LEAD_MS)));
+    assert_eq!(check_open(&lab, node, Some(90_000)), Ok(()));
+    assert_eq!(check_open(&lab, node, Some(100_001)), Err(Unfit::PlannedDrain));
     lab.wait(90_000);
     assert_eq!(lab.states(job), "0:Running");
     lab.wait(10_000);
     assert_eq!(lab.state.allocations[allocation].cause, Some(ExitCause::PlannedEvent));
-    assert_eq!(open(&lab, node, Some(1)), Err(Unfit::Draining));
-    let kill_by_ms = lab.state.allocations[allocation].stop_times().and_then(|it| it.kill_by_ms);
-    assert_eq!(kill_by_ms, Some(lab.now_ms + LEAD_MS - 2_000), "its end is still to be reported");
+    assert_eq!(check_open(&lab, node, Some(1)), Err(Unfit::Draining));
+    let kill_by_ms =
+        lab.state.allocations[allocation].stop_times().and_then(|times| times.kill_by_ms);
+    assert_eq!(kill_by_ms, Some(lab.now_ms + LEAD_MS - 2_000), "the report needs time too");
     lab.exit(node, allocation, ExitCause::Signaled(15));
     assert_eq!(lab.states(job), "0:Queued");
-    tell(&mut lab, node, None);
-    assert_eq!(open(&lab, node, None), Ok(()));
+    report_notice(&mut lab, node, None);
+    assert_eq!(check_open(&lab, node, None), Ok(()));
 }
 
 #[test]
-fn a_risk_or_a_freeze_or_what_is_withdrawn_stops_nothing() {
-    let (mut lab, node, job, _) = busy();
-    tell(&mut lab, node, Some(plan(NoticeKind::AtRisk, 0)));
-    assert_eq!(open(&lab, node, Some(1)), Err(Unfit::Draining));
-    tell(&mut lab, node, Some(plan(NoticeKind::Freeze, 0)));
-    assert_eq!(open(&lab, node, None), Ok(()));
-    tell(&mut lab, node, Some(plan(NoticeKind::Gone, 2 * LEAD_MS)));
-    tell(&mut lab, node, None);
+fn at_risk_freeze_and_withdrawn_notices_stop_no_job() {
+    let (mut lab, node, job, _) = node_with_running_job();
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::AtRisk, 0)));
+    assert_eq!(check_open(&lab, node, Some(1)), Err(Unfit::Draining));
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::Freeze, 0)));
+    assert_eq!(check_open(&lab, node, None), Ok(()));
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::Gone, 2 * LEAD_MS)));
+    report_notice(&mut lab, node, None);
     lab.wait(3 * LEAD_MS);
     assert_eq!(lab.states(job), "0:Running");
 }
 
 #[test]
-fn a_drain_and_a_notice_end_each_by_itself() {
-    let (mut lab, node, ..) = busy();
+fn a_drain_and_a_notice_are_cleared_independently() {
+    let (mut lab, node, ..) = node_with_running_job();
     let drain = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
     let drain = Command::Node(NodeCommand::Drain { node, plan: drain });
     lab.ok(lab.user(), drain.clone());
-    tell(&mut lab, node, Some(plan(NoticeKind::AtRisk, 0)));
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::AtRisk, 0)));
     lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(node)));
-    assert_eq!(open(&lab, node, None), Err(Unfit::Draining));
+    assert_eq!(check_open(&lab, node, None), Err(Unfit::Draining));
     lab.ok(lab.user(), drain);
     lab.wait(KEPT_MS);
-    assert_eq!(lab.state.nodes[node].notice, None, "nobody repeats it");
-    assert_eq!(open(&lab, node, None), Err(Unfit::Draining));
+    assert_eq!(lab.state.nodes[node].notice, None, "the notice has expired");
+    assert_eq!(check_open(&lab, node, None), Err(Unfit::Draining));
 }
 
 #[test]
-fn a_node_that_is_lost_when_it_was_to_be_taken_is_dead() {
-    let (gone, down) = (NoticeKind::Gone, NoticeKind::Down);
+fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
+    let gone = NoticeKind::Gone;
+    let down = NoticeKind::Down;
     for (kind, is_lost_first) in [(gone, true), (gone, false), (down, true)] {
-        let (mut lab, node, job, _) = busy();
-        tell(&mut lab, node, Some(plan(kind, 30_000)));
+        let (mut lab, node, job, _) = node_with_running_job();
+        report_notice(&mut lab, node, Some(notice_plan(kind, 30_000)));
         if is_lost_first {
             lab.lose(node);
         }
         lab.wait(20_000);
-        // An agent that has begun anew counts from now.
-        tell(&mut lab, node, Some(plan(kind, 30_000)));
+        // A restarted agent reports the notice again, relative to the current time.
+        report_notice(&mut lab, node, Some(notice_plan(kind, 30_000)));
         assert_eq!(lab.states(job), "0:Stopping", "it may still run");
         lab.wait(10_000);
         if !is_lost_first {
-            // Its shutdown begins: that is no reason to wait for it any more.
+            // The announced shutdown does not extend the wait for the node.
             let down = NodeCommand::GoesDown { node, for_ms: 120_000 };
             lab.ok(Actor::Node(node), Command::Node(down));
             lab.wait(1);
-            assert_eq!(lab.states(job), "0:Stopping", "it is heard");
+            assert_eq!(lab.states(job), "0:Stopping", "the node is still reachable");
             lab.lose(node);
         }
         let is_dead = kind == NoticeKind::Gone;
@@ -112,10 +116,10 @@ fn a_node_that_is_lost_when_it_was_to_be_taken_is_dead() {
 }
 
 #[test]
-fn an_end_that_is_put_off_is_not_taken_for_one_and_an_operator_may_withdraw_it() {
-    let (mut lab, node, ..) = busy();
-    tell(&mut lab, node, Some(plan(NoticeKind::Gone, 10_000)));
-    tell(&mut lab, node, Some(plan(NoticeKind::Gone, LEAD_MS)));
+fn a_reclaim_can_be_postponed_and_an_operator_can_withdraw_it() {
+    let (mut lab, node, ..) = node_with_running_job();
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::Gone, 10_000)));
+    report_notice(&mut lab, node, Some(notice_plan(NoticeKind::Gone, LEAD_MS)));
     lab.wait(20_000);
     assert!(!lab.state.nodes[node].is_taken(lab.now_ms));
     lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(node)));
@@ -123,13 +127,13 @@ fn an_end_that_is_put_off_is_not_taken_for_one_and_an_operator_may_withdraw_it()
 }
 
 #[test]
-fn a_notice_has_bounds_and_a_level() {
-    let (mut lab, node, ..) = busy();
+fn a_notice_has_limits_and_needs_its_feature_level() {
+    let (mut lab, node, ..) = node_with_running_job();
     let name = "x".repeat(NOTICE_BYTES_MAX);
-    let most = NoticePlan { name, ..plan(NoticeKind::Down, DURATION_MS_MAX) };
-    tell(&mut lab, node, Some(most.clone()));
-    let long = NoticePlan { name: most.name.clone() + "x", ..most.clone() };
-    for plan in [long, NoticePlan { in_ms: DURATION_MS_MAX + 1, ..most }] {
+    let largest = NoticePlan { name, ..notice_plan(NoticeKind::Down, DURATION_MS_MAX) };
+    report_notice(&mut lab, node, Some(largest.clone()));
+    let long = NoticePlan { name: largest.name.clone() + "x", ..largest.clone() };
+    for plan in [long, NoticePlan { in_ms: DURATION_MS_MAX + 1, ..largest }] {
         let command = Command::Node(NodeCommand::Notice { node, plan: Some(plan) });
         lab.refused(Actor::Node(node), command);
     }

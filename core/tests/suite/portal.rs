@@ -83,7 +83,7 @@ fn sign_in_with_link(subject: &str, token: u128, secret: u8) -> Command {
 }
 
 /// Fills every field that the portal adds to the state.
-pub(crate) fn story(lab: &mut Lab) {
+pub(crate) fn populate(lab: &mut Lab) {
     let Reply::Made(Object::Service(id)) = lab.ok(lab.user(), add_portal("web")) else { panic!() };
     let Reply::Login(user) = lab.ok(Actor::User(id), sign_in("1", "sso", Some(Role::User))) else {
         panic!()
@@ -94,7 +94,7 @@ pub(crate) fn story(lab: &mut Lab) {
     let mut plan = single();
     plan.notify = Some(
         ["a", "b"]
-            .map(|it| Subscription { webhook: it.into(), trigger: Trigger::Cancelled })
+            .map(|webhook| Subscription { webhook: webhook.into(), trigger: Trigger::Cancelled })
             .into(),
     );
     let job = lab.submit(plan);
@@ -235,9 +235,10 @@ fn session_tokens_are_personal_limited_and_revocable() {
 fn fail_three_times(lab: &mut Lab) -> JobId {
     let yaml = "command: a\nnotify: [{on: [started, retried, failed, ended], webhook: a}]";
     let mut plan = single();
-    (plan.notify, plan.retry.user) =
-        (subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify), 2);
-    let (node, job) = (lab.join("n", 4, &[]), lab.submit(plan));
+    plan.notify = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
+    plan.retry.user = 2;
+    let node = lab.join("n", 4, &[]);
+    let job = lab.submit(plan);
     for _ in 0..3 {
         lab.wait(600_000);
         let allocation = lab.place(job, TaskRange::between(0, 1), &[node]);
@@ -251,7 +252,8 @@ fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
     let (mut lab, portal) = with_portal();
     let job = fail_three_times(&mut lab);
     let pending = State::from_bytes(&lab.state.to_bytes()).unwrap().outbox.pending;
-    let triggers: Vec<_> = pending.iter().map(|(_, it)| it.subscription.trigger).collect();
+    let triggers: Vec<_> =
+        pending.iter().map(|(_, notification)| notification.subscription.trigger).collect();
     assert_eq!(triggers, [Trigger::Started, Trigger::Retried, Trigger::Failed]);
     lab.ok(
         portal,

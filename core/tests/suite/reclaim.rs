@@ -1,4 +1,4 @@
-//! Work that was given out early is reclaimed, told as stories.
+//! Recalls of tasks that were assigned to a node ahead of time and have not started.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -13,25 +13,26 @@ use yard_core::feature;
 use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::state::TaskStatus;
 
-const SIX: TaskRange = TaskRange { first: 0, len: 6 };
+const FIRST_SIX_TASKS: TaskRange = TaskRange { first: 0, len: 6 };
 
-/// An array of ten, six of them dealt to one node, where the first runs.
-fn six_of_ten(lab: &mut Lab) -> (NodeId, JobId, AllocationId) {
+/// Submits an array of ten tasks, assigns six of them to one node, and starts the first.
+fn start_chain_of_six(lab: &mut Lab) -> (NodeId, JobId, AllocationId) {
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(10));
-    let allocation = lab.place(job, SIX, &[node]);
+    let allocation = lab.place(job, FIRST_SIX_TASKS, &[node]);
     lab.start(node, allocation, 1);
     (node, job, allocation)
 }
 
-fn keep(lab: &Lab, node: NodeId) -> u32 {
+/// How many tasks of its chain the node may run, according to its desired set.
+fn tasks_to_keep(lab: &Lab, node: NodeId) -> u32 {
     lab.state.desired(node).unwrap().assignments[0].keep
 }
 
-/// The node starts nothing of a chain from a position on.
-fn cut(lab: &mut Lab, node: NodeId, allocation: AllocationId, from: u32) {
-    let it = &lab.state.allocations[allocation];
-    let tail = it.chain.slice(from, it.len);
+/// Reports that the node will not start the chain's tasks from position `from` on.
+fn report_recall(lab: &mut Lab, node: NodeId, allocation: AllocationId, from: u32) {
+    let record = &lab.state.allocations[allocation];
+    let tail = record.chain.slice(from, record.len);
     lab.report(node, allocation, ReportKind::Recalled(tail));
 }
 
@@ -49,12 +50,12 @@ fn drain(lab: &mut Lab, node: NodeId, in_ms: u64) {
 }
 
 #[test]
-fn a_hold_counts_for_what_was_dealt_ahead() {
+fn a_hold_recalls_tasks_that_were_assigned_ahead() {
     let mut lab = Lab::new();
-    let (node, job, allocation) = six_of_ten(&mut lab);
+    let (node, job, allocation) = start_chain_of_six(&mut lab);
     hold(&mut lab, job);
-    assert_eq!(keep(&lab, node), 1, "what runs goes on");
-    cut(&mut lab, node, allocation, 1);
+    assert_eq!(tasks_to_keep(&lab, node), 1, "the running task continues");
+    report_recall(&mut lab, node, allocation, 1);
     assert_eq!(lab.states(job), "0:Running 1-9:Blocked");
     assert_eq!(status(&lab, job, 3).attempt, AttemptNumber(0), "it never started");
     assert_eq!(status(&lab, job, 3).tries, Default::default());
@@ -65,23 +66,23 @@ fn a_hold_counts_for_what_was_dealt_ahead() {
 }
 
 #[test]
-fn a_task_that_begins_while_it_is_called_back_runs_on() {
+fn a_task_that_starts_during_a_recall_keeps_running() {
     let mut lab = Lab::new();
-    let (node, job, allocation) = six_of_ten(&mut lab);
+    let (node, job, allocation) = start_chain_of_six(&mut lab);
     hold(&mut lab, job);
     lab.exit(node, allocation, ExitCause::Exited(0));
     lab.start(node, allocation, 1);
-    assert_eq!(keep(&lab, node), 2);
-    cut(&mut lab, node, allocation, 2);
+    assert_eq!(tasks_to_keep(&lab, node), 2);
+    report_recall(&mut lab, node, allocation, 2);
     assert_eq!(lab.states(job), "0:Succeeded 1:Running 2-9:Blocked");
     lab.exit(node, allocation, ExitCause::Exited(0));
     assert_eq!(lab.state.allocations.iter().count(), 0);
 }
 
 #[test]
-fn what_a_silent_node_may_have_started_stays_with_it_until_it_is_given_up() {
+fn an_unreachable_node_keeps_its_chain_until_it_is_marked_lost() {
     let mut lab = Lab::new();
-    let (node, job, _) = six_of_ten(&mut lab);
+    let (node, job, _) = start_chain_of_six(&mut lab);
     hold(&mut lab, job);
     lab.wait(10_000);
     assert_eq!(lab.states(job), "0:Running 1-5:Preparing 6-9:Blocked");
@@ -92,7 +93,7 @@ fn what_a_silent_node_may_have_started_stays_with_it_until_it_is_given_up() {
 }
 
 #[test]
-fn a_hold_counts_for_what_is_being_prepared() {
+fn a_hold_recalls_a_task_that_is_being_prepared() {
     let mut strict = single();
     strict.isolation.class = IsolationClass::Strict;
     for plan in [single(), strict] {
@@ -101,10 +102,10 @@ fn a_hold_counts_for_what_is_being_prepared() {
         let job = lab.submit(plan);
         let allocation = lab.place(job, TaskRange::one(0), &[node]);
         hold(&mut lab, job);
-        assert_eq!(keep(&lab, node), 0);
-        // Its node is cut off for longer than preparing may take.
+        assert_eq!(tasks_to_keep(&lab, node), 0);
+        // The node is partitioned for longer than the prepare timeout.
         lab.wait(2_000_000);
-        cut(&mut lab, node, allocation, 0);
+        report_recall(&mut lab, node, allocation, 0);
         lab.reap(node, allocation);
         assert_eq!(lab.states(job), "0:Blocked");
         assert!(lab.state.nodes[node].is_idle());
@@ -112,18 +113,19 @@ fn a_hold_counts_for_what_is_being_prepared() {
 }
 
 #[test]
-fn a_gang_is_called_back_whole_or_begins_whole() {
+fn a_gang_is_recalled_or_started_as_a_whole() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(gang(2, 1));
     let first = lab.place(job, TaskRange::one(0), &[a, b]);
     lab.report(a, first, ReportKind::Ready);
     hold(&mut lab, job);
     lab.report(b, first, ReportKind::Ready);
     let phase = |lab: &Lab, node| lab.state.desired(node).unwrap().assignments[0].phase;
-    assert_eq!(phase(&lab, a), DesiredPhase::Prepare, "nobody is told to begin");
-    cut(&mut lab, a, first, 0);
-    cut(&mut lab, b, first, 0);
+    assert_eq!(phase(&lab, a), DesiredPhase::Prepare, "no node may start");
+    report_recall(&mut lab, a, first, 0);
+    report_recall(&mut lab, b, first, 0);
     assert_eq!(lab.states(job), "0:Blocked");
     assert_eq!(
         status(&lab, job, 0),
@@ -136,38 +138,39 @@ fn a_gang_is_called_back_whole_or_begins_whole() {
     lab.report(a, second, ReportKind::Ready);
     lab.report(b, second, ReportKind::Ready);
     hold(&mut lab, job);
-    assert_eq!((keep(&lab, a), keep(&lab, b)), (1, 1), "one of them may have begun");
+    assert_eq!((tasks_to_keep(&lab, a), tasks_to_keep(&lab, b)), (1, 1), "a node may have started");
 }
 
 #[test]
-fn a_gang_that_was_called_back_loses_nothing_with_its_node() {
+fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(gang(2, 1));
     let allocation = lab.place(job, TaskRange::one(0), &[a, b]);
     drain(&mut lab, a, 0);
-    cut(&mut lab, a, allocation, 0);
+    report_recall(&mut lab, a, allocation, 0);
     lab.lose(b);
     assert_eq!(lab.states(job), "0:Queued");
     assert_eq!(status(&lab, job, 0).tries, Default::default());
 }
 
 #[test]
-fn a_drain_counts_from_its_time_on() {
+fn a_drain_recalls_tasks_when_it_begins() {
     let mut lab = Lab::new();
-    let (node, job, allocation) = six_of_ten(&mut lab);
+    let (node, job, allocation) = start_chain_of_six(&mut lab);
     drain(&mut lab, node, AHEAD_MS / 2);
-    assert_eq!(keep(&lab, node), 6);
+    assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.wait(AHEAD_MS / 2);
-    assert_eq!(keep(&lab, node), 1);
-    cut(&mut lab, node, allocation, 1);
+    assert_eq!(tasks_to_keep(&lab, node), 1);
+    report_recall(&mut lab, node, allocation, 1);
     assert_eq!(lab.states(job), "0:Running 1-9:Queued");
 }
 
 #[test]
-fn a_cordon_counts_for_what_was_dealt_ahead() {
+fn a_cordon_recalls_tasks_that_were_assigned_ahead() {
     let mut lab = Lab::new();
-    let (node, ..) = six_of_ten(&mut lab);
+    let (node, ..) = start_chain_of_six(&mut lab);
     for _ in 0..2 {
         let job = lab.submit(single());
         let allocation = lab.place(job, TaskRange::one(0), &[node]);
@@ -175,76 +178,77 @@ fn a_cordon_counts_for_what_was_dealt_ahead() {
         lab.exit(node, allocation, cause);
     }
     assert!(lab.state.nodes[node].cordoned);
-    assert_eq!(keep(&lab, node), 1);
+    assert_eq!(tasks_to_keep(&lab, node), 1);
 }
 
 #[test]
-fn a_queue_that_starts_nothing_starts_nothing() {
+fn stopping_a_queue_recalls_its_unstarted_tasks() {
     let mut lab = Lab::new();
-    let (node, ..) = six_of_ten(&mut lab);
+    let (node, ..) = start_chain_of_six(&mut lab);
     let set = QueueChange { starts: false, ..lab.state.queues[lab.queue].set.clone() };
     lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, set)));
-    assert_eq!(keep(&lab, node), 1);
+    assert_eq!(tasks_to_keep(&lab, node), 1);
 }
 
 #[test]
-fn a_queue_that_leaves_a_pool_starts_nothing_there() {
+fn removing_a_pool_from_a_queue_recalls_its_unstarted_tasks_there() {
     let mut lab = Lab::new();
-    let (node, ..) = six_of_ten(&mut lab);
+    let (node, ..) = start_chain_of_six(&mut lab);
     lab.ok(lab.user(), Command::Holder(Holder::AddPool("other".into(), PoolChange::default())));
     let other = lab.state.pools.find("other").unwrap();
-    let here = QueueChange { pools: vec![lab.pool], ..lab.state.queues[lab.queue].set.clone() };
-    let there = QueueChange { pools: vec![other], ..here.clone() };
-    lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, here)));
-    assert_eq!(keep(&lab, node), 6);
-    lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, there)));
-    assert_eq!(keep(&lab, node), 1);
+    let this_pool =
+        QueueChange { pools: vec![lab.pool], ..lab.state.queues[lab.queue].set.clone() };
+    let other_pool = QueueChange { pools: vec![other], ..this_pool.clone() };
+    lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, this_pool)));
+    assert_eq!(tasks_to_keep(&lab, node), 6);
+    lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, other_pool)));
+    assert_eq!(tasks_to_keep(&lab, node), 1);
 }
 
 /// An array in four chains on one node, of which the second has begun.
 fn four_chains(lab: &mut Lab) -> (JobId, Vec<AllocationId>) {
     let node = lab.join("a", 8, &[]);
     let job = lab.submit(array(40));
-    let chain = |at: u32| TaskRange { first: 10 * at, len: 10 };
-    let held: Vec<_> = (0..4).map(|at| lab.place(job, chain(at), &[node])).collect();
-    lab.start(node, held[1], 1);
-    (job, held)
+    let chain = |index: u32| TaskRange { first: 10 * index, len: 10 };
+    let allocations: Vec<_> = (0..4).map(|index| lab.place(job, chain(index), &[node])).collect();
+    lab.start(node, allocations[1], 1);
+    (job, allocations)
 }
 
 #[test]
-fn fewer_at_a_time_counts_at_once() {
+fn a_lower_running_max_applies_immediately() {
     let mut lab = Lab::new();
-    let (job, held) = four_chains(&mut lab);
+    let (job, allocations) = four_chains(&mut lab);
     let change = Adjust { running_max: Some(2), ..Adjust::default() };
     lab.job(JobCommand::Adjust { job, change });
-    let kept = held.iter().map(|id| lab.state.allocations[*id].keep).collect::<Vec<_>>();
-    assert_eq!(kept, [1, 1, 0, 0], "what runs, and one more");
+    let kept = allocations.iter().map(|id| lab.state.allocations[*id].keep).collect::<Vec<_>>();
+    assert_eq!(kept, [1, 1, 0, 0], "the running task, and one more");
 }
 
 #[test]
-fn a_limit_counts_for_what_has_not_started() {
+fn a_lower_quota_recalls_unstarted_tasks() {
     let mut lab = Lab::new();
-    let (_, held) = four_chains(&mut lab);
+    let (_, allocations) = four_chains(&mut lab);
     let scope = LimitScope::Queue(lab.queue);
     let mut kept_under = |tasks| {
         let limit = HolderLimit { tasks: Some(tasks), ..HolderLimit::default() };
         lab.ok(lab.user(), Command::Holder(Holder::SetLimit(scope, Some(limit))));
-        held.iter().map(|id| lab.state.allocations[*id].keep).collect::<Vec<_>>()
+        allocations.iter().map(|id| lab.state.allocations[*id].keep).collect::<Vec<_>>()
     };
     assert_eq!(kept_under(4), [10, 10, 10, 10]);
-    assert_eq!(kept_under(2), [10, 10, 0, 0], "what runs, and what was granted first");
-    assert_eq!(kept_under(0), [0, 1, 0, 0], "what runs goes on");
+    assert_eq!(kept_under(2), [10, 10, 0, 0], "the running chain and the oldest");
+    assert_eq!(kept_under(0), [0, 1, 0, 0], "the running task continues");
 }
 
 #[test]
-fn a_limit_on_gpus_leaves_what_uses_none() {
+fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
     let mut lab = Lab::new();
     let node = lab.join("a", 8, &["h100"; 2]);
     let mut with_gpu = single();
     with_gpu.shape.groups[0].gpus.count = GpuCount::Whole(1);
     let gpus = [GpuGrant::NONE, GpuGrant::part(0, 10_000), GpuGrant::part(1, 10_000)];
     let plans = [single(), with_gpu.clone(), with_gpu];
-    let held: Vec<_> = { plans.into_iter().zip(gpus) }
+    let allocations: Vec<_> = { plans.into_iter().zip(gpus) }
         .map(|(plan, gpus)| {
             let job = lab.submit(plan);
             let shares = vec![ShareChoice { node, group: 0, gpus }];
@@ -255,16 +259,16 @@ fn a_limit_on_gpus_leaves_what_uses_none() {
     let owner = lab.state.jobs[JobId(1)].owner;
     let set = Holder::SetLimit(LimitScope::Owner(owner), Some(limit));
     lab.ok(lab.user(), Command::Holder(set));
-    let kept: Vec<_> = held.iter().map(|id| lab.state.allocations[*id].keep).collect();
+    let kept: Vec<_> = allocations.iter().map(|id| lab.state.allocations[*id].keep).collect();
     assert_eq!(kept, [1, 1, 0]);
 }
 
 #[test]
-fn a_cancelled_neighbour_costs_nobody_a_number() {
+fn canceling_one_task_of_a_chain_uses_no_attempt_number_of_the_others() {
     let mut lab = Lab::new();
-    let (node, job, allocation) = six_of_ten(&mut lab);
+    let (node, job, allocation) = start_chain_of_six(&mut lab);
     lab.cancel(job, Some(TaskRange::one(3)));
-    cut(&mut lab, node, allocation, 1);
+    report_recall(&mut lab, node, allocation, 1);
     assert_eq!(lab.states(job), "0:Running 1-2:Queued 3:Cancelled 4-9:Queued");
     lab.exit(node, allocation, ExitCause::Exited(0));
     let allocation = lab.place(job, TaskRange { first: 1, len: 2 }, &[node]);
@@ -272,38 +276,40 @@ fn a_cancelled_neighbour_costs_nobody_a_number() {
 }
 
 #[test]
-fn what_waits_behind_a_long_task_starts_elsewhere() {
+fn tasks_behind_a_long_task_are_recalled() {
     let mut lab = Lab::new();
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(10));
-    let allocation = lab.place(job, SIX, &[node]);
+    let allocation = lab.place(job, FIRST_SIX_TASKS, &[node]);
     lab.wait(AHEAD_MS - 1);
-    assert_eq!(keep(&lab, node), 6);
+    assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.wait(1);
-    assert_eq!(keep(&lab, node), 1, "the first is still being prepared");
-    cut(&mut lab, node, allocation, 1);
+    assert_eq!(tasks_to_keep(&lab, node), 1, "the first is still being prepared");
+    report_recall(&mut lab, node, allocation, 1);
     assert_eq!(lab.states(job), "0:Preparing 1-9:Queued");
 }
 
 #[test]
-fn each_task_of_a_chain_has_its_time() {
+fn the_recall_timer_restarts_with_each_task_of_a_chain() {
     let mut lab = Lab::new();
-    let (node, _, allocation) = six_of_ten(&mut lab);
+    let (node, _, allocation) = start_chain_of_six(&mut lab);
     for _ in 0..3 {
         lab.wait(AHEAD_MS - 100);
         lab.exit(node, allocation, ExitCause::Exited(0));
         lab.start(node, allocation, 1);
     }
-    assert_eq!(keep(&lab, node), 6);
+    assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.wait(AHEAD_MS);
-    assert_eq!(keep(&lab, node), 4);
+    assert_eq!(tasks_to_keep(&lab, node), 4);
 }
 
-/// The agent tells starts and ends together, and a connection that is cut holds them back.
+/// The agent reports starts and exits in batches, and a broken connection delays them.
 #[test]
 fn the_time_limit_of_a_task_does_not_end_the_next_of_its_chain() {
     let barrier = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    for (level, ended) in [(feature::USER_QUOTAS, Some(barrier)), (FEATURE_LEVEL_MAX, None)] {
+    for (level, expected_cause) in
+        [(feature::USER_QUOTAS, Some(barrier)), (FEATURE_LEVEL_MAX, None)]
+    {
         let mut lab = Lab::at_level(level);
         let node = lab.join("a", 4, &[]);
         let mut plan = array(2);
@@ -313,11 +319,11 @@ fn the_time_limit_of_a_task_does_not_end_the_next_of_its_chain() {
         lab.start(node, allocation, 1);
         lab.exit(node, allocation, ExitCause::Exited(0));
         lab.wait(400);
-        assert_eq!(lab.state.allocations[allocation].cause, ended);
+        assert_eq!(lab.state.allocations[allocation].cause, expected_cause);
         lab.start(node, allocation, 1);
         lab.wait(400);
-        let ended = ended.or(Some(ExitCause::TimedOut));
-        assert_eq!(lab.state.allocations[allocation].cause, ended);
+        let expected_cause = expected_cause.or(Some(ExitCause::TimedOut));
+        assert_eq!(lab.state.allocations[allocation].cause, expected_cause);
     }
 }
 
@@ -331,12 +337,12 @@ fn stop_after_recall(
     let mut lab = Lab::at_level(level);
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(JobPlan { time_limit_ms, ..array(6) });
-    let allocation = lab.place(job, SIX, &[node]);
+    let allocation = lab.place(job, FIRST_SIX_TASKS, &[node]);
     if is_started {
         lab.start(node, allocation, 1);
     }
     lab.wait(AHEAD_MS);
-    cut(&mut lab, node, allocation, 1);
+    report_recall(&mut lab, node, allocation, 1);
     lab.wait(wait_ms);
     lab.state.allocations[allocation].cause
 }
@@ -358,25 +364,25 @@ fn a_recall_keeps_the_deadline_of_the_current_task() {
 }
 
 #[test]
-fn a_cluster_of_before_leaves_work_where_it_is() {
+fn the_initial_feature_level_recalls_nothing() {
     let mut lab = Lab::at_level(feature::INITIAL);
-    let (node, job, allocation) = six_of_ten(&mut lab);
+    let (node, job, allocation) = start_chain_of_six(&mut lab);
     hold(&mut lab, job);
     drain(&mut lab, node, 0);
     lab.wait(2 * AHEAD_MS);
-    assert_eq!(keep(&lab, node), 6);
+    assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.cancel(job, Some(TaskRange::one(3)));
-    cut(&mut lab, node, allocation, 1);
+    report_recall(&mut lab, node, allocation, 1);
     assert_eq!(status(&lab, job, 2).attempt, AttemptNumber(1));
     assert_eq!(lab.state.jobs[job].tasks.counts().of(TaskState::Cancelled), 1);
 }
 
 #[test]
-fn limits_call_nothing_back_before_their_level() {
+fn quotas_recall_nothing_below_their_feature_level() {
     let mut lab = Lab::at_level(feature::NODE_FAULTS);
-    let (node, ..) = six_of_ten(&mut lab);
+    let (node, ..) = start_chain_of_six(&mut lab);
     let limit = HolderLimit { tasks: Some(0), ..HolderLimit::default() };
     let set = Holder::SetLimit(LimitScope::Queue(lab.queue), Some(limit));
     lab.ok(lab.user(), Command::Holder(set));
-    assert_eq!(keep(&lab, node), 6);
+    assert_eq!(tasks_to_keep(&lab, node), 6);
 }

@@ -1,4 +1,4 @@
-//! What would break a rule of the state is refused, and everything else goes on.
+//! A command that would break an invariant is rolled back and rejected, and the state continues.
 
 use crate::support::*;
 use yard_common::Amounts;
@@ -7,10 +7,11 @@ use yard_core::command::*;
 use yard_core::event::Applied;
 use yard_core::state::State;
 
-/// A state that a fault has damaged: to end the task on `a` would free more than is held there.
+/// A corrupted state: finishing the task on node `a` would free more resources than are in use.
 fn damaged() -> (Lab, NodeId, AllocationId) {
     let mut lab = Lab::new();
-    let (a, job) = (lab.join("a", 4, &[]), lab.submit(single()));
+    let a = lab.join("a", 4, &[]);
+    let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[a]);
     lab.start(a, allocation, 1);
     lab.state.nodes[a].used = Amounts::ZERO;
@@ -29,11 +30,13 @@ fn apply(
     state.apply_or_refuse(LogIndex(state.applied.0 + 1), &envelope, command)
 }
 
-/// The state but for where it is in the log.
+/// The encoded state, without its log position, clock and hashes.
 fn tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
-    (state.applied, state.history_hash, state.digest) = (blank.applied, 0, blank.digest);
+    state.applied = blank.applied;
+    state.history_hash = 0;
+    state.digest = blank.digest;
     state.clock = blank.clock;
     state.to_bytes()
 }
@@ -42,22 +45,26 @@ fn tables(state: &State) -> Vec<u8> {
 fn a_command_that_breaks_a_rule_changes_nothing_on_any_member() {
     let (mut lab, a, allocation) = damaged();
     let reap = lab.report_of(a, allocation, yard_core::agent::ReportKind::Reaped);
-    let (mut one, mut two) = (lab.state.clone(), lab.state.clone());
-    let (applied, rule) = apply(&mut one, &lab, Actor::Node(a), &reap);
+    let mut first_member = lab.state.clone();
+    let mut second_member = lab.state.clone();
+    let (applied, rule) = apply(&mut first_member, &lab, Actor::Node(a), &reap);
     assert_eq!(applied.reply, Err(Rejection::BreaksRule));
     assert_eq!((applied.events.len(), rule.as_deref()), (0, Some("node a freed more than held")));
-    assert!(tables(&one) == tables(&lab.state));
-    assert_eq!(one.applied.0, lab.state.applied.0 + 1);
-    assert_eq!(apply(&mut two, &lab, Actor::Node(a), &reap).0, applied);
-    assert_eq!((one.history_hash, one.to_bytes()), (two.history_hash, two.to_bytes()));
+    assert!(tables(&first_member) == tables(&lab.state));
+    assert_eq!(first_member.applied.0, lab.state.applied.0 + 1);
+    assert_eq!(apply(&mut second_member, &lab, Actor::Node(a), &reap).0, applied);
+    assert_eq!(
+        (first_member.history_hash, first_member.to_bytes()),
+        (second_member.history_hash, second_member.to_bytes())
+    );
     let tick = Command::Cluster(Cluster::Tick);
-    assert_eq!(apply(&mut one, &lab, Actor::Leader, &tick).0.reply, Ok(Reply::Done));
+    assert_eq!(apply(&mut first_member, &lab, Actor::Leader, &tick).0.reply, Ok(Reply::Done));
 }
 
 #[test]
-fn what_is_due_and_breaks_a_rule_is_put_off_and_refuses_nobody() {
+fn a_timer_that_breaks_a_rule_is_postponed_and_rejects_no_command() {
     let (mut lab, a, allocation) = damaged();
-    // Its node was given up, and the time for which its job tolerates that is over.
+    // The node is marked `Lost`, and the job's tolerance period has expired.
     lab.state.jobs[JobId(0)].plan.make_mut().isolation.class =
         yard_core::job::IsolationClass::Tolerant;
     lab.lose(a);

@@ -1,10 +1,10 @@
-//! What members compare must not change unless the feature level does: members of two versions
-//! would take each other for broken. The state of a small story is hashed slice by slice, and held
-//! against what was written down when the schema was made (docs/adr/0014).
+//! The state hashes that coordinators compare must change only with the feature level; otherwise
+//! coordinators of different versions would fail the consistency check. A small sample state is
+//! hashed slice by slice, and compared with the hashes recorded for its schema (docs/adr/0014).
 //!
-//! `UPDATE=1` writes down a schema that has no file yet. It never changes one that has.
+//! `UPDATE=1` records a schema that has no file yet. It never changes an existing file.
 
-// A test that cannot go on says so by failing, and reads what was written down.
+// These tests read files and one environment variable; core itself may not.
 #![allow(clippy::disallowed_methods)]
 
 use crate::support::*;
@@ -23,18 +23,20 @@ use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::provision::*;
 use yard_core::state::{Schema, State, slice_name};
 
-/// A little of everything: what is in no record is hashed as nothing, and could change unseen.
-fn story(level: FeatureLevel) -> State {
+/// A state with a record of every kind. A type without a record is not hashed, so a change to it
+/// would go undetected.
+fn sample_state(level: FeatureLevel) -> State {
     let mut lab = Lab::at_level(level);
-    let (voters, joint) = ([MemberId(1), MemberId(2)].into(), Some([MemberId(1)].into()));
+    let voters = [MemberId(1), MemberId(2)].into();
+    let joint = Some([MemberId(1)].into());
     lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint }));
-    holders(&mut lab);
+    add_pools_and_queues(&mut lab);
     if level >= feature::POOL_VOLUMES {
-        pool_volumes(&mut lab);
+        add_pool_volumes(&mut lab);
     }
-    jobs(&mut lab);
+    add_jobs(&mut lab);
     if level >= feature::CAPABILITIES {
-        capabilities(&mut lab);
+        add_capabilities(&mut lab);
     }
     if level >= feature::JOB_DATA {
         let code = CodeRef { tree: [8; 32], bytes: 9, files: 1, revision: None };
@@ -49,27 +51,28 @@ fn story(level: FeatureLevel) -> State {
         lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
     }
     if level >= feature::RECOVERY {
-        fencing(&mut lab);
-        checkpoints(&mut lab);
-        let (node, kind) = (lab.join("spot", 4, &[]), NoticeKind::Down);
+        add_arbiters(&mut lab);
+        add_checkpoints(&mut lab);
+        let node = lab.join("spot", 4, &[]);
+        let kind = NoticeKind::Down;
         let plan = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
         lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
-        repairs(&mut lab);
+        add_repairs(&mut lab);
     }
     if level >= feature::IMAGES {
-        images(&mut lab);
+        add_images(&mut lab);
     }
-    people(&mut lab);
+    add_users_and_tokens(&mut lab);
     if level >= feature::PROVISIONING {
-        managed_pools(&mut lab);
+        add_managed_pools(&mut lab);
     }
     if level >= feature::PORTAL {
-        crate::portal::story(&mut lab);
+        crate::portal::populate(&mut lab);
     }
     if level >= feature::SHARING {
-        crate::sharing::story(&mut lab);
+        crate::sharing::populate(&mut lab);
     }
-    // Until the digest has seen all of it.
+    // Tick until the incremental digest has covered the whole state.
     for _ in 0..50 {
         lab.wait(100);
     }
@@ -77,9 +80,12 @@ fn story(level: FeatureLevel) -> State {
 }
 
 /// A spot pool with an error, a back-off, and machines that drain, are lost and are deleted.
-fn managed_pools(lab: &mut Lab) {
+fn add_managed_pools(lab: &mut Lab) {
     let provider = lab.add_provider("cloud");
-    let (host, version, driver, account) = ("h".into(), "1".into(), "qemu".into(), "a".into());
+    let host = "h".into();
+    let version = "1".into();
+    let driver = "qemu".into();
+    let account = "a".into();
     let instance = Instance { host, version, driver, account };
     lab.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
     let fallback =
@@ -91,9 +97,10 @@ fn managed_pools(lab: &mut Lab) {
     let set = QueueChange { capacity_order, ..QueueChange::default() };
     lab.ok(lab.user(), Command::Holder(Holder::AddQueue("cheap".into(), set)));
     let ids = lab.order_machines(pool, 4);
-    let nodes = [0, 1, 2].map(|at| lab.boot_machine(ids[at], 1));
+    let nodes = [0, 1, 2].map(|index| lab.boot_machine(ids[index], 1));
     lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 1 }));
-    let (reason, running) = (Reason::Unhealthy, RunningJobs::Terminate);
+    let reason = Reason::Unhealthy;
+    let running = RunningJobs::Terminate;
     lab.provision(ProvisionCommand::Drain { machine: ids[0], reason, running });
     lab.evacuate(ids[0], Some(Unsaved { bytes: 9, jobs: vec![JobId(0)], why: "full".into() }));
     lab.observe(ids[0], |name| Observation::BootLog(name, "panic".into()));
@@ -117,7 +124,7 @@ fn managed_pools(lab: &mut Lab) {
 }
 
 /// A gang with a spare that has lost a node, and one that waits for its repair.
-fn repairs(lab: &mut Lab) {
+fn add_repairs(lab: &mut Lab) {
     let nodes = ["r0", "r1", "r2"].map(|name| lab.join(name, 4, &[]));
     let sizing = Some(Sizing { group: 0, spares: 1, regrow_after_ms: 9 });
     let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
@@ -130,10 +137,13 @@ fn repairs(lab: &mut Lab) {
     lab.reap(nodes[1], first);
 }
 
-/// What members make of a definition is stored too: each kind of options, and a secret.
-fn pool_volumes(lab: &mut Lab) {
-    let (user, workspace) = (lab.user(), lab.workspace);
-    let (name, ciphertext) = ("ssh-key".to_string(), vec![7; 40]);
+/// Values derived from volume definitions are stored too, so cover each kind of option, and a
+/// secret.
+fn add_pool_volumes(lab: &mut Lab) {
+    let user = lab.user();
+    let workspace = lab.workspace;
+    let name = "ssh-key".to_string();
+    let ciphertext = vec![7; 40];
     lab.ok(user, Command::Access(Access::PutSecret { workspace, name, ciphertext, version: 1 }));
     let volumes = [
         ("files", r#"{"kind":"ssh","source":"a@b:/c","options":{"port":"22"},"secret":"ssh-key"}"#),
@@ -146,7 +156,8 @@ fn pool_volumes(lab: &mut Lab) {
     ];
     let mut mounts = Vec::new();
     for (name, definition) in volumes {
-        let (name, definition) = (name.to_string(), definition.to_string());
+        let name = name.to_string();
+        let definition = definition.to_string();
         mounts.push(PoolMount { workspace, name: name.clone(), path: format!("/data/{name}") });
         lab.ok(user, Command::Holder(Holder::AddMount { workspace, name, definition }));
     }
@@ -157,39 +168,44 @@ fn pool_volumes(lab: &mut Lab) {
         panic!("no pool")
     };
     assert_eq!(lab.state.pools[pool].able.as_ref().map(Vec::len), Some(8));
-    // One of its attempts, which is saved.
+    // An attempt in the pool, whose writes must be saved.
     let home = std::mem::replace(&mut lab.pool, pool);
     let node = lab.join("d", 4, &[]);
     lab.pool = home;
-    let can = ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
-    let can = can.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
+    let reported = ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
+    let reported =
+        reported.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
     let inventory =
-        Inventory { capabilities: Some(can.into()), ..(*lab.state.nodes[node].facts).clone() };
+        Inventory { capabilities: Some(reported.into()), ..(*lab.state.nodes[node].facts).clone() };
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
     assert_eq!(lab.state.allocations[allocation].saves, Some(true));
 }
 
-fn fencing(lab: &mut Lab) {
-    let (fence_ms, isolation) = (Some(20_000), Some(IsolationClass::Tolerant));
+fn add_arbiters(lab: &mut Lab) {
+    let fence_ms = Some(20_000);
+    let isolation = Some(IsolationClass::Tolerant);
     let set = PoolChange { fence_ms, isolation, ..PoolChange::default() };
     lab.ok(lab.user(), Command::Holder(Holder::AddPool("patient".into(), set)));
     let node = lab.join("arbiter", 4, &[]);
-    let can = [capability::FENCING, capability::GANG];
-    let can = can.map(|name| Capability { name: name.into(), found: "7101".into(), lacks: None });
+    let reported = [capability::FENCING, capability::GANG];
+    let reported =
+        reported.map(|name| Capability { name: name.into(), found: "7101".into(), lacks: None });
     let inventory =
-        Inventory { capabilities: Some(can.into()), ..(*lab.state.nodes[node].facts).clone() };
+        Inventory { capabilities: Some(reported.into()), ..(*lab.state.nodes[node].facts).clone() };
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 0 }));
     assert_eq!(*lab.state.rolls.present, [node]);
 }
 
-fn people(lab: &mut Lab) {
-    let (user, workspace) = (lab.user(), lab.workspace);
+fn add_users_and_tokens(lab: &mut Lab) {
+    let user = lab.user();
+    let workspace = lab.workspace;
     let grant = Grant { workspace: Some(workspace), role: Role::User };
     lab.add_user("ann", vec![grant]);
-    let (secret_sha256, life_ms) = ([5; 32], 60_000);
+    let secret_sha256 = [5; 32];
+    let life_ms = 60_000;
     let add = |number, scope| {
         let token = TokenId::from_u128(number);
         Command::Access(Access::AddToken { token, secret_sha256, scope, life_ms })
@@ -212,8 +228,9 @@ fn people(lab: &mut Lab) {
     }
 }
 
-fn holders(lab: &mut Lab) {
-    let (user, queue) = (lab.user(), lab.queue);
+fn add_pools_and_queues(lab: &mut Lab) {
+    let user = lab.user();
+    let queue = lab.queue;
     let variables = vec![("A".to_string(), "b".to_string())];
     let setup = Setup { command: "true".into(), variables, timeout_ms: 60_000 };
     let limit = HolderLimit { jobs: Some(100), ..HolderLimit::default() };
@@ -229,8 +246,9 @@ fn holders(lab: &mut Lab) {
     }
 }
 
-fn jobs(lab: &mut Lab) {
-    let (a, b) = (lab.join("a", 4, &["H100", "H100"]), lab.join("b", 4, &[]));
+fn add_jobs(lab: &mut Lab) {
+    let a = lab.join("a", 4, &["H100", "H100"]);
+    let b = lab.join("b", 4, &[]);
     let done = lab.submit(single());
     let allocation = lab.place(done, TaskRange::one(0), &[a]);
     lab.run_to_end(a, allocation, ExitCause::Exited(0));
@@ -269,8 +287,8 @@ fn jobs(lab: &mut Lab) {
     lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node: b, plan }));
 }
 
-/// A job that has reported a checkpoint, and whose stop waits for another within a bound.
-fn checkpoints(lab: &mut Lab) {
+/// A job that has reported a checkpoint, and whose stop waits for another until a deadline.
+fn add_checkpoints(lab: &mut Lab) {
     let node = lab.join("saves", 4, &[]);
     lab.enable(node, capability::CHECKPOINT);
     let policy = CheckpointPolicy { notice_ms: 120_000, max_grace_ms: 600_000 };
@@ -284,7 +302,7 @@ fn checkpoints(lab: &mut Lab) {
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
 }
 
-fn images(lab: &mut Lab) {
+fn add_images(lab: &mut Lab) {
     let node = lab.join("images", 4, &[]);
     lab.enable(node, capability::IMAGE);
     let keys = LocalityKeys { image: Some(LocalityKey(5)), ..LocalityKeys::default() };
@@ -296,7 +314,8 @@ fn images(lab: &mut Lab) {
     lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
     lab.ok(Actor::Node(node), Command::Node(pin));
-    let (image, preload) = (Some("a:1".into()), Some(vec!["b:2".into()]));
+    let image = Some("a:1".into());
+    let preload = Some(vec!["b:2".into()]);
     let pool =
         Holder::AddPool("images".into(), PoolChange { image, preload, ..PoolChange::default() });
     lab.ok(lab.user(), Command::Holder(pool));
@@ -304,56 +323,58 @@ fn images(lab: &mut Lab) {
     lab.ok(lab.user(), Command::Access(login));
 }
 
-fn capabilities(lab: &mut Lab) {
+fn add_capabilities(lab: &mut Lab) {
     let node = lab.join("c", 4, &[]);
     let image = Capability { name: "image".into(), found: "6.8".into(), lacks: Some("no".into()) };
     let capabilities = Some([image].into());
     let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    let mut needy = single();
-    needy.shape.place.needs = Some(vec!["image".into()]);
-    lab.submit(needy);
+    let mut needs_image = single();
+    needs_image.shape.place.needs = Some(vec!["image".into()]);
+    lab.submit(needs_image);
 }
 
-/// The story at a level as one line for each slice.
-fn lines(level: FeatureLevel) -> String {
-    let state = story(level);
+/// The hashes of the sample state at `level`, one line per slice.
+fn render_hashes(level: FeatureLevel) -> String {
+    let state = sample_state(level);
     let Schema { number, slices } = state.schema();
     let line = |slice| format!("{:016x} {}\n", state.slice_hash(slice), slice_name(slice));
     format!("schema {number}\n") + &(0..slices).map(line).collect::<String>()
 }
 
 #[test]
-fn what_members_compare_is_as_it_was_written_down() {
+fn slice_hashes_match_the_recorded_schemas() {
     for level in (0..=FEATURE_LEVEL_MAX.0).map(FeatureLevel) {
         compare_at(level);
     }
 }
 
 fn compare_at(level: FeatureLevel) {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/schema");
-    let file = folder.join(format!("{}.txt", Schema::of(level).number));
-    let now = lines(level);
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/schema");
+    let file = directory.join(format!("{}.txt", Schema::of(level).number));
+    let actual = render_hashes(level);
     if std::env::var_os("UPDATE").is_some() && !file.exists() {
-        std::fs::create_dir_all(&folder).unwrap();
-        std::fs::write(&file, &now).unwrap();
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(&file, &actual).unwrap();
     }
-    let then = std::fs::read_to_string(&file).unwrap_or_default();
-    let differs = then.lines().zip(now.lines()).find(|(then, now)| then != now);
+    let recorded = std::fs::read_to_string(&file).unwrap_or_default();
+    let first_difference =
+        recorded.lines().zip(actual.lines()).find(|(recorded, actual)| recorded != actual);
     assert!(
-        then == now,
-        "members of this version and of the one before would take each other for broken: \
-         {differs:?} in {}. Make a schema of its own for a new feature level, or write the one \
-         that is not released yet down anew: docs/adr/0014",
+        recorded == actual,
+        "coordinators of this version and the previous one would fail the consistency check: \
+         {first_difference:?} in {}. Add a schema for a new feature level, or record the \
+         unreleased schema again: docs/adr/0014",
         file.display()
     );
 }
 
 #[test]
-fn the_story_leaves_no_slice_empty_that_it_could_fill() {
-    let (state, empty) = (story(FEATURE_LEVEL_MAX), State::default());
-    let same = (64..state.schema().slices)
+fn the_sample_state_fills_every_slice_but_the_incarnation() {
+    let state = sample_state(FEATURE_LEVEL_MAX);
+    let empty = State::default();
+    let empty_slices = (64..state.schema().slices)
         .filter(|slice| state.slice_hash(*slice) == empty.slice_hash(*slice));
-    let same: Vec<String> = same.map(slice_name).collect();
-    assert_eq!(same.join(" "), "incarnation");
+    let empty_slices: Vec<String> = empty_slices.map(slice_name).collect();
+    assert_eq!(empty_slices.join(" "), "incarnation");
 }

@@ -9,8 +9,9 @@ use yard_core::job::JobPlan;
 use yard_core::limits::PREEMPTION_HOLD_MS;
 use yard_core::sharing::*;
 
-fn request(name: &str, nodes: u32, lab: &Lab) -> NewReservation {
-    let (workspace, from_wall_ms) = (WorkspaceId(0), lab.state.clock.wall_ms + 3_600_000);
+fn reservation_request(name: &str, nodes: u32, lab: &Lab) -> NewReservation {
+    let workspace = WorkspaceId(0);
+    let from_wall_ms = lab.state.clock.wall_ms + 3_600_000;
     NewReservation {
         name: name.into(),
         workspace,
@@ -22,8 +23,10 @@ fn request(name: &str, nodes: u32, lab: &Lab) -> NewReservation {
     }
 }
 
-fn run(lab: &mut Lab, command: SharingCommand) -> Result<Reply, String> {
-    lab.apply(lab.user(), None, Command::Sharing(command)).reply.map_err(|why| why.to_string())
+fn apply_as_admin(lab: &mut Lab, command: SharingCommand) -> Result<Reply, String> {
+    lab.apply(lab.user(), None, Command::Sharing(command))
+        .reply
+        .map_err(|rejection| rejection.to_string())
 }
 
 /// Starts a job on a new node, and commits a plan that preempts it for a job of this priority.
@@ -45,13 +48,13 @@ fn preempt(lab: &mut Lab, preemptible: bool, priority: i32) -> (NodeId, Allocati
 }
 
 /// Fills every record, for the schema's hashes.
-pub(crate) fn story(lab: &mut Lab) {
+pub(crate) fn populate(lab: &mut Lab) {
     let (_, victim) = preempt(lab, true, 1);
     lab.ok(Actor::Leader, Command::Sharing(SharingCommand::MarkIdle(victim, Some(1))));
     let entitlement = Entitlement { weight: 2, gpu_parts: 3, cpu_milli: 4 };
-    let reserve = SharingCommand::Reserve(request("course", 1, lab).into());
+    let reserve = SharingCommand::Reserve(reservation_request("course", 1, lab).into());
     for command in [SharingCommand::Entitle(WorkspaceId(0), entitlement), reserve] {
-        assert_eq!(run(lab, command), Ok(Reply::Done));
+        assert_eq!(apply_as_admin(lab, command), Ok(Reply::Done));
     }
 }
 
@@ -81,35 +84,38 @@ fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
 fn reservations_do_not_overlap_and_replace_lost_nodes() {
     let mut lab = Lab::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| lab.join(name, 1, &[]));
-    let [first, second] = ["first", "second"].map(|name| request(name, 2, &lab));
+    let [first, second] = ["first", "second"].map(|name| reservation_request(name, 2, &lab));
     let later =
         NewReservation { from_wall_ms: first.from_wall_ms + first.for_ms, ..second.clone() };
-    let mut reserve =
-        |request: &NewReservation| run(&mut lab, SharingCommand::Reserve(request.clone().into()));
+    let mut reserve = |request: &NewReservation| {
+        apply_as_admin(&mut lab, SharingCommand::Reserve(request.clone().into()))
+    };
     reserve(&first).unwrap();
     assert!(reserve(&first).unwrap_err().contains("first exists"));
     assert!(reserve(&second).unwrap_err().contains("2 requested, but the pool has 1"));
     reserve(&later).unwrap();
     lab.lose(a);
-    assert!(lab.state.sharing.reservations.iter().all(|(_, one)| one.nodes == [b, c]));
+    assert!(
+        lab.state.sharing.reservations.iter().all(|(_, reservation)| reservation.nodes == [b, c])
+    );
 }
 
 #[test]
 fn users_cannot_change_shares_or_reserve() {
     let mut lab = Lab::new();
-    let (user, grants) =
-        (lab.state.principals.next_id(), vec![Grant { workspace: None, role: Role::User }]);
+    let user = lab.state.principals.next_id();
+    let grants = vec![Grant { workspace: None, role: Role::User }];
     lab.ok(lab.user(), Command::Access(Access::AddUser { name: "ann".into(), unix: None, grants }));
     lab.join("a", 1, &[]);
     for command in [
         SharingCommand::Entitle(WorkspaceId(0), Entitlement::default()),
         SharingCommand::Configure(SchedulerSettings::default()),
-        SharingCommand::Reserve(request("mine", 1, &lab).into()),
+        SharingCommand::Reserve(reservation_request("mine", 1, &lab).into()),
         SharingCommand::Unreserve("mine".into()),
     ] {
         assert!(
             lab.apply(Actor::User(user), None, Command::Sharing(command.clone())).reply.is_err()
         );
-        run(&mut lab, command).unwrap();
+        apply_as_admin(&mut lab, command).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Entries that would have ended every member that applied them, one by one.
+//! Regression tests for log entries that once would have crashed every coordinator.
 
 use crate::support::*;
 use yard_common::id::*;
@@ -7,31 +7,32 @@ use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{ChainLink, Exit, ReportKind};
 use yard_core::command::*;
 
-/// The machine tells of other amounts than before.
-fn tell(lab: &mut Lab, node: NodeId, change: impl Fn(&mut Inventory)) {
+/// Reports a changed inventory as the node's agent.
+fn update_inventory(lab: &mut Lab, node: NodeId, change: impl Fn(&mut Inventory)) {
     let mut inventory = (*lab.state.nodes[node].facts).clone();
     change(&mut inventory);
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
 }
 
 #[test]
-fn a_disk_that_shrinks_below_what_is_held_bars_only_what_needs_disk() {
+fn a_disk_that_shrinks_below_its_allocations_blocks_only_jobs_that_need_disk() {
     for level in 0..=FEATURE_LEVEL_MAX.0 {
         let mut lab = Lab::at_level(FeatureLevel(level));
         let node = lab.join("n1", 4, &[]);
-        let mut greedy = single();
-        greedy.shape.groups[0].disk = Bytes(60 * GIB);
-        let (first, second) = (lab.submit(greedy.clone()), lab.submit(greedy));
-        let holds = lab.place(first, TaskRange::one(0), &[node]);
-        tell(&mut lab, node, |inventory| inventory.amounts.disk_bytes = 30 * GIB);
+        let mut disk_heavy = single();
+        disk_heavy.shape.groups[0].disk = Bytes(60 * GIB);
+        let first = lab.submit(disk_heavy.clone());
+        let second = lab.submit(disk_heavy);
+        let disk_allocation = lab.place(first, TaskRange::one(0), &[node]);
+        update_inventory(&mut lab, node, |inventory| inventory.amounts.disk_bytes = 30 * GIB);
         let ordinary = lab.submit(single());
-        let runs = lab.place(ordinary, TaskRange::one(0), &[node]);
+        let ordinary_allocation = lab.place(ordinary, TaskRange::one(0), &[node]);
         let share = ShareChoice { node, group: 0, gpus: devices([]) };
         let tasks = vec![TaskRange::one(0)];
         let refused = lab.try_place(Placement { job: second, tasks, shares: vec![share] });
         assert!(refused.unwrap_err().to_string().contains("free disk"));
-        lab.run_to_end(node, runs, ExitCause::Exited(0));
-        lab.run_to_end(node, holds, ExitCause::Exited(0));
+        lab.run_to_end(node, ordinary_allocation, ExitCause::Exited(0));
+        lab.run_to_end(node, disk_allocation, ExitCause::Exited(0));
         assert!(lab.state.nodes[node].is_idle());
     }
 }
@@ -41,7 +42,8 @@ fn a_job_may_get_fewer_tasks_while_its_tasks_are_hashed() {
     let mut lab = Lab::new();
     let node = lab.join("n1", 4, &[]);
     let first = lab.submit(array(100));
-    // Every second one of the tasks behind it may run: many runs of tasks, hashed a few at a time.
+    // Unblock every second task of the dependent array. That creates many task ranges, which are
+    // hashed a few at a time.
     for task in (0..100).step_by(2) {
         let allocation = lab.place(first, TaskRange::one(task), &[node]);
         lab.run_to_end(node, allocation, ExitCause::Exited(0));
@@ -49,18 +51,19 @@ fn a_job_may_get_fewer_tasks_while_its_tasks_are_hashed() {
     let mut plan = array(100);
     plan.after.each = vec![first];
     for round in 0..10 {
-        let waits = lab.submit(plan.clone());
+        let dependent = lab.submit(plan.clone());
         lab.wait(round % 7);
         let new = Box::new(lab.submission(array(3)));
-        lab.job(JobCommand::Replace { job: waits, revision: 0, new });
+        lab.job(JobCommand::Replace { job: dependent, revision: 0, new });
         (0..10).for_each(|_| lab.wait(1));
     }
 }
 
 #[test]
-fn what_a_node_gave_back_runs_elsewhere_and_is_not_its_to_end() {
+fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
     let mut lab = Lab::new();
-    let (a, b) = (lab.join("a", 4, &[]), lab.join("b", 4, &[]));
+    let a = lab.join("a", 4, &[]);
+    let b = lab.join("b", 4, &[]);
     let job = lab.submit(array(4));
     let chain = lab.place(job, TaskRange { first: 0, len: 4 }, &[a]);
     lab.start(a, chain, 1);
@@ -84,17 +87,20 @@ fn what_a_node_gave_back_runs_elsewhere_and_is_not_its_to_end() {
 }
 
 #[test]
-fn more_disk_than_can_be_counted_is_not_given_out() {
+fn a_placement_that_would_overflow_the_disk_total_is_refused() {
     let mut lab = Lab::new();
     lab.audit = false;
-    let names = (0..1_200).map(|nth| format!("n{nth}"));
+    let names = (0..1_200).map(|index| format!("n{index}"));
     let nodes: Vec<_> = names.map(|name| lab.join(&name, 1, &[])).collect();
     for node in &nodes {
-        tell(&mut lab, *node, |inventory| inventory.amounts.disk_bytes = NODE_BYTES_MAX);
+        update_inventory(&mut lab, *node, |inventory| {
+            inventory.amounts.disk_bytes = NODE_BYTES_MAX
+        });
     }
     let mut plan = gang(600, 1);
     plan.shape.exclusive = true;
-    let (first, second) = (lab.submit(plan.clone()), lab.submit(plan));
+    let first = lab.submit(plan.clone());
+    let second = lab.submit(plan);
     lab.place(first, TaskRange::one(0), &nodes[..600]);
     let share = |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: devices([]) };
     let shares = nodes[600..].iter().map(share).collect();
