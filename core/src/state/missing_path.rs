@@ -253,10 +253,10 @@ impl State {
         self.missing.retain_mut(|missing| {
             freed.extend(missing.expire_unconfirmed(now_ms));
             let is_relevant = missing.is_relevant(now_ms);
-            if !counts {
+            if !is_relevant {
                 freed.extend(missing.nodes.iter().map(|(id, _)| *id));
             }
-            counts
+            is_relevant
         });
         freed
     }

@@ -177,7 +177,7 @@ impl World {
             _ if variant % 16 < 3 => devices([0, 1, 2]),
             _ => GpuGrant::NONE,
         };
-        let share = |group: usize, nth: usize| {
+        let share = |group: usize, index: usize| {
             let node = pick(&ids, node_seed.wrapping_add(index as u8), NodeId(77));
             ShareChoice { node, group: group as u8, gpus }
         };

@@ -43,7 +43,7 @@ impl Clock {
         Clock { offset_ms: BOOT_MS + random.below(BOOT_MS), drift_ppm }
     }
 
-    pub(crate) fn member(self, true_ms: u64) -> u64 {
+    pub(crate) fn at(self, true_ms: u64) -> u64 {
         let million = 1_000_000;
         self.offset_ms + true_ms * (million + self.drift_ppm) as u64 / million as u64
     }
