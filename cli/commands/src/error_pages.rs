@@ -49,6 +49,9 @@ const PAGES: &[(&str, &str)] = &[
     ("Y3011", include_str!("../../../docs/errors/Y3011.md")),
     ("Y3012", include_str!("../../../docs/errors/Y3012.md")),
     ("Y3013", include_str!("../../../docs/errors/Y3013.md")),
+    ("Y3014", include_str!("../../../docs/errors/Y3014.md")),
+    ("Y3015", include_str!("../../../docs/errors/Y3015.md")),
+    ("Y3016", include_str!("../../../docs/errors/Y3016.md")),
 ];
 
 /// The page of a code.
