@@ -218,7 +218,8 @@ fn a_refused_deletion_is_an_alarm_immediately_and_a_slow_one_later() {
     for (kind, is_immediate) in [(ErrorKind::Invalid, true), (ErrorKind::Throttled, false)] {
         let mut cloud = Cloud::new();
         let machine = cloud.order();
-        cloud.destroy(machine, Reason::Operator);
+        let reason = Reason::Operator;
+        cloud.lab.provision(ProvisionCommand::Delete { machine, reason, force: true });
         cloud.lab.observe(machine, |name| Observation::Retrying(name, Some(error(kind))));
         let now_ms = cloud.lab.now_ms;
         assert_eq!(cloud.machine(machine).is_undeleted(now_ms), is_immediate);
