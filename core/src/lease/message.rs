@@ -164,7 +164,8 @@ pub enum LeaseVote {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The time since the node's last heartbeat, in milliseconds.
+        /// The time since the node was last seen, less the allowance for its heartbeat interval,
+        /// in milliseconds.
         #[n(1)]
         silent_ms: u64,
     },

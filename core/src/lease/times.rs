@@ -161,7 +161,8 @@ impl LeaseTimes {
         Ok(LeaseTimes { fenced_ms, fenced_alone_ms, tolerant_ms, ..self })
     }
 
-    /// The same lease with the fence times that the leader has sent. Invalid ones are ignored.
+    /// The same lease with the fence times that the leader has sent. If either is invalid, both
+    /// are ignored.
     #[must_use]
     pub fn with_fence(self, fence_ms: u64, fence_alone_ms: u64) -> Self {
         self.with_self_kill(fence_ms, fence_alone_ms, self.tolerant_ms).unwrap_or(self)
