@@ -34,7 +34,7 @@ impl FromStr for PastTime {
         if let Some(wall_ms) = time {
             return Ok(PastTime::At(wall_ms));
         }
-        let fix = "write a valid date such as 2027-01-31, or a duration such as 7d";
+        let fix = "write a valid date such as 2027-01-31, or a duration such as 10m or 7d";
         match age_ms(text.strip_suffix(" ago").unwrap_or(text)) {
             Ok(ms) => Ok(PastTime::Ago(ms)),
             Err(_) if text.contains('-') || !text.starts_with(char::is_numeric) => Err(fix.into()),
