@@ -4,9 +4,11 @@ use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines};
 use crate::documents::root;
 use crate::world::gate::Gate;
+use crate::world::process::{Process, started_with};
 use crate::world::yard::{Ran, Running};
 use crate::world::{Cluster, await_some, await_true, private_folder};
 use std::fs;
+use std::path::Path;
 use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
@@ -56,11 +58,19 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // VMs outlive their provider.
-        crate::world::process::started_with(&self.cluster.home.path("vms"))
-            .into_iter()
-            .for_each(crate::world::process::Process::kill);
+        // VMs outlive their provider, and shims outlive an agent that the cloud has killed.
+        let vms = self.cluster.home.path("vms");
+        started_with(&vms).into_iter().chain(working_in(&vms)).for_each(Process::kill);
     }
+}
+
+/// The processes whose working directory is below `folder`.
+fn working_in(folder: &Path) -> Vec<Process> {
+    let is_inside = |entry: &fs::DirEntry| {
+        fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(folder))
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_inside);
+    entries.filter_map(|entry| Process::find(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 #[test]
