@@ -88,9 +88,9 @@ impl QuotaMonitor {
 
     /// Stops monitoring an assignment.
     pub(super) fn forget(&self, id: AssignmentId) {
-        let mut state = self.shared.state();
-        state.watched.remove(&id);
-        state.exceeded.retain(|other| *other != id);
+        let mut quotas = self.shared.state();
+        quotas.watched.remove(&id);
+        quotas.exceeded.retain(|other| *other != id);
     }
 
     /// Becomes readable when an assignment has exceeded its quota.
@@ -108,14 +108,14 @@ impl QuotaMonitor {
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
-        state.is_stopping = true;
+        let mut quotas = self.shared.state();
+        quotas.is_stopping = true;
         self.shared.changed.notify_all();
         let waited = self
             .shared
             .changed
-            .wait_timeout_while(state, SHUTDOWN_TIMEOUT, |state| state.is_measuring);
-        let is_hung = waited.map_or(true, |(state, _)| state.is_measuring);
+            .wait_timeout_while(quotas, SHUTDOWN_TIMEOUT, |quotas| quotas.is_measuring);
+        let is_hung = waited.map_or(true, |(quotas, _)| quotas.is_measuring);
         // A hung disk must not block shutdown: the thread then exits with the process.
         if let Some(thread) = self.thread.take().filter(|_| !is_hung) {
             let _ = thread.join();
@@ -128,12 +128,12 @@ fn run(shared: &Shared, wake_tx: &UnixStream) {
         let started_at = Instant::now();
         let should_continue = measure(shared, id, &quota, wake_tx);
         let duration = started_at.elapsed();
-        let mut state = shared.state();
-        let interval = measurement_interval(duration, state.watched.len());
-        if let Some(watched) = state.watched.get_mut(&id) {
+        let mut quotas = shared.state();
+        let interval = measurement_interval(duration, quotas.watched.len());
+        if let Some(watched) = quotas.watched.get_mut(&id) {
             watched.due = Instant::now() + interval;
         }
-        drop(state);
+        drop(quotas);
         if !should_continue {
             return;
         }
@@ -148,31 +148,31 @@ fn measurement_interval(duration: Duration, watched: usize) -> Duration {
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
 fn wait_until_due(shared: &Shared) -> Option<(AssignmentId, DiskQuota)> {
-    let mut state = shared.state();
+    let mut quotas = shared.state();
     loop {
-        if state.is_stopping {
+        if quotas.is_stopping {
             return None;
         }
-        let next = state.watched.iter().min_by_key(|(_, watched)| watched.due);
+        let next = quotas.watched.iter().min_by_key(|(_, watched)| watched.due);
         let time_left =
             next.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
         if let (Some((id, watched)), Some(Duration::ZERO)) = (next, time_left) {
             return Some((*id, watched.quota.clone()));
         }
         let time_left = time_left.unwrap_or(Duration::MAX);
-        let waited = shared.changed.wait_timeout(state, time_left);
-        state = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(state, _)| state);
+        let waited = shared.changed.wait_timeout(quotas, time_left);
+        quotas = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(quotas, _)| quotas);
     }
 }
 
 /// Measures one assignment. Returns false at shutdown.
 fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &UnixStream) -> bool {
     {
-        let mut state = shared.state();
-        if state.is_stopping {
+        let mut quotas = shared.state();
+        if quotas.is_stopping {
             return false;
         }
-        state.is_measuring = true;
+        quotas.is_measuring = true;
     }
     let mut remaining_bytes = quota.bytes_max;
     let is_over = quota.directories.iter().any(|directory| {
@@ -181,16 +181,16 @@ fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &U
         remaining_bytes = remaining_bytes.saturating_sub(used);
         exceeds
     });
-    let mut state = shared.state();
-    state.is_measuring = false;
+    let mut quotas = shared.state();
+    quotas.is_measuring = false;
     shared.changed.notify_all();
     // The assignment may have been released during the measurement.
-    if is_over && state.watched.contains_key(&id) && !state.exceeded.contains(&id) {
-        state.exceeded.push(id);
+    if is_over && quotas.watched.contains_key(&id) && !quotas.exceeded.contains(&id) {
+        quotas.exceeded.push(id);
         // A full socket buffer means that a wakeup is already pending.
         let _ = wake_tx.write(&[1]);
     }
-    !state.is_stopping
+    !quotas.is_stopping
 }
 
 #[cfg(test)]
