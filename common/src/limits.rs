@@ -52,9 +52,6 @@ pub const PRIORITY_ABS_MAX: i32 = 1_000;
 pub const DURATION_MS_MAX: u64 = 400 * 24 * 3_600 * 1_000;
 /// Tasks of one chain.
 pub const CHAIN_TASKS_MAX: u32 = 256;
-/// Work that a node gets ahead for one place, in milliseconds. A task that takes as long by itself
-/// gives back what waits behind it.
-pub const AHEAD_MS: u64 = 1_000;
 /// Jobs of the whole cluster, ended ones included.
 pub const JOBS_MAX: u64 = 10_000_000;
 
@@ -155,8 +152,6 @@ pub const CAPABILITIES_MAX: usize = 64;
 pub const LOOKS_MAX: usize = 64;
 /// One of them. What is longer is not looked for.
 pub const LOOK_PATH_BYTES_MAX: usize = 1_024;
-/// How often an agent looks for what it lacks, in milliseconds.
-pub const LOOK_MS: u64 = 2_000;
 
 // --- The setup of a pool ----------------------------------------------------------------------
 

@@ -2,6 +2,12 @@
 
 pub use yard_common::limits::*;
 
+// --- Arrays ----------------------------------------------------------------------------------
+
+/// The planned duration of a chain of array tasks on a node, in milliseconds. If one task takes
+/// this long by itself, the tasks behind it are recalled.
+pub const CHAIN_DURATION_MS: u64 = 1_000;
+
 // --- Scheduling policies ---------------------------------------------------------------------
 
 /// The largest backfill depth of a queue. A larger one is rejected.

@@ -5,6 +5,7 @@ use super::reclaim::Unstarted;
 use crate::event::Event;
 use crate::feature;
 use crate::fit::model_of;
+use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
 use crate::retry::{TaskEnd, Tries, Verdict, decide, go_elsewhere, renewed};
 use crate::state::{
@@ -14,7 +15,6 @@ use yard_common::cause::Fault;
 use yard_common::id::{
     AllocationId, AttemptNumber, Generation, JobId, NodeId, TaskIndex, TaskRange,
 };
-use yard_common::limits::AHEAD_MS;
 use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
@@ -251,7 +251,7 @@ impl State {
             self.timers.unset(wait.until_ms, Timer::Checkpoint(id));
         }
         if let Some(since_ms) = allocation.turn_ms {
-            self.timers.unset(since_ms + AHEAD_MS, Timer::Turn(id));
+            self.timers.unset(since_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
         for share in &allocation.shares {
             self.release_share(context, id, &allocation, share);

@@ -10,12 +10,12 @@ use super::Context;
 use crate::agent::Chain;
 use crate::command::LimitScope;
 use crate::feature;
+use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
 use crate::state::{Allocation, Holdings, Phase, State, TaskStatus, Timer};
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskRange};
-use yard_common::limits::AHEAD_MS;
 use yard_common::state::AttemptState;
 
 /// Which of an allocation's unstarted tasks to recall.
@@ -185,10 +185,10 @@ impl State {
         let has_tail = allocation.has_tail();
         let before_ms = self.allocations[id].turn_ms.replace(now_ms);
         if let Some(before_ms) = before_ms {
-            self.timers.unset(before_ms + AHEAD_MS, Timer::Turn(id));
+            self.timers.unset(before_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
         if has_tail {
-            self.timers.set(now_ms + AHEAD_MS, Timer::Turn(id));
+            self.timers.set(now_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
     }
 
@@ -203,15 +203,15 @@ impl State {
         self.begin_turn(now_ms, id);
     }
 
-    /// Handles a task that has been current for `AHEAD_MS`, the time planned for its whole chain.
+    /// Handles a task that has been current for the time that was planned for its whole chain.
     /// The tasks behind it are recalled, so that they can start elsewhere.
     pub(super) fn on_turn_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.turn_ms.filter(|_| allocation.has_tail());
-        if since_ms.is_some_and(|since_ms| since_ms + AHEAD_MS <= context.now_ms) {
+        if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
             if allocation.started > allocation.ended {
                 let job = allocation.job;
-                self.jobs[job].task_duration.get_or_insert_default().note(1, AHEAD_MS);
+                self.jobs[job].task_duration.get_or_insert_default().note(1, CHAIN_DURATION_MS);
             }
             self.reclaim_each(context, [id], Unstarted::Behind);
         }

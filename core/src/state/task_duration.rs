@@ -1,7 +1,7 @@
 //! A moving average of the duration of an array's tasks, which determines the length of chains.
 
+use crate::limits::{CHAIN_DURATION_MS, CHAIN_TASKS_MAX};
 use minicbor::{Decode, Encode};
-use yard_common::limits::{AHEAD_MS, CHAIN_TASKS_MAX};
 
 /// Beyond this many tasks, the weight of earlier ones is halved, because an array's tasks may
 /// become faster or slower.
@@ -29,10 +29,10 @@ impl TaskDuration {
         self.took_ms = self.took_ms.saturating_add(took_ms);
     }
 
-    /// The maximum length of a chain: as many tasks as run within `AHEAD_MS`, and at least one.
+    /// The maximum length of a chain: the tasks that run within `CHAIN_DURATION_MS`, at least one.
     #[must_use]
     pub fn chain_max(&self) -> u32 {
-        let tasks = u64::from(self.tasks).saturating_mul(AHEAD_MS) / self.took_ms.max(1);
+        let tasks = u64::from(self.tasks).saturating_mul(CHAIN_DURATION_MS) / self.took_ms.max(1);
         u32::try_from(tasks).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
     }
 }

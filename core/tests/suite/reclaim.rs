@@ -5,12 +5,12 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::{GpuCount, GpuGrant};
 use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskRange};
-use yard_common::limits::AHEAD_MS;
 use yard_common::state::TaskState;
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{IsolationClass, JobPlan};
+use yard_core::limits::CHAIN_DURATION_MS;
 use yard_core::state::TaskStatus;
 
 const FIRST_SIX_TASKS: TaskRange = TaskRange { first: 0, len: 6 };
@@ -159,9 +159,9 @@ fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
 fn a_drain_recalls_tasks_when_it_begins() {
     let mut lab = Lab::new();
     let (node, job, allocation) = start_chain_of_six(&mut lab);
-    drain(&mut lab, node, AHEAD_MS / 2);
+    drain(&mut lab, node, CHAIN_DURATION_MS / 2);
     assert_eq!(tasks_to_keep(&lab, node), 6);
-    lab.wait(AHEAD_MS / 2);
+    lab.wait(CHAIN_DURATION_MS / 2);
     assert_eq!(tasks_to_keep(&lab, node), 1);
     report_recall(&mut lab, node, allocation, 1);
     assert_eq!(lab.states(job), "0:Running 1-9:Queued");
@@ -281,7 +281,7 @@ fn tasks_behind_a_long_task_are_recalled() {
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(array(10));
     let allocation = lab.place(job, FIRST_SIX_TASKS, &[node]);
-    lab.wait(AHEAD_MS - 1);
+    lab.wait(CHAIN_DURATION_MS - 1);
     assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.wait(1);
     assert_eq!(tasks_to_keep(&lab, node), 1, "the first is still being prepared");
@@ -294,12 +294,12 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
     let mut lab = Lab::new();
     let (node, _, allocation) = start_chain_of_six(&mut lab);
     for _ in 0..3 {
-        lab.wait(AHEAD_MS - 100);
+        lab.wait(CHAIN_DURATION_MS - 100);
         lab.exit(node, allocation, ExitCause::Exited(0));
         lab.start(node, allocation, 1);
     }
     assert_eq!(tasks_to_keep(&lab, node), 6);
-    lab.wait(AHEAD_MS);
+    lab.wait(CHAIN_DURATION_MS);
     assert_eq!(tasks_to_keep(&lab, node), 4);
 }
 
@@ -341,7 +341,7 @@ fn stop_after_recall(
     if is_started {
         lab.start(node, allocation, 1);
     }
-    lab.wait(AHEAD_MS);
+    lab.wait(CHAIN_DURATION_MS);
     report_recall(&mut lab, node, allocation, 1);
     lab.wait(wait_ms);
     lab.state.allocations[allocation].cause
@@ -350,7 +350,7 @@ fn stop_after_recall(
 #[test]
 fn a_recall_keeps_the_deadline_of_the_current_task() {
     let barrier = Some(ExitCause::PrepareFailed(PrepareStep::Barrier));
-    let limit_ms = Some(AHEAD_MS + 500);
+    let limit_ms = Some(CHAIN_DURATION_MS + 500);
     let cases = [
         ("preparing outlasts the time limit", limit_ms, false, 60_000, [barrier, None]),
         ("preparing hangs", None, false, 3_600_000, [None, barrier]),
@@ -369,7 +369,7 @@ fn the_initial_feature_level_recalls_nothing() {
     let (node, job, allocation) = start_chain_of_six(&mut lab);
     hold(&mut lab, job);
     drain(&mut lab, node, 0);
-    lab.wait(2 * AHEAD_MS);
+    lab.wait(2 * CHAIN_DURATION_MS);
     assert_eq!(tasks_to_keep(&lab, node), 6);
     lab.cancel(job, Some(TaskRange::one(3)));
     report_recall(&mut lab, node, allocation, 1);

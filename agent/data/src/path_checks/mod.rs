@@ -9,7 +9,8 @@ mod program;
 pub use program::main;
 
 use crate::limits::{
-    LOOK_MS, LOOK_PATH_BYTES_MAX, LOOKS_MAX, PATH_CHECK_TIMEOUT_MS, PATH_PRESENT_INTERVAL_MS,
+    LOOK_PATH_BYTES_MAX, LOOKS_MAX, PATH_CHECK_TIMEOUT_MS, PATH_MISSING_INTERVAL_MS,
+    PATH_PRESENT_INTERVAL_MS,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -109,7 +110,7 @@ impl PathChecker {
                 command.args(program::arguments(request, &self.directories, &self.dropped_groups));
                 running.spawn(run_check(command, request.clone()));
             } else {
-                check.due = now + Duration::from_millis(LOOK_MS);
+                check.due = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
             }
         }
     }
@@ -152,8 +153,11 @@ impl CheckState {
         if let Some(result) = result {
             self.set_result(result);
         }
-        let interval_ms =
-            if self.result == Some(None) { PATH_PRESENT_INTERVAL_MS } else { LOOK_MS };
+        let interval_ms = if self.result == Some(None) {
+            PATH_PRESENT_INTERVAL_MS
+        } else {
+            PATH_MISSING_INTERVAL_MS
+        };
         self.due = Instant::now() + Duration::from_millis(interval_ms);
     }
 }

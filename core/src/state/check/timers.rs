@@ -1,9 +1,9 @@
 //! Audits timers: every deadline has one. A superfluous timer is harmless.
 
 use super::{Findings, Rule};
+use crate::limits::CHAIN_DURATION_MS;
 use crate::state::{Allocation, Job, Phase, Share, State, Timer};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
-use yard_common::limits::AHEAD_MS;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
@@ -25,7 +25,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             expect_timer(state, at_ms, Timer::Deadline(id), findings);
         }
         if let Some(since_ms) = allocation.turn_ms.filter(|_| allocation.has_tail()) {
-            expect_timer(state, since_ms + AHEAD_MS, Timer::Turn(id), findings);
+            expect_timer(state, since_ms + CHAIN_DURATION_MS, Timer::Turn(id), findings);
         }
         check_stall(state, id, allocation, findings);
         check_stop(state, id, allocation, findings);
