@@ -15,7 +15,7 @@ def test_an_exhausted_budget_is_sent_to_its_webhook_even_after_the_portal_was_do
         ops = {{ url = "{address}/ops", secret_file = "{secret_file("hook", SECRET)}" }}"""
     with shared_portal(settings):
         typo = "budget set --workspace speech 0/day --webhook opps"
-        until(lambda: "use one of: ops" in yard(typo, code=64))
+        until(lambda: "use one of: ops" in yard(typo, code=1))
     try:
         yard("budget set --workspace speech 0/day --webhook ops")
         with shared_portal(settings):

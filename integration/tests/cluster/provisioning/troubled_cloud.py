@@ -24,7 +24,13 @@ class TroubledCloud(provider.Cloud):
         if not vm.exists():
             vm.mkdir(parents=True)
             with (self.root / "orders").open("a") as orders:
-                print(request["pool"], request["shape"], request["zone"], request["capacity"], file=orders)
+                print(
+                    request["pool"],
+                    request["shape"],
+                    request["zone"],
+                    request["capacity"],
+                    file=orders,
+                )
             number = len((self.root / "orders").read_text().splitlines())
             (vm / "boot").write_text(boot_script(request, number))
         return dict(super().create(request))
