@@ -119,8 +119,10 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
-        let (route, channels) = (Route::new(&options.addresses), BTreeMap::new());
-        let (index, life) = (options.members_index, options.life);
+        let route = Route::new(&options.addresses);
+        let channels = BTreeMap::new();
+        let index = options.members_index;
+        let life = options.life;
         let members = Members { route, channels, index, learnt: None, life };
         Ok(Client {
             patience: options.patience,
@@ -178,7 +180,8 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (began, mut told) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut told = false;
         let until = began + self.patience;
         let mut backoff = BACKOFF;
         let mut tries = RetryState::default();

@@ -139,10 +139,7 @@ pub(crate) fn cause_of(status: &Status) -> String {
     texts.retain(|text| text != "transport error" && text != "tcp connect error");
     // A wrapper shows what is in it, and what is in it comes next.
     texts.dedup();
-    match texts.is_empty() {
-        true => status.message().to_string(),
-        false => texts.join(": "),
-    }
+    if texts.is_empty() { status.message().to_string() } else { texts.join(": ") }
 }
 
 #[cfg(test)]

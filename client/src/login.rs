@@ -42,9 +42,10 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let failed = |status: Status| match std::error::Error::source(&status) {
         Some(_) => {
             let cause = crate::error::cause_of(&status);
-            match is_distrust(&status) {
-                true => ClientError::Distrusted(cause),
-                false => ClientError::Unreachable(vec![(address.to_string(), cause)]),
+            if is_distrust(&status) {
+                ClientError::Distrusted(cause)
+            } else {
+                ClientError::Unreachable(vec![(address.to_string(), cause)])
             }
         }
         None => status.into(),

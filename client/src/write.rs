@@ -83,7 +83,8 @@ impl FileWriter {
     /// # Errors
     /// Why it is not.
     pub async fn make_directory(&mut self, path: &str, mode: u32) -> Result<(), WriteError> {
-        let (path, is_private) = (path.into(), is_private(mode));
+        let path = path.into();
+        let is_private = is_private(mode);
         let begin = FileBegin { path, is_directory: true, is_private, ..FileBegin::default() };
         self.put(&begin, &mut |_| Ok(Bytes::new())).await
     }
@@ -115,7 +116,8 @@ impl FileWriter {
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
-        let (mut since, mut most) = (None::<Instant>, 0);
+        let mut since = None::<Instant>;
+        let mut most = 0;
         loop {
             let mut there = 0;
             let status = match self.try_put(begin, read, &mut there).await {
@@ -153,7 +155,8 @@ impl FileWriter {
         if !begin.is_directory {
             let Written::Offset(offset) = stream.next().await? else { return Err(strange()) };
             *there = offset;
-            let (mut hash, mut at) = (Sha256::default(), 0);
+            let mut hash = Sha256::default();
+            let mut at = 0;
             loop {
                 let piece = read(at).map_err(|error| Failed::Final(WriteError::Source(error)))?;
                 if piece.is_empty() {

@@ -170,7 +170,8 @@ fn tasks() -> Tasks {
 
 #[tokio::test]
 async fn hints_lead_to_the_leader_and_are_remembered() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let (leader, _) = member(&mut tasks, &authority, Script::default()).await;
     let follower = Script { leader: Some(leader.to_string()), ..Script::default() };
     let (follower, asked) = member(&mut tasks, &authority, follower).await;
@@ -185,7 +186,8 @@ async fn hints_lead_to_the_leader_and_are_remembered() {
 
 #[tokio::test]
 async fn a_change_is_tried_again_with_the_same_id() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let stale = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "replaced");
     let answers = vec![Status::unavailable("no leader"), stale.into()];
     let (address, script) =
@@ -202,7 +204,8 @@ async fn a_change_is_tried_again_with_the_same_id() {
 
 #[tokio::test]
 async fn a_decision_is_final() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let no = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
     let script = Script { answers: vec![no.into()], ..Script::default() };
     let (address, script) = member(&mut tasks, &authority, script).await;
@@ -214,7 +217,8 @@ async fn a_decision_is_final() {
 
 #[tokio::test]
 async fn a_refusal_of_a_former_life_is_not_believed() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let of_life = |life: u32, status: Refused| {
         let mut status = Status::from(status);
         status.metadata_mut().insert(yard_proto::INCARNATION, life.into());
@@ -238,7 +242,8 @@ async fn a_refusal_of_a_former_life_is_not_believed() {
 
 #[tokio::test]
 async fn a_member_that_is_gone_is_passed_over_or_named() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     // The socket stays bound without listening, so the kernel gives the port to nobody else.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
@@ -260,7 +265,8 @@ async fn a_member_that_is_gone_is_passed_over_or_named() {
 
 #[tokio::test]
 async fn members_that_name_each_other_are_not_asked_for_ever() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let (one, at_one) = member(&mut tasks, &authority, Script::default()).await;
     let follower = Script { leader: Some(one.to_string()), ..Script::default() };
     let (two, _) = member(&mut tasks, &authority, follower).await;
@@ -277,7 +283,8 @@ async fn members_that_name_each_other_are_not_asked_for_ever() {
 
 #[tokio::test]
 async fn a_token_becomes_an_identity() {
-    let (authority, mut tasks) = (authority(), tasks());
+    let authority = authority();
+    let mut tasks = tasks();
     let (address, script) = member(&mut tasks, &authority, Script::default()).await;
     let token = Token::mint(TokenKind::Login, authority.trust().fingerprint());
     let logged_in = login(&address.to_string(), &token.reveal()).await.unwrap();
@@ -292,7 +299,9 @@ async fn a_token_becomes_an_identity() {
 
 #[tokio::test]
 async fn another_cluster_never_sees_the_secret() {
-    let (ours, theirs, mut tasks) = (authority(), authority(), tasks());
+    let ours = authority();
+    let theirs = authority();
+    let mut tasks = tasks();
     let (address, script) = member(&mut tasks, &theirs, Script::default()).await;
     let token = Token::mint(TokenKind::Login, ours.trust().fingerprint());
     let error = login(&address.to_string(), &token.reveal()).await.unwrap_err();

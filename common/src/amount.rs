@@ -87,7 +87,8 @@ impl FromStr for Cpus {
 
 impl fmt::Display for Cpus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, milli) = (self.0 / 1000, self.0 % 1000);
+        let whole = self.0 / 1000;
+        let milli = self.0 % 1000;
         if milli == 0 {
             return write!(f, "{whole}");
         }
@@ -118,7 +119,8 @@ impl FromStr for Bytes {
     /// `64Gi` are `64GiB`, as for Docker, Slurm and Kubernetes.
     fn from_str(text: &str) -> Result<Bytes, AmountError> {
         let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let (number, unit) = (&text[..split], text[split..].trim_start());
+        let number = &text[..split];
+        let unit = text[split..].trim_start();
         if number.is_empty() {
             return Err(AmountError::NotANumber);
         }
@@ -293,27 +295,28 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn display_reads_back(milli in any::<u32>(), bytes in any::<u64>()) {
-            prop_assert_eq!(Cpus(milli).to_string().parse::<Cpus>().unwrap(), Cpus(milli));
-            prop_assert_eq!(Bytes(bytes).to_string().parse::<Bytes>().unwrap(), Bytes(bytes));
-        }
+            #[test]
+            fn display_reads_back(milli in any::<u32>(), bytes in any::<u64>()) {
+                prop_assert_eq!(Cpus(milli).to_string().parse::<Cpus>().unwrap(), Cpus(milli));
+                prop_assert_eq!(Bytes(bytes).to_string().parse::<Bytes>().unwrap(), Bytes(bytes));
+            }
 
-        #[test]
-        fn any_text_is_refused_or_read(text in ".{0,24}") {
-            let _ = text.parse::<Cpus>();
-            let _ = text.parse::<Bytes>();
-        }
+            #[test]
+            fn any_text_is_refused_or_read(text in ".{0,24}") {
+                let _ = text.parse::<Cpus>();
+                let _ = text.parse::<Bytes>();
+            }
 
-        #[test]
-        fn sums_undo(a in any::<[u32; 3]>(), b in any::<[u32; 3]>()) {
-            let amounts = |p: [u32; 3]| Amounts {
-                cpu_milli: p[0].into(), memory_bytes: p[1].into(), disk_bytes: p[2].into(),
-            };
-            let (a, b) = (amounts(a), amounts(b));
-            let sum = a.checked_add(&b).unwrap();
-            prop_assert!(a.fits(&sum) && b.fits(&sum));
-            prop_assert_eq!(sum.checked_sub(&b), Some(a));
+            #[test]
+            fn sums_undo(a in any::<[u32; 3]>(), b in any::<[u32; 3]>()) {
+                let amounts = |p: [u32; 3]| Amounts {
+                    cpu_milli: p[0].into(), memory_bytes: p[1].into(), disk_bytes: p[2].into(),
+                };
+                let a = amounts(a);
+    let b = amounts(b);
+                let sum = a.checked_add(&b).unwrap();
+                prop_assert!(a.fits(&sum) && b.fits(&sum));
+                prop_assert_eq!(sum.checked_sub(&b), Some(a));
+            }
         }
-    }
 }

@@ -58,13 +58,14 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     }
     if bytes.starts_with(b"PK\x03\x04") {
         let has = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        return match has(b"xl/") || has(b"opendocument.spreadsheet") {
-            true => whole("this is a workbook (.xlsx or .ods), not a text file", AS_CSV),
+        return if has(b"xl/") || has(b"opendocument.spreadsheet") {
+            whole("this is a workbook (.xlsx or .ods), not a text file", AS_CSV)
+        } else {
             // Their names are at the end, which may be missing.
-            false => whole(
+            whole(
                 "this is a ZIP archive or a workbook, not a text file",
                 "unpack it, or save the sheet as CSV",
-            ),
+            )
         };
     }
     let error = match std::str::from_utf8(bytes) {

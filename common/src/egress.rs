@@ -39,9 +39,10 @@ impl FromStr for Cidr {
         let bits: u8 = if address.is_ipv4() { 32 } else { 128 };
         let host_bits = prefix.map_or(Some(0), |it| bits.checked_sub(it.parse().ok()?));
         let network = Cidr::new(address, host_bits.ok_or(expected)?);
-        match network.address == Cidr::new(address, 0).address {
-            true => Ok(network),
-            false => Err(format!("write {network} for the network, or {address} for the host")),
+        if network.address == Cidr::new(address, 0).address {
+            Ok(network)
+        } else {
+            Err(format!("write {network} for the network, or {address} for the host"))
         }
     }
 }
@@ -83,7 +84,8 @@ impl Policy {
         &self,
         hosts: impl IntoIterator<Item = IpAddr>,
     ) -> Result<BTreeMap<Cidr, bool>, &str> {
-        let (any_v4, any_v6) = (Ipv4Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED);
+        let any_v4 = Ipv4Addr::UNSPECIFIED;
+        let any_v6 = Ipv6Addr::UNSPECIFIED;
         let defaults = [Cidr::new(any_v4, 32), Cidr::new(any_v6, 128)];
         let mut rules = BTreeMap::from(defaults.map(|all| (all, self.allow.is_empty())));
         for (list, is_allowed) in [(&self.allow, true), (&self.deny, false)] {

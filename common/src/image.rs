@@ -352,7 +352,8 @@ mod tests {
     #[test]
     fn references_are_read_as_docker_enroot_and_skopeo_users_write_them() {
         let digest = format!("sha256:{}", "ab".repeat(32));
-        let (pinned, whole) = (format!("a/b:1@{digest}"), format!("docker.io/a/b@{digest}"));
+        let pinned = format!("a/b:1@{digest}");
+        let whole = format!("docker.io/a/b@{digest}");
         for (written, meant) in [
             ("ubuntu", "docker.io/library/ubuntu:latest"),
             ("python:3.12-slim", "docker.io/library/python:3.12-slim"),

@@ -41,7 +41,9 @@ fn flushes(folder: &Path, bytes: usize, ahead: bool) -> f64 {
         file.sync_all().expect("the disk works");
         std::io::Seek::rewind(&mut file).expect("it is a file");
     }
-    let (record, began, mut count) = (vec![1; bytes], Instant::now(), 0u32);
+    let record = vec![1; bytes];
+    let began = Instant::now();
+    let mut count = 0u32;
     while began.elapsed() < LONG {
         file.write_all(&record).expect("there is room");
         file.sync_data().expect("the disk works");
@@ -62,7 +64,8 @@ async fn proposals(handle: &Handle, clients: usize) -> (f64, f64, f64) {
                 if began.elapsed() >= LONG {
                     break;
                 }
-                let (key, value) = (format!("bench.{client}"), format!("{nth:064}"));
+                let key = format!("bench.{client}");
+                let value = format!("{nth:064}");
                 let setting = Holder::SetSetting(key, Some(value));
                 let asked = Instant::now();
                 let command = Command::Holder(setting);
@@ -83,7 +86,8 @@ async fn proposals(handle: &Handle, clients: usize) -> (f64, f64, f64) {
 async fn measure(folder: &Path) {
     println!("fdatasync_append {:.0} 1/s", flushes(folder, 256, false));
     println!("fdatasync_overwrite {:.0} 1/s", flushes(folder, 256, true));
-    let (cluster, incarnation) = (ClusterId::from_u128(1), Incarnation(1));
+    let cluster = ClusterId::from_u128(1);
+    let incarnation = Incarnation(1);
     let identity = Identity { cluster, incarnation, member: MemberId(1) };
     let options = Options {
         identity,

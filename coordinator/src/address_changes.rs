@@ -71,7 +71,9 @@ pub(crate) fn read(file: &Path) -> BTreeMap<MemberId, AddressChange> {
     };
     let line = |line: &str| {
         let mut words = line.split_whitespace();
-        let (id, from, to) = (words.next()?, words.next()?, words.next()?);
+        let id = words.next()?;
+        let from = words.next()?;
+        let to = words.next()?;
         Some((MemberId(id.parse().ok()?), AddressChange { from: from.into(), to: to.into() }))
     };
     text.lines().filter_map(line).collect()
@@ -219,7 +221,8 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 async fn look(member: &Member) {
-    let (moves, peers) = (member.peers.moves(), member.raft.peers());
+    let moves = member.peers.moves();
+    let peers = member.raft.peers();
     let open = moves.open(&peers);
     if open.is_empty() {
         return moves.forget_file();
@@ -278,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_word_counts_until_the_log_says_something_else() {
-        let (mut all, then) = (All::new(), peers("a:1", "b:1"));
+        let mut all = All::new();
+        let then = peers("a:1", "b:1");
         hear(&mut all, OWN, OTHER, step("x:1", "c:1"), &then);
         hear(&mut all, OWN, MemberId(9), step("x:1", "c:1"), &then);
         assert_eq!(all, All::new(), "it replaces nothing that the log names");
@@ -309,7 +313,8 @@ mod tests {
 
     #[test]
     fn its_own_new_address_counts_once_somebody_called_it_there() {
-        let (moves, then) = (AddressChanges::none(), peers("a:1", "b:1"));
+        let moves = AddressChanges::none();
+        let then = peers("a:1", "b:1");
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("moved");
         write(&file, &BTreeMap::from([(OWN, step("a:1", "c:1"))])).unwrap();
@@ -340,7 +345,8 @@ mod tests {
 
     #[test]
     fn members_are_called_where_they_were_found() {
-        let (moves, then) = (AddressChanges::none(), peers("a:1", "b:1"));
+        let moves = AddressChanges::none();
+        let then = peers("a:1", "b:1");
         let told = MemberMove { member_id: OTHER.0, from: "b:1".into(), to: "c:1".into() };
         moves.hear(OWN, &[told], &then);
         assert_eq!(moves.address(OTHER, "b:1"), "b:1");

@@ -66,9 +66,10 @@ impl Certificate {
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
         let found = Identity::load(&self.dir.identity)?;
         let present = self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
-        match found.peer().is_valid(now_wall_ms) || !present.is_valid(now_wall_ms) {
-            true => self.replace(found),
-            false => Err(ReplaceError::OtherTime),
+        if found.peer().is_valid(now_wall_ms) || !present.is_valid(now_wall_ms) {
+            self.replace(found)
+        } else {
+            Err(ReplaceError::OtherTime)
         }
     }
 

@@ -173,11 +173,13 @@ async fn fill(
     let identity = certify(&authority, Principal::Member(FIRST), address, env.wall_ms())?;
     identity.save(&dir.identity)?;
     let own = storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST };
-    let (tls, timeouts) = (ClientTls::new(&identity)?, Timeouts::new(proposer::ROUND_TRIP_MS));
+    let tls = ClientTls::new(&identity)?;
+    let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), own.incarnation, timeouts));
     // How much room there must be is a setting of the process that will run.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let (folder, round_trip_ms) = (dir.data, proposer::ROUND_TRIP_MS);
+    let folder = dir.data;
+    let round_trip_ms = proposer::ROUND_TRIP_MS;
     let options = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
     let service = proposer::Service::start(options, Arc::clone(env), peers).await?;
     let handle = service.handle();

@@ -109,7 +109,8 @@ impl Instances {
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
-        let (activated, (close, closed)) = (CancellationToken::new(), oneshot::channel());
+        let activated = CancellationToken::new();
+        let (close, closed) = oneshot::channel();
         let deadline = Instant::now() + TIMEOUT;
         let (asked, queries) = mpsc::channel(QUERIES_MAX);
         entries.push(Entry {
@@ -148,7 +149,8 @@ impl Instances {
     ///
     /// The streams cannot do this themselves: that of a frozen instance may be blocked in a write.
     pub(crate) fn expire(&self) -> Option<Instant> {
-        let (mut registry, now) = (self.lock(), Instant::now());
+        let mut registry = self.lock();
+        let now = Instant::now();
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
@@ -192,7 +194,9 @@ mod tests {
     const SERVICE: PrincipalId = PrincipalId(3);
 
     fn attach(instances: &Instances, host: &str) -> Result<Attachment, Close> {
-        let (version, driver, account) = ("1".into(), "d".into(), "a".into());
+        let version = "1".into();
+        let driver = "d".into();
+        let account = "a".into();
         instances.attach(SERVICE, Instance { host: host.into(), version, driver, account })
     }
 

@@ -203,7 +203,8 @@ fn request(folder: &Path, token: TokenId) -> Result<Request, JoinError> {
     {
         return Ok(Request { id, key, is_new: false });
     }
-    let (id, key) = (RequestId::from_u128(rand::random()), KeyRequest::new()?);
+    let id = RequestId::from_u128(rand::random());
+    let key = KeyRequest::new()?;
     key.save(&key_file)?;
     let text = format!("{token} {id}\n");
     // Last: with it the request is complete.
@@ -321,7 +322,8 @@ fn keep(folder: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, JoinEr
     let leaf = certificate.chain_der.first().ok_or(JoinError::Missing("certificate"))?;
     let identity = key.complete(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
-    let (found, certified) = (Principal::Member(member), identity.peer().principal);
+    let found = Principal::Member(member);
+    let certified = identity.peer().principal;
     if found != certified {
         return Err(JoinError::Mixed { found, certified });
     }

@@ -157,9 +157,10 @@ pub async fn readdress(
             OfflineError::NoMember { id, known: known.join(", ") }
         })?;
         // Back to what the log says.
-        match from == address {
-            true => moved.remove(&id),
-            false => moved.insert(id, address.clone()),
+        if from == address {
+            moved.remove(&id)
+        } else {
+            moved.insert(id, address.clone())
         };
     }
     let now = Addresses { own: own.member, members, moved };

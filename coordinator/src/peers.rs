@@ -531,8 +531,10 @@ impl Transport for Peers {
             Lane::Snapshot => Purpose::Snapshot,
         };
         let connection = self.connection(to, &peer.address, line);
-        let (connections, end) = (self.connections.clone(), (to, line));
-        let (incarnation, shut_out) = (self.incarnation, self.shut_out.clone());
+        let connections = self.connections.clone();
+        let end = (to, line);
+        let incarnation = self.incarnation;
+        let shut_out = self.shut_out.clone();
         let message = RaftMessage { payload: body };
         let ask = async move {
             let unreachable =

@@ -90,14 +90,13 @@ fn refuse_link(path: &Path) -> Result<(), ResetError> {
 /// # Errors
 /// If it runs, or something cannot be removed.
 pub fn reset(folder: &Path, keys: &Path) -> Result<Resident, ResetError> {
-    let (folder, keys) = (&plain(folder), &plain(keys));
+    let folder = &plain(folder);
+    let keys = &plain(keys);
     let found = resident(folder)?;
     refuse_link(keys)?;
     let DataDir { authority, identity, data, .. } = DataDir::of(folder);
-    let _lock = match data.is_dir() {
-        true => Some(FolderLock::take(&data).map_err(ResetError::Runs)?),
-        false => None,
-    };
+    let _lock =
+        if data.is_dir() { Some(FolderLock::take(&data).map_err(ResetError::Runs)?) } else { None };
     // The keys first: what is left after a crash opens nothing. Then what makes a member of it.
     remove_keys(keys).map_err(|error| ResetError::Remove(keys.clone(), error))?;
     for part in [authority, identity] {
@@ -151,7 +150,8 @@ mod tests {
     #[test]
     fn the_keys_of_secrets_go_along_and_nothing_else_beside_them() {
         let root = tempfile::tempdir().unwrap();
-        let (folder, keys) = (member(root.path()), root.path().join("keys"));
+        let folder = member(root.path());
+        let keys = root.path().join("keys");
         fs::create_dir(&keys).unwrap();
         fs::write(keys.join("00000000000000aa.key"), "").unwrap();
         fs::write(keys.join("notes"), "").unwrap();

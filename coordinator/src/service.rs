@@ -98,9 +98,13 @@ impl Options {
     /// A member with the defaults of this version.
     #[must_use]
     pub fn new(folder: PathBuf, listen: SocketAddr) -> Options {
-        let (disk, lease, build) = (DiskOptions::DEFAULT, LeaseTimes::DEFAULT, Build::CURRENT);
+        let disk = DiskOptions::DEFAULT;
+        let lease = LeaseTimes::DEFAULT;
+        let build = Build::CURRENT;
         let round_trip_ms = proposer::ROUND_TRIP_MS;
-        let (user, features, keys) = (None, features(), secrets::keys_beside(&folder));
+        let user = None;
+        let features = features();
+        let keys = secrets::keys_beside(&folder);
         Options {
             folder,
             keys,
@@ -300,10 +304,8 @@ struct Opened {
 
 fn open(dir: &DataDir, env: &dyn Env) -> Result<Opened, ServeError> {
     let mut identity = Identity::load(&dir.identity)?;
-    let authority = match dir.authority.exists() {
-        true => Some(Authority::load(&dir.authority)?),
-        false => None,
-    };
+    let authority =
+        if dir.authority.exists() { Some(Authority::load(&dir.authority)?) } else { None };
     // A member that was down for long comes back with a certificate that nobody believes, and so
     // does one whose clock was ahead when it made the last one.
     if let Some(authority) = authority.as_ref().filter(|_| !identity.peer().is_valid(env.wall_ms()))
@@ -387,13 +389,16 @@ impl Service {
         let server_tls = ServerTls::new(&identity, Admit::Anyone)?;
         let client_tls = ClientTls::new(&identity)?;
         let (listen, incoming) = listen(options.listen, &*env, &server_tls).await?;
-        let (incarnation, timeouts) = (own.incarnation, Timeouts::new(options.round_trip_ms));
+        let incarnation = own.incarnation;
+        let timeouts = Timeouts::new(options.round_trip_ms);
         let peers =
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
         let (log_replicas, packs, outputs) = beside_log(&dir, &env, options.evacuated_bytes);
         let (journal, attempts) = remembered(&dir, &env, &peers);
-        let (folder, disk) = (dir.data.clone(), options.disk);
-        let (round_trip_ms, build) = (options.round_trip_ms, options.build);
+        let folder = dir.data.clone();
+        let disk = options.disk;
+        let round_trip_ms = options.round_trip_ms;
+        let build = options.build;
         let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
         let (raft, replay) =
             proposer::Service::start_subscribed(data, Arc::clone(&env), peers.clone()).await?;
@@ -406,7 +411,8 @@ impl Service {
         let (read_index, confirmer) =
             ReadIndex::new(handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
         attempts.start_anew(&state);
-        let (stop, asked) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let asked = CancellationToken::new();
         let certificate = Certificate::new(dir, identity, server_tls, client_tls, peers.clone());
         let member = Arc::new(Member {
             id: own.member,
@@ -623,10 +629,8 @@ async fn report(member: Arc<Member>, reporter: HealthReporter, stop: Cancellatio
     loop {
         leadership.borrow_and_update();
         caught_up.borrow_and_update();
-        let status = match member.is_ready() {
-            true => ServingStatus::Serving,
-            false => ServingStatus::NotServing,
-        };
+        let status =
+            if member.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("", status).await;
         tokio::select! {
             () = stop.cancelled() => return,

@@ -30,9 +30,10 @@ impl FromStr for AllowedServers {
         let servers =
             servers.ok_or("expected nfs: followed by a network, an address or a host name")?;
         if let Some(domain) = servers.strip_prefix('*') {
-            return match domain.len() > 1 && domain.starts_with('.') && !domain.contains('*') {
-                true => Ok(AllowedServers(Servers::Domain(domain.to_ascii_lowercase()))),
-                false => Err(format!("{servers:?} is not a domain pattern such as *.corp.example")),
+            return if domain.len() > 1 && domain.starts_with('.') && !domain.contains('*') {
+                Ok(AllowedServers(Servers::Domain(domain.to_ascii_lowercase())))
+            } else {
+                Err(format!("{servers:?} is not a domain pattern such as *.corp.example"))
             };
         }
         let (address, bits) =

@@ -245,10 +245,11 @@ exports! {
         }
         // SAFETY: callers pass a text with its end.
         let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
-        match script::gpus().iter().any(|gpu| gpu.uuid == uuid) {
-            true => put(to, handle(&uuid)),
-            false => NOT_FOUND,
-        }
+        if script::gpus().iter().any(|gpu| gpu.uuid == uuid) {
+put(to, handle(&uuid))
+} else {
+NOT_FOUND
+}
     }
     fn nvmlDeviceGetName(device: nvmlDevice_t, to: *mut c_char, room: c_uint) {
         gpu(device).map_or_else(|answer| answer, |gpu| text(to, room, &gpu.name))

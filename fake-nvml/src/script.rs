@@ -132,7 +132,9 @@ impl Gpu {
         }
         let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
         let xids: Vec<String> = self.xids.iter().map(|(nth, xid)| format!("{nth}:{xid}")).collect();
-        let (pids, xids, mig) = (pids.join(","), xids.join(","), self.mig.join(","));
+        let pids = pids.join(",");
+        let xids = xids.join(",");
+        let mig = self.mig.join(",");
         let _ = write!(line, " mig={mig} pids={pids} xids={xids}");
         if let Some(node) = self.numa {
             let _ = write!(line, " numa={node}");

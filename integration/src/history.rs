@@ -265,7 +265,8 @@ impl Recorder {
     ) -> Begun {
         self.with(|recording| {
             let began = recording.moment(at_ms);
-            let (ended, outcome) = (None, Outcome::Unknown);
+            let ended = None;
+            let outcome = Outcome::Unknown;
             recording.operations.push(Operation { client, request, call, began, ended, outcome });
             Begun(recording.operations.len() - 1)
         })

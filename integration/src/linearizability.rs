@@ -105,10 +105,7 @@ pub fn check<O: Object>(
     let places = [None; OPEN_MAX];
     let mut search = Search { object, calls, bounds, places, configurations, steps: 0 };
     for (_, at, ends) in moments {
-        match ends {
-            false => search.open(at)?,
-            true => search.close(at)?,
-        }
+        if ends { search.close(at)? } else { search.open(at)? }
     }
     Ok(())
 }

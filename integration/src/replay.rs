@@ -69,7 +69,8 @@ pub fn check(history: &History, log: &[Record], needs: Needs) -> Result<(), Wron
     replay(log)?;
     let said = requests(log);
     everything_was_asked_for(history, &said)?;
-    let (firsts, floors) = (firsts(history), floors(history, log, &said));
+    let firsts = firsts(history);
+    let floors = floors(history, log, &said);
     let views = views(history, log, &floors);
     for (at, operation) in history.operations.iter().enumerate() {
         let why = match operation.request {
@@ -90,7 +91,8 @@ pub fn check(history: &History, log: &[Record], needs: Needs) -> Result<(), Wron
 }
 
 fn enough(history: &History, needs: Needs) -> Result<(), Wrong> {
-    let (answered, unknown) = (history.answered(), history.unknown());
+    let answered = history.answered();
+    let unknown = history.unknown();
     if answered < needs.answered_min {
         let why = format!("{answered} calls were answered, {} are needed", needs.answered_min);
         return Err(Wrong::History(why));
@@ -173,7 +175,8 @@ fn floors(
         ends.extend(index.or_else(first).map(|index| (ended.order, settle(log, index))));
     }
     ends.sort_unstable();
-    let (mut next, mut floor) = (0, 0);
+    let mut next = 0;
+    let mut floor = 0;
     let operations = history.operations.iter();
     let floor_of = |operation: &Operation| {
         while next < ends.len() && ends[next].0 < operation.began.order {
@@ -208,7 +211,8 @@ fn views(history: &History, log: &[Record], floors: &[u64]) -> BTreeMap<usize, A
         }
     }
     reads.sort_unstable();
-    let (mut model, mut next) = (Model::default(), 0);
+    let mut model = Model::default();
+    let mut next = 0;
     let mut views = BTreeMap::new();
     for (index, at, job) in reads {
         while next < log.len() && log[next].index <= index {

@@ -45,7 +45,8 @@ fn first_segments(rest: &str) -> Vec<&str> {
     if !rest.starts_with('{') {
         return word(rest).into_iter().collect();
     }
-    let (mut depth, mut found) = (0, Vec::new());
+    let mut depth = 0;
+    let mut found = Vec::new();
     for (at, symbol) in rest.char_indices() {
         depth += i32::from(symbol == '{') - i32::from(symbol == '}');
         let next = rest[at + symbol.len_utf8()..].trim_start();

@@ -110,7 +110,8 @@ fn feature_drift(selector: &File, crates: &[&File]) -> Vec<Finding> {
     let third_party =
         |manifest| dependencies(manifest).into_iter().filter(|(name, _)| !name.starts_with("yard"));
     let selected: Vec<_> = third_party(selector).collect();
-    let (mut findings, mut used) = (Vec::new(), BTreeSet::new());
+    let mut findings = Vec::new();
+    let mut used = BTreeSet::new();
     for manifest in crates {
         for (name, settings) in third_party(manifest) {
             let features = settings.get("features");

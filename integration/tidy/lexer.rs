@@ -32,7 +32,9 @@ pub(crate) fn layers(text: &str) -> Layers {
     let mut layers = Layers::default();
     let mut within = Within::Code;
     for line in text.lines() {
-        let (mut code, mut comment, mut string) = (String::new(), String::new(), String::new());
+        let mut code = String::new();
+        let mut comment = String::new();
+        let mut string = String::new();
         let number = layers.code.len() + 1;
         let symbols: Vec<char> = line.chars().collect();
         let mut at = 0;

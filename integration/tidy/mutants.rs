@@ -45,7 +45,8 @@ fn in_list(list: &File) -> Places {
 
 /// Mutants that stand in one of the two places only.
 fn one_sided(list: &File, sources: &[File]) -> Vec<Finding> {
-    let (listed, coded) = (in_list(list), in_code(sources));
+    let listed = in_list(list);
+    let coded = in_code(sources);
     let missing = |from: &Places, other: &Places, what: &str| {
         let lone = from.iter().filter(|(name, _)| !other.contains_key(*name));
         let finding = |(name, (path, line)): (&String, &(String, usize))| {

@@ -81,7 +81,8 @@ impl App {
 
 impl Shared {
     pub(crate) fn session(&self, identity: Identity) -> Result<Arc<Session>> {
-        let (service, peer) = ((self.service)()?, identity.peer().clone());
+        let service = (self.service)()?;
+        let peer = identity.peer().clone();
         let is_ours = identity.trust().fingerprint() == service.identity.trust().fingerprint();
         let client = Client::connect(&Options { identity, members_index: 0, ..service })
             .ok()

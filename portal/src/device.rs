@@ -54,8 +54,8 @@ pub async fn authorize(portal: &PublicUrl, show: impl FnOnce(&Prompt)) -> Result
     let http = outbound::client().map_err(|why| Error::new(ErrorKind::Local, why, ""))?;
     let prompt: Prompt = call(portal, http.post(format!("{portal}auth/device"))).await?;
     show(&prompt);
-    let (began, mut interval_s) =
-        (Instant::now(), prompt.interval.unwrap_or(INTERVAL_S).clamp(1, 60));
+    let began = Instant::now();
+    let mut interval_s = prompt.interval.unwrap_or(INTERVAL_S).clamp(1, 60);
     while began.elapsed().as_secs() < prompt.expires_in {
         tokio::time::sleep(Duration::from_secs(interval_s)).await;
         match call(

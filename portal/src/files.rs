@@ -111,7 +111,8 @@ fn listing(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
 
 /// A file, or a directory as a tar archive.
 pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Response> {
-    let (place, client) = (query.place(&viewer, job_id).await?, viewer.client.clone());
+    let place = query.place(&viewer, job_id).await?;
+    let client = viewer.client.clone();
     let name = place.path.rsplit('/').find(|it| !it.is_empty()).unwrap_or("outputs").to_string();
     let error = match client.list_files(listing(place.clone(), String::new())).await {
         Ok(_) => {
@@ -192,7 +193,8 @@ async fn archive(client: Client, root: v1::FilePlace, name: String, sink: Sink) 
                 .map(|it| (directory.clone(), it.next_key)),
         );
         for entry in page.entries {
-            let (path, len) = (join(&directory, &entry.name), entry.size_bytes);
+            let path = join(&directory, &entry.name);
+            let len = entry.size_bytes;
             send(&sink, header(&join(&name, &path), &entry)?).await?;
             match entry.kind() {
                 v1::FileKind::Directory if !entry.not_utf8 => pending.push((path, String::new())),
@@ -219,7 +221,8 @@ async fn archive(client: Client, root: v1::FilePlace, name: String, sink: Sink) 
 
 /// The header of an archive entry, or a note in place of an entry that cannot be read.
 fn header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
-    let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
     header.set_mtime(entry.modified_wall_ms / 1_000);
     header.set_uid(0);
     header.set_gid(0);

@@ -166,7 +166,8 @@ impl Window {
             .unwrap_or(Rest { offset, bytes: Vec::new() });
         rest.bytes.extend_from_slice(data);
         // A color can change within a match, so such lines are searched one by one.
-        let (mut used, has_escapes) = (0, rest.bytes.contains(&0x1b));
+        let mut used = 0;
+        let has_escapes = rest.bytes.contains(&0x1b);
         while !self.has_more {
             if let Some(search) = self.search.as_ref().filter(|_| !has_escapes) {
                 // Skips to the line of the next match, or of a match that later bytes may complete.
@@ -219,11 +220,13 @@ impl Window {
 }
 
 pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
-    let (request, mut window) = (query.request(job_id)?, Window::new(query)?);
+    let request = query.request(job_id)?;
+    let mut window = Window::new(query)?;
     for start in &request.positions {
         window.feed(Source { rank: start.rank, stream: start.stream() }, start.offset, &[], false);
     }
-    let (mut logs, deadline) = (viewer.client.logs(request), Instant::now() + READ_TIMEOUT);
+    let mut logs = viewer.client.logs(request);
+    let deadline = Instant::now() + READ_TIMEOUT;
     while !window.has_more {
         let Some(item) =
             timeout_at(deadline, logs.next()).await.ok().filter(|_| Instant::now() < deadline)
@@ -310,7 +313,8 @@ mod tests {
 
     /// The lines of all windows of a log that arrives in chunks of one size.
     fn paged(log: &str, q: &str, chunk: usize) -> Vec<String> {
-        let (mut lines, mut start) = (Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut start = 0;
         loop {
             let mut window = Window::new(&LogQuery {
                 q: q.into(),

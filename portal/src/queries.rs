@@ -73,7 +73,8 @@ pub(crate) struct Jobs {
 }
 
 pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<Jobs> {
-    let (mut found, text) = (Jobs::default(), request.search.to_ascii_lowercase());
+    let mut found = Jobs::default();
+    let text = request.search.to_ascii_lowercase();
     for _ in 0..SCANS_MAX {
         let answer = viewer.client.jobs(request.clone()).await?;
         viewer.add_warnings(answer.warnings);
@@ -233,10 +234,8 @@ pub(crate) async fn series(
     names: &[&str],
     points_max: u32,
 ) -> Result<Vec<v1::MetricSeries>> {
-    let (tasks, names) = (
-        Some(v1::TaskRange { first: task, len: 1 }),
-        names.iter().map(ToString::to_string).collect(),
-    );
+    let tasks = Some(v1::TaskRange { first: task, len: 1 });
+    let names = names.iter().map(ToString::to_string).collect();
     let answer = viewer
         .client
         .metrics(v1::ReadMetricsRequest { job_id, tasks, names, points_max, ..Default::default() })

@@ -56,11 +56,14 @@ impl Reasons {
         if let (false, Ok(guard)) =
             (stale.is_empty(), Arc::clone(&self.refreshing).try_lock_owned())
         {
-            let (reasons, client, turn) = (Arc::clone(self), client.clone(), Arc::clone(turn));
+            let reasons = Arc::clone(self);
+            let client = client.clone();
+            let turn = Arc::clone(turn);
             let refresh = tokio::spawn(async move {
                 let _guard = guard;
                 for job in stale {
-                    let (_turn, began) = (turn.lock().await, Instant::now());
+                    let _turn = turn.lock().await;
+                    let began = Instant::now();
                     // The list still shows its own, shorter reason.
                     let Some(reason) = explain(&client, &job).await else { break };
                     reasons.known.lock().await.insert(job.id, reason);
@@ -80,7 +83,8 @@ impl Reasons {
 async fn explain(client: &Client, job: &v1::Job) -> Option<Reason> {
     let answer =
         client.explain(v1::ExplainRequest { job_id: job.id, task_index: None }).await.ok()?;
-    let (explanation, now_ms) = (answer.explanation?, answer.now?.cluster_ms);
+    let explanation = answer.explanation?;
+    let now_ms = answer.now?.cluster_ms;
     // Why a job can never start may be in any line.
     let lines = if explanation.reason() == v1::PendingReason::Unsatisfiable {
         usize::MAX

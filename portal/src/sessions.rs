@@ -70,7 +70,8 @@ impl Sessions {
 
     /// Adds a session. At a limit, it replaces the least recently used one.
     pub(crate) fn insert(&self, secret: Secret<'_>, session: Arc<Session>) {
-        let (mut all, now_wall_ms) = (lock(&self.0), yard_sdk::now_wall_ms());
+        let mut all = lock(&self.0);
+        let now_wall_ms = yard_sdk::now_wall_ms();
         all.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
         let is_own = |entry: &Entry| entry.session.user == session.user;
         let user_is_full = all.values().filter(|it| is_own(it)).count() >= USER_SESSIONS_MAX;

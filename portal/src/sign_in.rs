@@ -57,7 +57,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 pub(crate) fn page(app: &App, next: &str, problem: &str) -> Response {
     let command =
         if matches!(app.mode, Mode::Local { .. }) { "yard ui" } else { "yard portal link" };
-    let (has_sso, start) = (sso(app).is_ok(), with_query("auth/start", &[("next", next)]));
+    let has_sso = sso(app).is_ok();
+    let start = with_query("auth/start", &[("next", next)]);
     let body = html! {
         @if !problem.is_empty() { (html::banner(Tone::Plain, problem)) }
         @if has_sso { a.button.primary href=(start) { "Sign in with single sign-on" } }

@@ -152,7 +152,8 @@ impl Site {
         let secure = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
         let path =
             Some(self.base().trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or("/");
-        let (name, seconds) = (self.cookie_name(name), life_ms / 1_000);
+        let name = self.cookie_name(name);
+        let seconds = life_ms / 1_000;
         format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
     }
 

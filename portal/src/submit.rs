@@ -56,12 +56,13 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
         .await?;
     viewer.add_warnings(view::price::notes(&answer.prices));
     viewer.add_warnings(answer.warnings.iter().map(view::submission::warning));
-    Ok(match dry_run {
-        true => done(viewer, "the job is valid; it was not submitted".into()),
-        false => Outcome {
+    Ok(if dry_run {
+        done(viewer, "the job is valid; it was not submitted".into())
+    } else {
+        Outcome {
             job_ids: vec![answer.job_id],
             ..done(viewer, format!("job {} submitted", answer.job_id))
-        },
+        }
     })
 }
 

@@ -67,7 +67,8 @@ fn present() -> BTreeSet<String> {
     }
     for rpc in crate::rpcs() {
         let stream = |streams: bool| if streams { "stream " } else { "" };
-        let (asks, answers) = (stream(rpc.client_streams), stream(rpc.server_streams));
+        let asks = stream(rpc.client_streams);
+        let answers = stream(rpc.server_streams);
         let crate::Rpc { path, request, response, .. } = rpc;
         lines.insert(format!("rpc {path} ({asks}{request}) returns ({answers}{response})"));
     }

@@ -53,9 +53,10 @@ impl Report {
     /// Reports the permissions that are missing at a scope.
     pub(crate) fn permissions(&mut self, scope: &str, needed: &[&str], has: impl Fn(&str) -> bool) {
         let missing: Vec<&str> = needed.iter().copied().filter(|one| !has(one)).collect();
-        match missing.is_empty() {
-            true => self.pass("permissions", format!("sufficient on {scope}")),
-            false => self.fail("permissions", format!("grant {} on {scope}", missing.join(", "))),
+        if missing.is_empty() {
+            self.pass("permissions", format!("sufficient on {scope}"))
+        } else {
+            self.fail("permissions", format!("grant {} on {scope}", missing.join(", ")))
         }
     }
 
@@ -63,7 +64,8 @@ impl Report {
     pub(crate) fn quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
         let fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
-        let (shape, max) = (&vm.offering.shape, pool.settings.max);
+        let shape = &vm.offering.shape;
+        let max = pool.settings.max;
         let (message, total) = match used {
             Some(used) => (
                 format!("{name}: {used} of {limit} used, enough for {fit} more {shape}"),
@@ -103,8 +105,8 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Repo
         let shape = &choice.name;
         match driver.describe(shape).await {
             Ok(found) => {
-                let (cpus, gib) =
-                    (found.amounts.cpu_milli / 1_000, found.amounts.memory_bytes >> 30);
+                let cpus = found.amounts.cpu_milli / 1_000;
+                let gib = found.amounts.memory_bytes >> 30;
                 let gpus = match found.gpus {
                     0 => "no GPU".into(),
                     count => format!("{count} × {}", found.gpu_model),
@@ -126,7 +128,8 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Repo
 
 /// The arguments of a create call for each offering, without first-boot data.
 fn samples(pool: &PoolCheck) -> Vec<NewVm> {
-    let (settings, name) = (&pool.settings, machine_name(&pool.name, 0));
+    let settings = &pool.settings;
+    let name = machine_name(&pool.name, 0);
     let vms = settings.offerings().map(|offering| NewVm {
         key: VmKey { cluster: pool.cluster, name: name.clone(), zone: offering.zone.clone() },
         pool: pool.name.clone(),

@@ -70,9 +70,10 @@ pub trait DriverSettings: Debug + Send + Sync {
 
     /// How consistent its answers are, and how often it is asked for a list.
     fn polling(&self) -> reconcile::Settings {
-        match self.runs_machines_here() {
-            true => reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 },
-            false => reconcile::Settings { visibility_ms: 60_000, list_interval_ms: 60_000 },
+        if self.runs_machines_here() {
+            reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 }
+        } else {
+            reconcile::Settings { visibility_ms: 60_000, list_interval_ms: 60_000 }
         }
     }
 }
@@ -159,9 +160,10 @@ impl Config {
         };
         // The tables of other drivers are refused as unknown: they would have no effect.
         let settings = root.section(driver, read);
-        let first_boot = match settings.as_ref().is_none_or(|it| it.uses_first_boot()) {
-            true => root.section("first_boot", first_boot::Settings::read),
-            false => first_boot::Settings::default(),
+        let first_boot = if settings.as_ref().is_none_or(|it| it.uses_first_boot()) {
+            root.section("first_boot", first_boot::Settings::read)
+        } else {
+            first_boot::Settings::default()
         };
         let settings = settings?;
         let first_boot = first_boot::Settings { cloud: settings.notices(), ..first_boot };

@@ -96,8 +96,8 @@ impl Test {
         let listener = TcpListener::bind("127.0.0.1:0").map_err(no_socket)?;
         listener.set_nonblocking(true).map_err(no_socket)?;
         let servers = vec![listener.local_addr().map_err(no_socket)?.to_string().into()];
-        let (name, zone) =
-            (machine_name("yard-test", rand::random()), options.zone.map(Into::into));
+        let name = machine_name("yard-test", rand::random());
+        let zone = options.zone.map(Into::into);
         let vm = NewVm {
             key: VmKey { cluster: ClusterId::from_u128(rand::random()), name, zone: zone.clone() },
             pool: options.pool.as_deref().unwrap_or(POOL).into(),
@@ -138,7 +138,8 @@ impl Test {
     /// # Errors
     /// The first step that fails.
     pub async fn prepare(&self) -> Result<(), ProviderError> {
-        let (driver, key) = (&self.driver, &self.vm.key);
+        let driver = &self.driver;
+        let key = &self.vm.key;
         self.step("the credentials can list VMs", async || self.listed(&[]).await).await?;
         self.step("the shape has CPUs and memory", async || {
             let amounts = driver.describe(&self.vm.offering.shape).await?.amounts;
@@ -163,7 +164,8 @@ impl Test {
     /// # Errors
     /// The first step that fails.
     pub async fn run(&self) -> Result<(), ProviderError> {
-        let (driver, key) = (&self.driver, &self.vm.key);
+        let driver = &self.driver;
+        let key = &self.vm.key;
         self.step(&format!("create {}", key.name), async || driver.create(&self.vm).await).await?;
         self.step("create can be repeated after a restart", async || {
             self.restarted.create(&self.vm).await
@@ -199,7 +201,8 @@ impl Test {
     /// # Errors
     /// If the VM may still exist.
     pub async fn finish(&self, may_be_invisible: bool) -> Result<(), ProviderError> {
-        let (driver, key) = (&self.restarted, &self.vm.key);
+        let driver = &self.restarted;
+        let key = &self.vm.key;
         let visible = Instant::now() + self.visibility * u32::from(may_be_invisible);
         self.step("delete it", async || driver.delete(key).await).await?;
         self.step("it is gone", async || {
@@ -266,7 +269,8 @@ impl Test {
         name: &str,
         run: impl AsyncFn() -> Result<(), ProviderError>,
     ) -> Result<(), ProviderError> {
-        let (mut pause, mut last) = (POLL_FIRST, Box::from("no answer"));
+        let mut pause = POLL_FIRST;
+        let mut last = Box::from("no answer");
         let repeated = async {
             loop {
                 match run().await {

@@ -198,7 +198,8 @@ impl Local {
 
     async fn start(&self, vm: &Vm, key: &VmKey) -> Result<(), ProviderError> {
         let mut command: Vec<OsString> = ["/bin/sh", "-c", BOOT].map(OsString::from).into();
-        let (program, config) = (self.context.program.clone(), vm.directory().join(AGENT_CONFIG));
+        let program = self.context.program.clone();
+        let config = vm.directory().join(AGENT_CONFIG);
         command.extend([program.into(), key.name.to_string().into(), config.into()]);
         vm.start(&command).await.map(drop)
     }

@@ -40,7 +40,8 @@ impl Shape {
         else {
             return Err(form());
         };
-        let (cpus_max, mib_max) = (NODE_CPU_MILLI_MAX / 1_000, NODE_BYTES_MAX / MIB);
+        let cpus_max = NODE_CPU_MILLI_MAX / 1_000;
+        let mib_max = NODE_BYTES_MAX / MIB;
         if !(1..=cpus_max).contains(&cpus) {
             return Err(refuse(format!("a machine has 1 to {cpus_max} CPUs")));
         }
@@ -56,7 +57,8 @@ impl Shape {
     /// Its resources, with a disk of unknown size.
     #[must_use]
     pub fn resources(self) -> Resources {
-        let (cpu_milli, memory_bytes) = (self.cpus * 1_000, self.memory_bytes);
+        let cpu_milli = self.cpus * 1_000;
+        let memory_bytes = self.memory_bytes;
         Resources {
             amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
             gpus: self.gpus,

@@ -14,9 +14,10 @@ pub(crate) fn redact(text: &str) -> String {
         for part in parts {
             let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
             redacted.push_str(prefix);
-            match part.len() - rest.len() >= TOKEN_DIGITS_MIN {
-                true => redacted.extend(["***", rest]),
-                false => redacted.push_str(part),
+            if part.len() - rest.len() >= TOKEN_DIGITS_MIN {
+                redacted.extend(["***", rest])
+            } else {
+                redacted.push_str(part)
             }
         }
         redacted

@@ -195,8 +195,10 @@ impl World {
         };
         let fence = host.agent.kept().fence;
         let inventory = Rc::clone(&host.inventory);
-        let (kept, receipt) = (machine.kept.clone(), host.receipt.clone());
-        let (sent, stream) = (host.nth, host.stream);
+        let kept = machine.kept.clone();
+        let receipt = host.receipt.clone();
+        let sent = host.nth;
+        let stream = host.stream;
         let hello = Hello { sent, stream, inventory, fence, held, kept, receipt };
         let to = Party::Member(host.target);
         self.send(Party::Machine(at), to, Message::Hello(Box::new(hello)));
@@ -220,9 +222,10 @@ impl World {
         }
         let (id, ended, silent) = self.rng.pick(&running);
         let position = ended.saturating_sub(u32::from(self.rng.chance(100)));
-        let news = match silent {
-            true => StallReport::Active,
-            false => StallReport::Silent(self.rng.magnitude(100, 5_000)),
+        let news = if silent {
+            StallReport::Active
+        } else {
+            StallReport::Silent(self.rng.magnitude(100, 5_000))
         };
         self.agent_step(at, Input::Silence { id, position, news });
     }
@@ -248,7 +251,8 @@ impl World {
         }
         let Some(desired) = desired else { return };
         desired.check().expect("the state mints sets within their bounds");
-        let (lease, asked) = (desired.lease, &mut self.machines[at].checks.0);
+        let lease = desired.lease;
+        let asked = &mut self.machines[at].checks.0;
         *asked = desired.check.max(*asked);
         // It may have begun anew, and the stream is none of its own.
         let current = |host: &&mut AgentHost| host.stream == stream;
@@ -329,7 +333,8 @@ impl World {
                 Action::Send(report) => reports.push(report),
                 Action::BeginAnew(heard) => return self.begin_anew(at, heard),
                 Action::SetTimer(at_ms) => {
-                    let (at_us, life) = (machine.clock.moment(at_ms), machine.agent_life);
+                    let at_us = machine.clock.moment(at_ms);
+                    let life = machine.agent_life;
                     let event = Event::Agent { machine: at, life, what: AgentWork::Tick };
                     self.event_queue.at(at_us.max(self.now_us), event);
                 }
@@ -338,7 +343,9 @@ impl World {
         self.tell_time_limits(at);
         let Some(host) = &mut self.machines[at].agent else { return };
         if !reports.is_empty() && host.connected {
-            let (stream, nth, to) = (host.stream, host.nth, Party::Member(host.target));
+            let stream = host.stream;
+            let nth = host.nth;
+            let to = Party::Member(host.target);
             host.nth += 1;
             let message = Message::Reports { stream, nth, reports };
             self.send(Party::Machine(at), to, message);

@@ -9,7 +9,8 @@ use yard_core::lease::{Poll, Question, Terms};
 impl World {
     /// The terms that a leader has to tell a machine; none: its last receipt is for these.
     pub fn terms_for(&mut self, at: usize, machine: usize) -> Option<Rc<Terms>> {
-        let (node, roll) = (NodeId(machine as u32), self.members[at].state.roll_id());
+        let node = NodeId(machine as u32);
+        let roll = self.members[at].state.roll_id();
         let lead = self.members[at].lead()?;
         let given_up = lead.given_up.get(&node).cloned().unwrap_or_default();
         let receipt = lead.sessions.get(&machine)?.receipt.as_ref();

@@ -20,7 +20,8 @@ impl World {
             }
             if self.rng.chance(300) {
                 let number = last.map_or(0, |(number, _)| number) + 1;
-                let (uri, step) = (format!("/c/{id}/{number}").into(), self.now_us / 1_000);
+                let uri = format!("/c/{id}/{number}").into();
+                let step = self.now_us / 1_000;
                 let report = CheckpointReport { number, uri, step, answers_stop };
                 self.agent_step(at, Input::Checkpoint(id, report));
             } else if answers_stop && self.rng.chance(500) {

@@ -86,7 +86,8 @@ impl World {
     fn ask(&mut self, at: usize) {
         let client = &self.clients[at];
         let Some(wish) = &client.wish else { return };
-        let (request, command) = (wish.request, Rc::clone(&wish.command));
+        let request = wish.request;
+        let command = Rc::clone(&wish.command);
         let actor = Actor::User(client.user);
         let to = Party::Member(client.target);
         self.send(Party::Client(at), to, Message::Ask { request, actor, command });
@@ -244,9 +245,10 @@ impl World {
             let reason = job.waits.held.as_deref();
             !job.state.is_terminal() && reason.is_some_and(|reason| reason.ends_with("disabled"))
         })?;
-        Some(match state.principals[job.owner].disabled {
-            true => Command::Access(Access::DisableUser { user: job.owner, disabled: false }),
-            false => Command::Job(JobCommand::Release(id)),
+        Some(if state.principals[job.owner].disabled {
+            Command::Access(Access::DisableUser { user: job.owner, disabled: false })
+        } else {
+            Command::Job(JobCommand::Release(id))
         })
     }
 

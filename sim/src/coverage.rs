@@ -113,9 +113,12 @@ impl Coverage {
         // A few hundred other seeds may miss a point by chance.
         let has_ci_seeds = (1..=CI_SEEDS).all(|seed| seeds.contains(&seed));
         let required = |point: &str| runs >= FULL_SEEDS || has_ci_seeds && !RARE.contains(&point);
-        let enough = |point: &str| match COMMON.contains(&point) {
-            true => 3 * self.count(point) > runs,
-            false => self.count(point) > 0,
+        let enough = |point: &str| {
+            if COMMON.contains(&point) {
+                3 * self.count(point) > runs
+            } else {
+                self.count(point) > 0
+            }
         };
         POINTS.iter().copied().filter(|point| required(point) && !enough(point)).collect()
     }

@@ -17,7 +17,8 @@ impl World {
         }
         self.judge_nodes(at);
         for to in 0..self.members.len() {
-            let (id, enrolled) = (self.members[to].id, self.members[to].enrolled);
+            let id = self.members[to].id;
+            let enrolled = self.members[to].enrolled;
             let Some(lead) = self.members[at].lead() else { return };
             if enrolled || to == at {
                 let ask = Message::Sweep { leader: lead.id, asks: lead.detector.asks(id) };

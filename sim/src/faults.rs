@@ -205,7 +205,8 @@ impl World {
             }
             Kind::Link => {
                 let leader = self.members.iter().position(Member::leads_now).unwrap_or(0);
-                let (one, other) = (Party::Member(leader), Party::Machine(self.some_machine()));
+                let one = Party::Member(leader);
+                let other = Party::Machine(self.some_machine());
                 let (first, end) = self.rng_faults.pick(&[(0, 1), (1, 2), (0, 2)]);
                 let links = [(one, other), (other, one)][first..end].to_vec();
                 let number = self.net.cut(links);
@@ -213,7 +214,8 @@ impl World {
                 self.after(wait_us, Event::Fault(Fault::Mend(number)));
             }
             Kind::OneLink => {
-                let (at, only) = (self.some_machine(), self.some_member());
+                let at = self.some_machine();
+                let only = self.some_member();
                 let others = (0..self.members.len()).filter(|member| *member != only);
                 let links = both_ways(Party::Machine(at), others.map(Party::Member));
                 let number = self.net.cut(links);
@@ -221,7 +223,8 @@ impl World {
                 self.after(wait_us, Event::Fault(Fault::Mend(number)));
             }
             Kind::Halves => {
-                let (mut one, mut two) = (Vec::new(), Vec::new());
+                let mut one = Vec::new();
+                let mut two = Vec::new();
                 for party in self.parties() {
                     if self.rng_faults.chance(500) { one.push(party) } else { two.push(party) }
                 }
@@ -282,7 +285,8 @@ impl World {
             }
             Kind::Campaigns => {
                 // The second does not hear of the first, and so may win the same term.
-                let (a, b) = (self.some_member(), self.some_member());
+                let a = self.some_member();
+                let b = self.some_member();
                 if a != b {
                     self.cut_for(both_ways(Party::Member(a), [Party::Member(b)].into_iter()), 800);
                 }

@@ -37,7 +37,8 @@ impl InstantCluster {
     }
 
     fn initialize(&mut self) {
-        let (cluster, admin) = (ClusterId::from_u128(1), "admin".into());
+        let cluster = ClusterId::from_u128(1);
+        let admin = "admin".into();
         let initialise = command::Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
         let raise = |level: &feature::Level| {
             let (level, version) = (level.number, level.version.into());
@@ -70,7 +71,8 @@ impl InstantCluster {
     /// Adds a node to the default pool.
     pub(crate) fn join(&mut self, resources: &Resources) {
         let number = self.state.nodes.next_id().0;
-        let (token, name) = (TokenId::from_u128(number.into()), format!("n{number}"));
+        let token = TokenId::from_u128(number.into());
+        let name = format!("n{number}");
         let add = Access::AddToken {
             token,
             secret_sha256: SECRET,
@@ -118,7 +120,8 @@ impl InstantCluster {
         let Reply::Planned { placements } = reply else { return Vec::new() };
         let start = |placed: Result<AllocationId, Rejection>| {
             let id = placed.expect("a plan fits the state that it was made for");
-            let (chain, nodes) = (self.state.allocations[id].chain.clone(), self.nodes_of(id));
+            let chain = self.state.allocations[id].chain.clone();
+            let nodes = self.nodes_of(id);
             if nodes.len() > 1 {
                 self.report(id, &nodes, &ReportKind::Ready);
             }
@@ -140,7 +143,8 @@ impl InstantCluster {
 
     /// An attempt succeeds, or exits because it is being stopped.
     pub(crate) fn exit(&mut self, id: AllocationId) {
-        let (link, nodes) = (self.state.allocations[id].chain.0[0], self.nodes_of(id));
+        let link = self.state.allocations[id].chain.0[0];
+        let nodes = self.nodes_of(id);
         let cause = self.state.allocations[id].cause.unwrap_or(ExitCause::Exited(0));
         let exit = Exit { link, cause, status: None, rank: None };
         self.report(id, &nodes, &ReportKind::Exited(vec![exit]));

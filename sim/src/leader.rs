@@ -341,7 +341,8 @@ impl World {
         let member = &mut self.members[at];
         let local_ms = member.local_ms(now_us);
         let Some(next_ms) = member.state.timers.next_ms() else { return };
-        let (clock, now_ms) = (member.clock.clone(), member.cluster_ms(now_us));
+        let clock = member.clock.clone();
+        let now_ms = member.cluster_ms(now_us);
         let Some(lead) = member.lead().filter(|lead| lead.started) else { return };
         if next_ms <= now_ms {
             let tick = Command::Cluster(Cluster::Tick);
@@ -390,7 +391,8 @@ impl World {
         if let Some(lead) = self.members[at].lead() {
             lead.planning = true;
         }
-        let (actor, waiter) = (Actor::Leader, Waiter::Scheduler);
+        let actor = Actor::Leader;
+        let waiter = Waiter::Scheduler;
         let command = Command::Plan(planned.plan);
         self.enqueue(at, Proposal { actor, request: None, command, waiter });
     }
@@ -417,7 +419,8 @@ impl World {
 
     /// An agent wants to be in touch.
     pub fn on_hello(&mut self, at: usize, machine: usize, hello: &Hello) {
-        let (now_us, node) = (self.now_us, NodeId(machine as u32));
+        let now_us = self.now_us;
+        let node = NodeId(machine as u32);
         let member = &self.members[at];
         let stream = hello.stream;
         let known = member.state.nodes.get(node);
@@ -463,7 +466,8 @@ impl World {
         if changed {
             let inventory = (*hello.inventory).clone();
             let command = Command::Node(NodeCommand::Update { node, inventory });
-            let (actor, waiter) = (Actor::Node(node), Waiter::Nobody);
+            let actor = Actor::Node(node);
+            let waiter = Waiter::Nobody;
             self.enqueue(at, Proposal { actor, request: None, command, waiter });
         }
         let terms = self.terms_for(at, machine);
@@ -478,7 +482,8 @@ impl World {
         let Some(lead) = self.members[at].lead() else { return };
         let fresh = |session: &&Session| now_us < session.heard_us + 3 * SECOND;
         let Some(session) = lead.sessions.get(&machine).filter(fresh) else { return };
-        let (stream, boot) = (session.stream, session.boot);
+        let stream = session.stream;
+        let boot = session.boot;
         let current = self.members[at].state.nodes.get(node).map(|node| node.facts.boot);
         if current != Some(boot) {
             return;
@@ -486,7 +491,8 @@ impl World {
         let state = &self.members[at].state;
         if let Some(desired) = state.desired(node) {
             let heard = state.nodes[node].reported;
-            let (terms, desired) = (self.terms_for(at, machine), Some(Rc::new(desired)));
+            let terms = self.terms_for(at, machine);
+            let desired = Some(Rc::new(desired));
             let welcome = Message::Welcome { stream, heard, terms, desired };
             self.send(Party::Member(at), Party::Machine(machine), welcome);
         }
@@ -516,7 +522,8 @@ impl World {
         }
         let node = NodeId(machine as u32);
         let command = Command::Report(NodeReport { node, reports });
-        let (actor, waiter) = (Actor::Node(node), Waiter::Agent(machine, stream));
+        let actor = Actor::Node(node);
+        let waiter = Waiter::Agent(machine, stream);
         self.enqueue(at, Proposal { actor, request: None, command, waiter });
     }
 

@@ -292,7 +292,8 @@ impl World {
     pub fn later_shim(&mut self, at: usize, id: AssignmentId, wait_us: Us, what: ShimWork) {
         let machine = &self.machines[at];
         let Some(shim) = machine.shims.get(&id) else { return };
-        let (boot, nth) = (machine.boot, shim.nth);
+        let boot = machine.boot;
+        let nth = shim.nth;
         self.after(wait_us, Event::Shim { machine: at, boot, id, nth, what });
     }
 

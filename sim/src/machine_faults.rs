@@ -144,7 +144,8 @@ impl World {
             self.truth.lost_way_us.remove(&(at, member));
             return false;
         }
-        let (from, to) = (Party::Machine(at), Party::Member(member));
+        let from = Party::Machine(at);
+        let to = Party::Member(member);
         let reaches = match self.carrier(from, to) {
             Some(through) => self.carries(through, at, member),
             None => self.are_linked(from, to),

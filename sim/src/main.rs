@@ -304,7 +304,8 @@ fn run_many(seeds: &[u64], threads: usize) -> bool {
 
 /// Prints the figures, one per line as `name value unit`.
 fn report(totals: &Totals, elapsed_ms: u128) {
-    let (stats, coverage) = (&totals.stats, &totals.coverage);
+    let stats = &totals.stats;
+    let coverage = &totals.coverage;
     println!("seeds {} runs", totals.seeds);
     println!("applied_commands {} commands", stats.commands);
     println!("tasks_ended {} tasks", stats.tasks_ended);
@@ -335,7 +336,8 @@ fn report(totals: &Totals, elapsed_ms: u128) {
 fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
     let missing = coverage.missing(seeds);
     for point in &missing {
-        let (reached, runs) = (coverage.count(point), seeds.len());
+        let reached = coverage.count(point);
+        let runs = seeds.len();
         println!("coverage gate failed: \"{point}\" was reached by {reached} of {runs} seeds");
     }
     if !missing.is_empty() {
@@ -349,7 +351,8 @@ fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
 
 fn meta(seeds: u64) -> bool {
     (1..=seeds).all(|seed| {
-        let (one, two) = (run_seed(seed, true), run_seed(seed, true));
+        let one = run_seed(seed, true);
+        let two = run_seed(seed, true);
         let equal = one.trace == two.trace && one.virtual_us == two.virtual_us;
         println!("seed {seed}: {}", if equal { "the same twice" } else { "DIFFERS" });
         equal

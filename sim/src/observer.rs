@@ -51,7 +51,8 @@ impl World {
             outcomes.push(applied.reply);
         }
         self.seen_index = self.seen_index.max(index);
-        let (member, now_us) = (&mut self.members[at], self.now_us);
+        let member = &mut self.members[at];
+        let now_us = self.now_us;
         member.applied = entry.position;
         member.hear_time(member.state.now_ms(), now_us);
         self.observe_replica(at);
@@ -96,7 +97,8 @@ impl World {
     pub fn observe_replica(&mut self, at: usize) {
         self.show(|world, checks| {
             let member = &world.members[at];
-            let (index, state) = (member.applied.index, &member.state);
+            let index = member.applied.index;
+            let state = &member.state;
             checks.see(&Seen::Replica { member: at, index, state }, &world.truth)
         });
     }
@@ -268,7 +270,8 @@ impl World {
     ) {
         let actor = Actor::User(self.clients[at].user);
         self.show(|world, checks| {
-            let (request, again) = (wish.request, wish.again.as_ref());
+            let request = wish.request;
+            let again = wish.again.as_ref();
             checks.see(
                 &Seen::Answered { actor, request, command: &wish.command, answer, again },
                 &world.truth,
@@ -284,7 +287,9 @@ impl World {
         job: JobId,
         (task, attempt): (TaskIndex, AttemptNumber),
     ) {
-        let (from_us, until_us, ending) = (self.now_us, None, None);
+        let from_us = self.now_us;
+        let until_us = None;
+        let ending = None;
         let was_frozen = false;
         let run =
             Run { job, task, attempt, assignment, machine, from_us, until_us, ending, was_frozen };
@@ -348,7 +353,8 @@ impl World {
         // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`.
         let is_behind = self.scenario.seed % 2 == 1;
         for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_behind) {
-            let (version, understood_by) = ("0.1.0".into(), voters.clone());
+            let version = "0.1.0".into();
+            let understood_by = voters.clone();
             let raise = Raise { level: FeatureLevel(level), version, understood_by };
             commands.push((Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise))));
         }
@@ -364,12 +370,14 @@ impl World {
         let pool = Holder::AddPool("second".into(), PoolChange::default());
         commands.push((admin, Command::Holder(pool)));
         for (nth, machine) in self.machines.iter().enumerate() {
-            let (token, secret_sha256) = (TokenId::from_u128(nth as u128 + 1), [7; 32]);
+            let token = TokenId::from_u128(nth as u128 + 1);
+            let secret_sha256 = [7; 32];
             let pool = PoolId(0);
             let scope = Scope::Join(pool);
             let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
             commands.push((admin, Command::Access(add)));
-            let (name, inventory) = (machine.name.clone(), machine.inventory());
+            let name = machine.name.clone();
+            let inventory = machine.inventory();
             let join = NodeCommand::Join { token, secret_sha256, name, inventory };
             commands.push((Actor::Bearer, Command::Node(join)));
         }

@@ -35,7 +35,8 @@ impl World {
                 extends: None,
                 bytes: 0,
             }));
-            let (group, nodes) = (&mut plan.shape.groups[0], self.rng.pick(&[1, 1, 1, 2]));
+            let group = &mut plan.shape.groups[0];
+            let nodes = self.rng.pick(&[1, 1, 1, 2]);
             (group.nodes_min, group.nodes_max) = (nodes, nodes);
         }
     }
@@ -69,12 +70,10 @@ impl World {
                 Some(Permit::Rungs(passed)) => {
                     let value =
                         if self.rng.chance(30) { f64::NAN } else { self.rng.below(20) as f64 };
-                    let (score, step) = (
-                        Score::new(value),
-                        4.min(u64::from(*passed) + self.rng.pick(&[0, 1, 1, 1, 2])),
-                    );
-                    let (rungs, last) =
-                        (vec![score; step as usize], Some(Observation { step, score }));
+                    let score = Score::new(value);
+                    let step = 4.min(u64::from(*passed) + self.rng.pick(&[0, 1, 1, 1, 2]));
+                    let rungs = vec![score; step as usize];
+                    let last = Some(Observation { step, score });
                     Progress::Trial(TrialReport { rungs, last, is_finished: false })
                 }
                 Some(Permit::Work(grant)) => {

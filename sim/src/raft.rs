@@ -147,7 +147,8 @@ impl World {
             let begin_us = gathering_us.max(self.now_us);
             member.disk_busy_us = (begin_us, begin_us + cost_us);
         }
-        let (at_us, life) = (member.disk_busy_us.1, member.life);
+        let at_us = member.disk_busy_us.1;
+        let life = member.life;
         self.event_queue.at(at_us, Event::Synced { member: at, life, done: Box::new(done) });
     }
 
@@ -197,7 +198,8 @@ impl World {
         let member = &self.members[at];
         // What is committed may be applied here before this disk has it.
         let index = index.min(member.agreed).min(member.disk.durable.index);
-        let (vote, hint) = (member.disk.vote, member.hint);
+        let vote = member.disk.vote;
+        let hint = member.hint;
         if let Some(leader) = hint.filter(|leader| self.members[*leader].id == vote.member) {
             let say = Message::AppendSay { leader: vote, ok: true, index, vote };
             self.send(Party::Member(at), Party::Member(leader), say);
@@ -353,7 +355,9 @@ impl World {
     /// Sends what a follower lacks; with `beat` at least a heartbeat.
     pub fn replicate(&mut self, at: usize, to: usize, beat: bool) {
         let member = &mut self.members[at];
-        let (last, commit, base) = (member.disk.last().index, member.commit, member.disk.base());
+        let last = member.disk.last().index;
+        let commit = member.commit;
+        let base = member.disk.base();
         let Role::Leader(lead) = &mut member.role else { return };
         let leader = lead.id;
         let progress = &mut lead.progress[to];
@@ -560,7 +564,8 @@ impl World {
         latest: &Membership,
     ) -> Option<(BTreeSet<MemberId>, Option<BTreeSet<MemberId>>)> {
         let (new, old) = self.replacement?;
-        let (new_id, old_id) = (self.members[new].id, old.map(|old| self.members[old].id));
+        let new_id = self.members[new].id;
+        let old_id = old.map(|old| self.members[old].id);
         if latest.is_voter(new_id) && old_id.is_none_or(|old_id| !latest.is_voter(old_id)) {
             self.replacement = None;
             let Some(old) = old else {

@@ -73,7 +73,8 @@ impl Scenario {
             kinds.retain(|kind| LEASE_KINDS.contains(kind));
             kinds.extend(LEASE_KINDS);
         }
-        let (voters, grows_from_ms) = (rng.pick(&[3, 3, 3, 5]), rng.between(5_000, 30_000));
+        let voters = rng.pick(&[3, 3, 3, 5]);
+        let grows_from_ms = rng.between(5_000, 30_000);
         let mut outage_ms = rng.pick(&[2_000, 12_000, 95_000]);
         // What nodes were told by the only member is put to the test by long cuts.
         let grows = !lease_trouble && rng.chance(80);

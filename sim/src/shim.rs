@@ -169,7 +169,9 @@ impl World {
         shim.started += 1;
         (shim.started_ms, shim.timed_out) = (now_ms, false);
         (shim.running, shim.nth) = (true, shim.nth + 1);
-        let (job, position, boot) = (shim.job, shim.started - 1, machine.boot);
+        let job = shim.job;
+        let position = shim.started - 1;
+        let boot = machine.boot;
         let task = shim.chain.tasks().nth(position as usize).expect("positions are of the chain");
         let (run_us, _) = self.truth.fate(at, job, id.group, task);
         self.rank_started(at, id, job, task);
@@ -394,7 +396,8 @@ impl World {
         }
         shim.running = false;
         shim.nth += 1;
-        let (job, position) = (shim.job, shim.started - 1);
+        let job = shim.job;
+        let position = shim.started - 1;
         let task = shim.chain.tasks().nth(position as usize).expect("positions are of the chain");
         self.rank_ended(at, id, job, task, ending);
     }

@@ -272,7 +272,8 @@ impl Workload {
             // No machine is said to be gone: these live on, and that would be a lie.
             15 | 16 => {
                 let kinds = [NoticeKind::Down, NoticeKind::Down, NoticeKind::AtRisk];
-                let (kind, in_ms) = (self.rng.pick(&kinds), in_ms + 6_000);
+                let kind = self.rng.pick(&kinds);
+                let in_ms = in_ms + 6_000;
                 let plan = NoticePlan { kind, name: reason, in_ms, lead_ms: 6_000 };
                 NodeCommand::Notice { node, plan: Some(plan) }
             }
@@ -291,8 +292,10 @@ impl Workload {
     /// What an admin does about those who ask for jobs.
     pub fn administer(&mut self, nth: u64) -> Command {
         let user = PrincipalId(self.rng.between(1, 2) as u32);
-        let (token, secret_sha256) = (TokenId::from_u128(1_000 + u128::from(nth)), [7; 32]);
-        let (scope, life_ms) = (Scope::Login(user), self.rng.magnitude(500, 60_000));
+        let token = TokenId::from_u128(1_000 + u128::from(nth));
+        let secret_sha256 = [7; 32];
+        let scope = Scope::Login(user);
+        let life_ms = self.rng.magnitude(500, 60_000);
         Command::Access(match self.rng.below(8) {
             0..3 => Access::AddToken { token, secret_sha256, scope, life_ms },
             3..5 => Access::RevokeUser(user),

@@ -140,7 +140,8 @@ impl World {
             member
         });
         let members: Vec<_> = members.collect();
-        let (mut machines, mut truth) = (Vec::new(), GroundTruth::new(seed));
+        let mut machines = Vec::new();
+        let mut truth = GroundTruth::new(seed);
         for at in 0..scenario.machines {
             let model = if at % 3 == 2 { "a100" } else { "h100" };
             let gpus = if at % 4 == 3 { Vec::new() } else { vec![model; 4] };

@@ -70,7 +70,8 @@ impl Failure {
         let problems = self.problems.iter().map(|Problem { code, field, value, message, fix, .. }| {
             json!({ "code": code, "field": field, "value": value, "message": message, "fix": fix })
         });
-        let (Failure { code, message, hint, .. }, problems) = (self, Vec::from_iter(problems));
+        let Failure { code, message, hint, .. } = self;
+        let problems = Vec::from_iter(problems);
         let error = json!({ "code": code, "message": message, "fix": hint, "problems": problems });
         format!("{}\n", json!({ "yard_error": error }))
     }
@@ -154,7 +155,8 @@ mod tests {
     #[test]
     fn whoever_is_out_and_whoever_invites_them_get_their_own_advice() {
         let hint = |status| {
-            let (code, message) = (Some("Y2015".into()), "user ann is disabled".into());
+            let code = Some("Y2015".into());
+            let message = "user ann is disabled".into();
             let refusal = Refusal { status, code, message };
             Failure::from(ClientError::Denied(refusal)).hint
         };

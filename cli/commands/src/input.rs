@@ -115,9 +115,10 @@ pub fn confirm_word(question: &str, word: &str, yes: bool) -> Result<(), Failure
     say(&format!("{question} Type {word} to continue:"));
     let mut answer = String::new();
     let read = io::stdin().lock().read_line(&mut answer);
-    match read.is_ok() && answer.trim() == word {
-        true => Ok(()),
-        false => Err(Failure::new(exit::REFUSED, "nothing was changed", "")),
+    if read.is_ok() && answer.trim() == word {
+        Ok(())
+    } else {
+        Err(Failure::new(exit::REFUSED, "nothing was changed", ""))
     }
 }
 
@@ -138,8 +139,9 @@ pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     say(&format!("{question} [y/N]"));
     let mut answer = String::new();
     let read = io::stdin().lock().read_line(&mut answer);
-    match read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
-        true => Ok(()),
-        false => Err(Failure::new(exit::REFUSED, "nothing was changed", "")),
+    if read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
+        Ok(())
+    } else {
+        Err(Failure::new(exit::REFUSED, "nothing was changed", ""))
     }
 }

@@ -114,10 +114,7 @@ fn write(
         let at = pipe as usize;
         // Bound first: nobody may hold it while a reader is waited for.
         let closed = progress.borrow().closed[at];
-        let written = match closed {
-            true => Ok(()),
-            false => write_all(&files[at], &bytes),
-        };
+        let written = if closed { Ok(()) } else { write_all(&files[at], &bytes) };
         progress.send_modify(|all| {
             all.bytes += bytes.len() as u64;
             if let Err(error) = written {
@@ -156,7 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_that_takes_its_time_holds_up_nothing_but_its_bytes() {
-        let ((mut out, to_out), (mut err, to_err)) = (pipe(), pipe());
+        let (mut out, to_out) = pipe();
+        let (mut err, to_err) = pipe();
         let mut writer = OutputWriter::to([to_out, to_err]).unwrap();
         let much = vec![7; 3 << 20];
         writer.push(Pipe::Err, "first");
@@ -179,8 +177,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_that_has_gone_is_no_failure_and_a_full_disk_is_one() {
-        let ((out, to_out), full) =
-            (pipe(), File::options().write(true).open("/dev/full").unwrap());
+        let (out, to_out) = pipe();
+        let full = File::options().write(true).open("/dev/full").unwrap();
         drop(out);
         let mut writer = OutputWriter::to([to_out, full]).unwrap();
         writer.push(Pipe::Out, "x");

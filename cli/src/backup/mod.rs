@@ -35,7 +35,8 @@ pub(crate) async fn run(global: &Global, command: &SnapshotCommand) -> Result<u8
 async fn show(global: &Global, path: &Path) -> Result<u8, Failure> {
     let unopened = |error| refused(&BackupError::Io(path.into(), "open", error));
     let file = File::open(path).map_err(unopened)?;
-    let (size, mut progress) = (file.metadata().map_or(0, |file| file.len()), Progress::start());
+    let size = file.metadata().map_or(0, |file| file.len());
+    let mut progress = Progress::start();
     let mut on_read = |bytes| progress.read("verifying", bytes, size);
     let verified =
         backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
@@ -58,12 +59,11 @@ async fn show(global: &Global, path: &Path) -> Result<u8, Failure> {
 
 /// A backup that cannot be used.
 pub(crate) fn refused(error: &BackupError) -> Failure {
-    let hint = match error.spares_the_state() {
-        true => {
-            "use another backup, or restore the intact part with `yard coordinator restore \
+    let hint = if error.spares_the_state() {
+        "use another backup, or restore the intact part with `yard coordinator restore \
              --allow-truncated`; nothing was changed"
-        }
-        false => "use another backup; nothing was changed",
+    } else {
+        "use another backup; nothing was changed"
     };
     let failure = Failure::new(exit::REFUSED, chain(error), hint);
     Failure { code: error.code().map(|code| code.to_string()), ..failure }

@@ -28,10 +28,7 @@ impl Progress {
             return;
         }
         (self.shown, self.is_drawn) = (Instant::now(), self.is_terminal);
-        match self.is_terminal {
-            true => drop(write!(stderr(), "{CLEAR}{}", text())),
-            false => say(&text()),
-        }
+        if self.is_terminal { drop(write!(stderr(), "{CLEAR}{}", text())) } else { say(&text()) }
     }
 
     /// Shows how much of a file was read. A pipe has the size 0.

@@ -35,7 +35,8 @@ pub(super) async fn save(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
 ) -> Result<u8, Failure> {
-    let (file, hint) = (&args.file, "give the path of a new file in an existing directory");
+    let file = &args.file;
+    let hint = "give the path of a new file in an existing directory";
     let failed = |error: files::FileError| Failure::local(&error, hint);
     if file.file_name().is_none() {
         return Err(Failure::usage("the backup path has no file name", hint));
@@ -119,8 +120,9 @@ async fn download(
         let hint = "no backup was saved; if the disk is full, free space or pass --no-copies";
         Failure::new(exit::REFUSED, message, hint)
     };
-    let (mut pieces, mut progress, mut size) =
-        (open(session, request).await?, Progress::start(), 0);
+    let mut pieces = open(session, request).await?;
+    let mut progress = Progress::start();
+    let mut size = 0;
     while let Some(piece) = pieces.try_next().await.map_err(interrupted)? {
         let v1::BackupPiece { data, items_done, items_total } = piece;
         file.write_all(&data).map_err(unwritten)?;

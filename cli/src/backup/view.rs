@@ -11,9 +11,11 @@ use yard_present::view::facts;
 
 /// A backup that was written, in one line.
 pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
-    let (jobs, live) = (head.jobs, head.jobs_live);
+    let jobs = head.jobs;
+    let live = head.jobs_live;
     let noun = if jobs == 1 { "job" } else { "jobs" };
-    let (cluster, file) = (head.cluster, file.display());
+    let cluster = head.cluster;
+    let file = file.display();
     format!("{file}: cluster {cluster}, {jobs} {noun}, {live} unfinished")
 }
 

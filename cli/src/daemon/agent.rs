@@ -34,9 +34,10 @@ fn options(config: Option<&Path>, directory: Option<&Path>) -> Result<service::O
 
 /// The settings of this file; the defaults, if there is none.
 pub(crate) fn options_at(settings: &Path) -> Result<service::Options, Failure> {
-    match settings.exists() {
-        true => options(Some(settings), None),
-        false => Ok(service::Options::new(service::Options::DIRECTORY.into(), program()?)),
+    if settings.exists() {
+        options(Some(settings), None)
+    } else {
+        Ok(service::Options::new(service::Options::DIRECTORY.into(), program()?))
     }
 }
 

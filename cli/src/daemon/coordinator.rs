@@ -53,9 +53,10 @@ pub(super) fn place(args: &PlaceArgs) -> Result<(Options, String), Failure> {
 
 /// The settings of this file; the defaults, if there is none.
 pub(crate) fn options_at(settings: &Path) -> Result<Options, Failure> {
-    match settings.exists() {
-        true => options(&SettingsArgs { config: Some(settings.into()), folder: None }),
-        false => Ok(Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN)),
+    if settings.exists() {
+        options(&SettingsArgs { config: Some(settings.into()), folder: None })
+    } else {
+        Ok(Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN))
     }
 }
 
@@ -122,7 +123,8 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8,
     let heir = heir(&options)?;
     let joined = enter(&options.folder, &token, members, &address, patience, build).await?;
     hand_over(&options.folder, heir)?;
-    let (member, cluster) = (joined.member, joined.cluster);
+    let member = joined.member;
+    let cluster = joined.cluster;
     say(&format!("this machine is coordinator {member} of cluster {cluster}, at {address}"));
     let next = super::next(UNIT, "yard coordinator run");
     say(&format!(

@@ -9,7 +9,8 @@ use yard_coordinator::backup::{Data, Extracted, job_list};
 
 /// Writes the files into a new directory.
 pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
-    let (from, to) = (args.directory.display(), args.to.display());
+    let from = args.directory.display();
+    let to = args.to.display();
     if !yard_coordinator::is_data_directory(&args.directory) {
         let message =
             format!("{from} is not a coordinator's data directory, or you cannot read it");

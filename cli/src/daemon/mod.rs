@@ -29,9 +29,10 @@ fn settings(named: Option<&Path>, usual: &str) -> Option<PathBuf> {
 
 /// What starts a daemon: its service if it is installed, else its command.
 fn next(unit: &str, command: &str) -> String {
-    match Path::new("/etc/systemd/system").join(format!("{unit}.service")).exists() {
-        true => format!("systemctl start {unit}"),
-        false => command.to_string(),
+    if Path::new("/etc/systemd/system").join(format!("{unit}.service")).exists() {
+        format!("systemctl start {unit}")
+    } else {
+        command.to_string()
     }
 }
 

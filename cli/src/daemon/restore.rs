@@ -23,14 +23,14 @@ const JOBS_SHOWN: usize = 10;
 /// Creates the data directory of a coordinator from a backup.
 pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Result<u8, Failure> {
     let (options, address) = place(&args.place)?;
-    let backup = match args.file.is_dir() {
-        true => left_by_a_member(&args.file, build).await?,
-        false => {
-            backup::open(&args.file, build.feature_level_max).map_err(|error| refused(&error))?
-        }
+    let backup = if args.file.is_dir() {
+        left_by_a_member(&args.file, build).await?
+    } else {
+        backup::open(&args.file, build.feature_level_max).map_err(|error| refused(&error))?
     };
     let heir = heir(&options)?;
-    let (folder, keys) = (options.folder, options.keys);
+    let folder = options.folder;
+    let keys = options.keys;
     explain(&backup, args, &address);
     if !backup.head.has_secret_keys || args.no_keys {
         explain_secrets(&backup, &keys);
@@ -47,7 +47,8 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
         copies_from: args.copies_from.clone(),
         allows_truncated: args.allow_truncated,
     };
-    let (size, mut progress) = (args.file.metadata().map_or(0, |it| it.len()), Progress::start());
+    let size = args.file.metadata().map_or(0, |it| it.len());
+    let mut progress = Progress::start();
     let mut on_read = |bytes| progress.read("restoring", bytes, size);
     let restored = yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
     let restored = restored.await.map_err(|error| failure(&error))?;
@@ -111,7 +112,8 @@ fn explain_secrets(backup: &Contents, keys: &Path) {
     if backup.secrets() == 0 {
         return;
     }
-    let (secrets, place) = (text::count(backup.secrets(), "secret"), keys.display());
+    let secrets = text::count(backup.secrets(), "secret");
+    let place = keys.display();
     let source = format!("restoring {secrets} without the encryption keys");
     say(&match unreadable_secrets(backup, &[], keys).len() {
         0 => format!(

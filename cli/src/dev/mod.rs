@@ -126,9 +126,10 @@ fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
         let pid = running.as_ref().map(|running| running.pid);
         let log = layout.log(name).display().to_string();
         // A node has none, and settings that cannot be read do not hide the process.
-        let address = match name.starts_with(COORDINATOR) {
-            true => layout.address(name).unwrap_or_default(),
-            false => String::new(),
+        let address = if name.starts_with(COORDINATOR) {
+            layout.address(name).unwrap_or_default()
+        } else {
+            String::new()
         };
         let value = json!({
             "name": name, "state": state, "pid": pid, "log": log, "address": address,

@@ -52,7 +52,8 @@ pub(crate) async fn start_for_pool(global: &Global, name: &str) -> Result<(), Fa
     let environment = Environment::of_process();
     let Ok(layout) = Layout::of_user(&environment) else { return Ok(()) };
     let contexts = Contexts::load(&environment.folder()?)?;
-    let (context, address) = (global.context.as_deref(), global.address.as_deref());
+    let context = global.context.as_deref();
+    let address = global.address.as_deref();
     let selected = contexts.choose(context, address, &environment)?;
     let is_own = |own: Vec<String>| selected.context.addresses.iter().any(|it| own.contains(it));
     if selected.name != CONTEXT || !layout.exists() || !layout.addresses().is_ok_and(is_own) {
@@ -119,11 +120,14 @@ async fn start(
     name: &'static str,
     is_new: bool,
 ) -> Result<(), Failure> {
-    let (part, deadline) = (part(name), Instant::now() + START_TIMEOUT);
-    let (directory, file) = (layout.folder(&part), layout.settings(&part));
+    let part = part(name);
+    let deadline = Instant::now() + START_TIMEOUT;
+    let directory = layout.folder(&part);
+    let file = layout.settings(&part);
     if !file.exists() {
         let local = (name == "local").then(|| LocalSettings { gang_dir: layout.gang() });
-        let (directory, coordinators) = (directory.clone(), layout.addresses()?);
+        let directory = directory.clone();
+        let coordinators = layout.addresses()?;
         write_settings(&file, &Settings { driver: name, directory, coordinators, local })?;
     }
     let config = provider::read(&file)?;
@@ -172,7 +176,8 @@ async fn find(client: &Client, name: &str) -> Result<Option<v1::Service>, Failur
 }
 
 async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<(), Failure> {
-    let (service, life_ms) = (name.into(), up::TOKEN_MS);
+    let service = name.into();
+    let life_ms = up::TOKEN_MS;
     let request = v1::CreateServiceTokenRequest { service, life_ms, ..Default::default() };
     let token = client.service_token(request).await?.token.unwrap_or_default().text;
     files::write_durably(&directory.join(TOKEN_FILE), token.as_bytes(), files::PRIVATE)

@@ -105,7 +105,8 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     await_nodes(layout, &client, &nodes).await?;
     providers::resume(layout, &client).await?;
     tell_unchanged(args, nodes.len(), kept);
-    let (list, root) = (addresses.join(", "), layout.root().display());
+    let list = addresses.join(", ");
+    let root = layout.root().display();
     say(&format!("coordinator at {list}, context {CONTEXT}, files in {root}"));
     Ok(())
 }
@@ -127,10 +128,11 @@ fn tell_unchanged(args: &DevArgs, nodes: usize, running: usize) {
 async fn grow(layout: &Layout, wanted: u16, client: &Client, build: Build) -> Result<(), Failure> {
     let there = layout.coordinators();
     for part in (1..=wanted).map(coordinator).filter(|part| !there.contains(part)) {
-        let listen = match layout.settings(&part).exists() {
+        let listen = if layout.settings(&part).exists() {
             // An earlier start got no further.
-            true => layout.address(&part)?,
-            false => free_port(layout.hash(), &layout.addresses()?)?.to_string(),
+            layout.address(&part)?
+        } else {
+            free_port(layout.hash(), &layout.addresses()?)?.to_string()
         };
         take_back(client, &listen).await?;
         let request = v1::CreateMemberTokenRequest { life_ms: TOKEN_MS, ..Default::default() };
@@ -270,7 +272,8 @@ async fn lead(layout: &Layout, client: &Client) -> Result<(), Failure> {
 
 /// Waits until the nodes are up.
 async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
-    let (end, mut first_up) = (Instant::now() + PATIENCE, None);
+    let end = Instant::now() + PATIENCE;
+    let mut first_up = None;
     for node in nodes {
         loop {
             let request = v1::GetNodeRequest { node: node.clone() };
@@ -285,8 +288,10 @@ async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Resu
                     Some(gpu) => format!(", {} GPUs ({})", found.gpus.len(), gpu.model),
                 };
                 let amounts = found.amounts.unwrap_or_default();
-                let (cpus, memory) = (amounts.cpu_milli, amounts.memory_bytes);
-                let (cpus, memory) = (text::cpus(cpus), text::bytes(memory));
+                let cpus = amounts.cpu_milli;
+                let memory = amounts.memory_bytes;
+                let cpus = text::cpus(cpus);
+                let memory = text::bytes(memory);
                 say(&format!("{node} is up: {cpus} CPUs, {memory}{gpus}"));
                 break;
             }
@@ -302,9 +307,10 @@ pub(super) fn check(layout: &Layout, part: &str, end: Instant) -> Result<(), Fai
     if !ended && Instant::now() < end {
         return Ok(());
     }
-    let what = match ended {
-        true => format!("{part} exited during startup"),
-        false => format!("{part} is not up after {} s", PATIENCE.as_secs()),
+    let what = if ended {
+        format!("{part} exited during startup")
+    } else {
+        format!("{part} is not up after {} s", PATIENCE.as_secs())
     };
     let message = format!("{what}; its log ends with\n{}", layout.last_lines(part, 8));
     Err(Failure::new(exit::REFUSED, message, format!("see {}", layout.log(part).display())))

@@ -23,12 +23,11 @@ pub(crate) struct Account {
 pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
     let begins = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
-    match begins && name.len() <= NAME_BYTES_MAX && name.chars().all(legal) {
-        true => Ok(()),
-        false => {
-            let hint = "use lower-case letters, digits, - and _, and begin with a letter";
-            Err(Failure::usage(format!("invalid account name {name:?}"), hint))
-        }
+    if begins && name.len() <= NAME_BYTES_MAX && name.chars().all(legal) {
+        Ok(())
+    } else {
+        let hint = "use lower-case letters, digits, - and _, and begin with a letter";
+        Err(Failure::usage(format!("invalid account name {name:?}"), hint))
     }
 }
 
@@ -44,7 +43,8 @@ fn read(lines: &str, name: &str) -> Option<Account> {
     let fields = |line: &str| {
         let mut fields = line.split(':');
         let found = fields.next()? == name;
-        let (uid, gid) = (fields.nth(1)?.parse().ok()?, fields.next()?.parse().ok()?);
+        let uid = fields.nth(1)?.parse().ok()?;
+        let gid = fields.next()?.parse().ok()?;
         found.then_some(Account { uid, gid })
     };
     lines.lines().find_map(fields)
@@ -53,12 +53,11 @@ fn read(lines: &str, name: &str) -> Option<Account> {
 /// Makes a system account, on the machine whose files lie below `root`.
 pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, Failure> {
     let here = root == Path::new("/");
-    let known = match here {
-        true => find(name)?.is_some(),
-        false => {
-            let lines = std::fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
-            read(&lines, name).is_some()
-        }
+    let known = if here {
+        find(name)?.is_some()
+    } else {
+        let lines = std::fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
+        read(&lines, name).is_some()
     };
     if known {
         return Ok(StepOutcome::Same);
@@ -156,7 +155,8 @@ mod tests {
     fn a_directory_that_is_open_is_not_handed_over() {
         let folder = tempfile::tempdir().unwrap();
         let own = std::fs::metadata(folder.path()).unwrap();
-        let (uid, gid) = (own.uid(), own.gid());
+        let uid = own.uid();
+        let gid = own.gid();
         hand_over(folder.path(), Account { uid, gid }).unwrap();
         let open = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(folder.path(), open).unwrap();

@@ -91,13 +91,14 @@ fn settings_in(root: &Path, named: Option<&PathBuf>, usual: &str) -> (PathBuf, P
 
 /// Only root writes to the places of the system; an image may be anybody's.
 fn check_root(root: &Path) -> Result<(), Failure> {
-    match root != Path::new("/") || rustix::process::geteuid().is_root() {
-        true => Ok(()),
-        false => Err(Failure::new(
+    if root != Path::new("/") || rustix::process::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(Failure::new(
             exit::DENIED,
             "installing or removing a daemon requires root",
             "run the command with sudo",
-        )),
+        ))
     }
 }
 
@@ -138,7 +139,8 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
     };
     account::check_name(&user)?;
     let program = Path::new(PROGRAM);
-    let (directory, keys) = (&options.folder, Some(options.keys.as_path()));
+    let directory = &options.folder;
+    let keys = Some(options.keys.as_path());
     let words = UnitPaths { program, settings: &settings, directory, keys };
     let head = "Coordinator configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-coordinator";

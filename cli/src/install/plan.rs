@@ -298,7 +298,8 @@ fn is_same(source: &File, path: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(error),
     };
-    let (a, b) = (source.metadata()?, found.metadata()?);
+    let a = source.metadata()?;
+    let b = found.metadata()?;
     if (a.dev(), a.ino()) == (b.dev(), b.ino()) {
         return Ok(true);
     }
@@ -306,7 +307,8 @@ fn is_same(source: &File, path: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let mut source = File::open("/proc/self/exe")?;
-    let (mut left, mut right) = (vec![0; PIECE_BYTES], vec![0; PIECE_BYTES]);
+    let mut left = vec![0; PIECE_BYTES];
+    let mut right = vec![0; PIECE_BYTES];
     loop {
         let count = source.read(&mut left)?;
         if count == 0 {

@@ -97,10 +97,11 @@ fn directory_of(settings: &Path) -> Result<PathBuf, Failure> {
     let hint = format!("fix {}", settings.display());
     let text = std::fs::read_to_string(settings).map_err(|error| Failure::local(&error, &hint))?;
     let table: toml::Table = text.parse().map_err(|error| Failure::local(&error, &hint))?;
-    match table.contains_key("directory") {
+    if table.contains_key("directory") {
         // `--purge` deletes it, so only a valid file may name it.
-        true => Ok(read(settings)?.directory),
-        false => Ok(DIRECTORY.into()),
+        Ok(read(settings)?.directory)
+    } else {
+        Ok(DIRECTORY.into())
     }
 }
 

@@ -32,7 +32,8 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     let unit = Daemon::Agent.unit_file();
     say(&format!("{} will be stopped and removed", unit.display()));
     if let Some(node) = &node {
-        let (name, cluster) = (&node.name, node.cluster);
+        let name = &node.name;
+        let cluster = node.cluster;
         say(&format!(
             "this machine is node {name} of cluster {cluster}; unless you plan to reinstall \
              it,"
@@ -121,14 +122,12 @@ pub(super) fn uninstall_service(
 
 /// Says what goes for good, or what stays.
 fn tell_purge(args: &UninstallArgs, settings: &Path, directory: &Path, what: &str) {
-    let (settings, directory) = (settings.display(), directory.display());
-    match args.purge {
-        true => say(&format!(
-            "{settings} and {directory} will be deleted permanently, including {what}"
-        )),
-        false => say(&format!(
-            "{settings} and {directory} are kept; --purge deletes them, including {what}"
-        )),
+    let settings = settings.display();
+    let directory = directory.display();
+    if args.purge {
+        say(&format!("{settings} and {directory} will be deleted permanently, including {what}"))
+    } else {
+        say(&format!("{settings} and {directory} are kept; --purge deletes them, including {what}"))
     }
 }
 
@@ -150,9 +149,10 @@ fn living(directory: &Path) -> Result<usize, Failure> {
 
 fn disable(daemon: Daemon) -> Result<(), Failure> {
     // Without a manager, or without a unit, there is nothing to stop.
-    match systemd::check().is_ok() && daemon.unit_file().exists() {
-        true => systemd::ask(&["disable", "--now", daemon.unit()]),
-        false => Ok(()),
+    if systemd::check().is_ok() && daemon.unit_file().exists() {
+        systemd::ask(&["disable", "--now", daemon.unit()])
+    } else {
+        Ok(())
     }
 }
 

@@ -9,13 +9,12 @@ const RUNS: &str = "/run/systemd/system";
 
 /// Refuses a machine that systemd does not run.
 pub(super) fn check() -> Result<(), Failure> {
-    match Path::new(RUNS).is_dir() {
-        true => Ok(()),
-        false => {
-            let hint = "start `yard coordinator run` or `yard agent run` with this machine's \
+    if Path::new(RUNS).is_dir() {
+        Ok(())
+    } else {
+        let hint = "start `yard coordinator run` or `yard agent run` with this machine's \
                  service manager; --root DIR installs into an image";
-            Err(Failure::new(exit::REFUSED, "systemd is not running on this machine", hint))
-        }
+        Err(Failure::new(exit::REFUSED, "systemd is not running on this machine", hint))
     }
 }
 

@@ -26,15 +26,14 @@ const HEAD: &str = "\
 /// Refuses a path that would mean something else in a unit.
 pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
     let legal = |c: char| c.is_ascii_alphanumeric() || "/._-+@".contains(c);
-    match path.to_str().is_some_and(|text| text.starts_with('/') && text.chars().all(legal)) {
-        true => Ok(()),
-        false => {
-            let hint = "use an absolute path with only letters, digits and . _ - + @";
-            Err(Failure::usage(
-                format!("cannot use the path {} in a systemd unit", path.display()),
-                hint,
-            ))
-        }
+    if path.to_str().is_some_and(|text| text.starts_with('/') && text.chars().all(legal)) {
+        Ok(())
+    } else {
+        let hint = "use an absolute path with only letters, digits and . _ - + @";
+        Err(Failure::usage(
+            format!("cannot use the path {} in a systemd unit", path.display()),
+            hint,
+        ))
     }
 }
 
@@ -42,7 +41,8 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 /// inherits what stands here, so there is nothing that would restrict jobs.
 pub(super) fn agent(words: UnitPaths<'_>) -> String {
     let UnitPaths { program, settings, directory, .. } = words;
-    let (program, settings) = (program.display(), settings.display());
+    let program = program.display();
+    let settings = settings.display();
     let node = directory.join("identity/node");
     let node = node.display();
     format!(
@@ -92,22 +92,21 @@ WantedBy=multi-user.target
 /// The unit of a coordinator. It needs its directory and the network, and gets nothing else.
 pub(super) fn coordinator(words: UnitPaths<'_>, user: &str, port: u16) -> String {
     let UnitPaths { program, settings, directory, keys } = words;
-    let (program, settings, folder) = (program.display(), settings.display(), directory.display());
+    let program = program.display();
+    let settings = settings.display();
+    let folder = directory.display();
     let keys = keys.map_or(String::new(), |keys| format!(" -{}", keys.display()));
     let data = directory.join("data");
     let data = data.display();
-    let capabilities = match port < PORT_FREE {
-        true => {
-            "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
+    let capabilities = if port < PORT_FREE {
+        "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
-        }
-        false => "CapabilityBoundingSet=",
+    } else {
+        "CapabilityBoundingSet="
     };
     let homes = ["/home", "/root", "/run/user"];
-    let home = match homes.iter().any(|home| directory.starts_with(home)) {
-        true => "read-only",
-        false => "yes",
-    };
+    let home =
+        if homes.iter().any(|home| directory.starts_with(home)) { "read-only" } else { "yes" };
     format!(
         "\
 {HEAD}yard-coordinator
@@ -175,10 +174,12 @@ pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machine
     });
     let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| directory.starts_with(home));
     let home = if is_in_home || runs_machines { "read-only" } else { "yes" };
-    let (program, settings, directory) =
-        (program.display(), settings.display(), directory.display());
+    let program = program.display();
+    let settings = settings.display();
+    let directory = directory.display();
     let sandbox = if runs_machines { MACHINE_HOST } else { SERVICE_SANDBOX };
-    let (usage, refused) = (exit::USAGE, yard_service::EXIT_REFUSED);
+    let usage = exit::USAGE;
+    let refused = yard_service::EXIT_REFUSED;
     format!(
         "\
 {HEAD}{unit}

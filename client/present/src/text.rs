@@ -23,9 +23,10 @@ pub fn harmless(text: &str) -> String {
 /// A word as bash and zsh take it, in a command that is printed: `'8[6]'`.
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
-    match !word.is_empty() && word.chars().all(plain) && !word.starts_with('=') {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
+    if !word.is_empty() && word.chars().all(plain) && !word.starts_with('=') {
+        word.into()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
     }
 }
 

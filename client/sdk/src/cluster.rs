@@ -140,9 +140,10 @@ impl Cluster {
         }
         let user = self.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
         access::default_workspace(&user.grants).map(String::from).ok_or_else(|| {
-            let (kind, why) = match user.grants.is_empty() {
-                true => (ErrorKind::Denied, "has no role"),
-                false => (ErrorKind::NotFound, "has roles in several workspaces"),
+            let (kind, why) = if user.grants.is_empty() {
+                (ErrorKind::Denied, "has no role")
+            } else {
+                (ErrorKind::NotFound, "has roles in several workspaces")
             };
             let message = format!("cannot choose a workspace: user {} {why}", user.name);
             Error::new(kind, message, access::choose_workspace(&user.grants))

@@ -186,7 +186,8 @@ impl Contexts {
     pub fn add(&mut self, folder: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
         let own = folder.join("contexts").join(name);
         crate::members::forget(&own);
-        let (ca, identity) = (own.join(TRUST_FILE), own.join(IDENTITY_FILE));
+        let ca = own.join(TRUST_FILE);
+        let identity = own.join(IDENTITY_FILE);
         self.contexts.insert(name.to_string(), Context { addresses, ca, identity });
         self.current = Some(name.to_string());
         own

@@ -191,7 +191,8 @@ fn assemble(
     let (context, submit_dir) = Default::default();
     let is_code_from_here =
         source.fields.code.is_some() || source.set.iter().any(|set| set.starts_with("code="));
-    let (grouped, holder) = (grouped.unwrap_or_default(), None);
+    let grouped = grouped.unwrap_or_default();
+    let holder = None;
     Ok(UncheckedJob {
         draft,
         text,
@@ -233,9 +234,10 @@ impl UncheckedJob {
     /// Takes along what counts from where it is submitted.
     fn within(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         // A root that the job names itself: what is relative is below it.
-        let fields = match self.draft.has("code") {
-            true => &["checkpoint.dir", "logs.dir", "batch.output"][..],
-            false => &["workdir", "checkpoint.dir", "logs.dir", "batch.output"],
+        let fields = if self.draft.has("code") {
+            &["checkpoint.dir", "logs.dir", "batch.output"][..]
+        } else {
+            &["workdir", "checkpoint.dir", "logs.dir", "batch.output"]
         };
         for field in fields {
             // What begins otherwise may be no path at all, or none of this system, which its check
@@ -381,7 +383,8 @@ impl UncheckedJob {
         }
         let variables = |in_image| self.variables(&spec, code.as_deref(), &inherited, in_image);
         // Its pool may have one.
-        let (in_image, variables) = (variables(true), variables(spec.container().is_some()));
+        let in_image = variables(true);
+        let variables = variables(spec.container().is_some());
         let of_machine = variables.iter().map(|(name, _)| name.clone());
         let env_of_machine =
             of_machine.filter(|name| !in_image.iter().any(|it| it.0 == *name)).collect();

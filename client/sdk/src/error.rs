@@ -124,9 +124,10 @@ impl From<ClientError> for Error {
                 let missing = refusal.status == yard_client::NOT_FOUND;
                 let kind = if missing { ErrorKind::NotFound } else { ErrorKind::Refused };
                 let is_new = refusal.status == yard_client::UNIMPLEMENTED && refusal.code.is_none();
-                let fix = match is_new {
-                    true => "the coordinators are older than this client; upgrade them",
-                    false => "",
+                let fix = if is_new {
+                    "the coordinators are older than this client; upgrade them"
+                } else {
+                    ""
                 };
                 Error { code: refusal.code, ..Error::new(kind, message, fix) }
             }

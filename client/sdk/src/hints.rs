@@ -44,7 +44,8 @@ struct Failed<'a> {
 /// Adds a hint to the report of a failure, if one applies. Returns a line about the job's files,
 /// for a job that waits or runs.
 pub async fn add(cluster: &Cluster, answer: &mut v1::ExplainResponse) -> Option<String> {
-    let (explanation, job_id) = (answer.explanation.as_mut()?, answer.job.as_ref()?.id);
+    let explanation = answer.explanation.as_mut()?;
+    let job_id = answer.job.as_ref()?.id;
     let job = cluster.client.job(v1::GetJobRequest { job_id }).await.ok()?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let is_own = |failure: &&mut v1::FailureReport| {
@@ -159,7 +160,8 @@ impl<'a> Failed<'a> {
             let path = in_code(path.to_str()?)?;
             let exists = |_: &_| upload.root.join(&path).exists();
             let exclusion = upload.exclusion_of(&path).filter(exists)?;
-            let (path, reason) = (path.display(), &exclusion.reason);
+            let path = path.display();
+            let reason = &exclusion.reason;
             let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
             hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
         })

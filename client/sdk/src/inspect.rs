@@ -33,9 +33,10 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
         view::search::update(search, &metrics::latest_or_warn(cluster, &[job_id]).await);
     }
     let job = answer.job.clone().unwrap_or_default();
-    let outputs = match job.archived {
-        true => v1::ListOutputsResponse::default(),
-        false => outputs(cluster, &job, &answer.spec, COLLECTION_WAIT).await,
+    let outputs = if job.archived {
+        v1::ListOutputsResponse::default()
+    } else {
+        outputs(cluster, &job, &answer.spec, COLLECTION_WAIT).await
     };
     let mut warnings = match JobSpec::from_json(&answer.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(cluster, job_id, &spec).await,
@@ -145,7 +146,8 @@ pub async fn task_runs(
 /// If the job is unknown, or no coordinator answers.
 pub async fn side(cluster: &Cluster, selector: &str) -> Result<Side, Error> {
     let chosen = resolve_one(cluster, selector).await?;
-    let (job_id, index) = (chosen.job, chosen.only_task()?);
+    let job_id = chosen.job;
+    let index = chosen.only_task()?;
     let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     let mut side = Side { label: chosen.to_string(), details, ..Side::default() };
     if let Some(first) = index {
@@ -183,7 +185,8 @@ pub async fn runs_of<'a>(
         return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
     }
     let details = cluster.client.job(v1::GetJobRequest { job_id: job.id }).await?;
-    let (spec, mut runs) = (JobSpec::from_json(&details.spec).ok(), Vec::new());
+    let spec = JobSpec::from_json(&details.spec).ok();
+    let mut runs = Vec::new();
     if spec.is_none() {
         cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
     }
@@ -213,7 +216,8 @@ pub async fn outputs(
     wait: Duration,
 ) -> v1::ListOutputsResponse {
     let Ok(spec) = JobSpec::from_json(spec) else { return Default::default() };
-    let (until, mut pause) = (Instant::now() + wait, Duration::from_millis(5));
+    let until = Instant::now() + wait;
+    let mut pause = Duration::from_millis(5);
     loop {
         let found = list_outputs(cluster, job, &spec).await.unwrap_or_else(|failure| {
             let outputs = vec![v1::JobOutput { problem: failure.message, ..Default::default() }];

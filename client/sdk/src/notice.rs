@@ -82,7 +82,8 @@ impl fmt::Display for Notice {
 }
 
 fn lines(to: &Path, report: &Report) -> Vec<String> {
-    let (to, files) = (to.display(), report.files);
+    let to = to.display();
+    let files = report.files;
     let noun = if files == 1 { "file" } else { "files" };
     let mut summary = format!("{to}: {files} {noun}, {}", text::bytes(report.bytes));
     let nodes = report.by_node.iter().filter(|(_, count)| *count > 0);

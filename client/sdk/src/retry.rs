@@ -72,13 +72,15 @@ pub async fn retry(
     }
     check_hidden(&answer.spec, &job)?;
     let before = dependencies(cluster, args, &job).await?;
-    let tasks = match args.failed && job.is_array {
-        true => failed(cluster, job_id, &chosen.tasks).await?,
-        false => chosen.tasks,
+    let tasks = if args.failed && job.is_array {
+        failed(cluster, job_id, &chosen.tasks).await?
+    } else {
+        chosen.tasks
     };
-    let nothing_failed = match job.is_array {
-        true => tasks.is_empty(),
-        false => v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded),
+    let nothing_failed = if job.is_array {
+        tasks.is_empty()
+    } else {
+        v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded)
     };
     if args.failed && nothing_failed {
         let hint = format!("omit --failed to run the whole job again: yard retry {job_id}");
@@ -121,7 +123,8 @@ pub async fn retry(
 
 /// The jobs of `--after`. A job whose dependency failed needs new ones.
 async fn dependencies(cluster: &Cluster, args: &Retry, job: &v1::Job) -> Result<Vec<u64>, Error> {
-    let (job_id, mut before) = (job.id, Vec::new());
+    let job_id = job.id;
+    let mut before = Vec::new();
     for one in resolve(cluster, &args.after).await? {
         before.push(one.whole("retry --after")?);
     }
@@ -174,7 +177,8 @@ fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Error> {
     if hidden.is_empty() {
         return Ok(());
     }
-    let (names, owner) = (hidden.join(", "), &job.owner);
+    let names = hidden.join(", ");
+    let owner = &job.owner;
     let message = format!("only {owner} can read {names} of job {}", job.id);
     Err(Error::new(ErrorKind::Denied, message, format!("ask {owner} to retry the job")))
 }

@@ -63,12 +63,11 @@ impl SelectedJob {
     /// # Errors
     /// If tasks are selected.
     pub fn whole(&self, command: &str) -> Result<u64, Error> {
-        match self.tasks.is_empty() {
-            true => Ok(self.job),
-            false => {
-                let message = format!("{command} takes whole jobs, not {self}");
-                Err(Error::invalid(message, format!("yard {command} {}", self.job)))
-            }
+        if self.tasks.is_empty() {
+            Ok(self.job)
+        } else {
+            let message = format!("{command} takes whole jobs, not {self}");
+            Err(Error::invalid(message, format!("yard {command} {}", self.job)))
         }
     }
 
@@ -135,7 +134,8 @@ fn ranges(text: &str) -> Option<Vec<TaskRange>> {
             let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
             text.parse::<u32>().ok().filter(|number| plain && *number < ARRAY_TASKS_MAX)
         };
-        let (first, last) = (number(first)?, number(last)?);
+        let first = number(first)?;
+        let last = number(last)?;
         (first <= last).then(|| TaskRange::between(first, last + 1))
     };
     let found: Option<Vec<TaskRange>> = text.split(',').take(SPEC_ENTRIES_MAX).map(range).collect();
@@ -150,10 +150,7 @@ pub fn parse_all(
     texts: &[String],
     job_list: impl FnOnce() -> Result<String, Error>,
 ) -> Result<Vec<Selector>, Error> {
-    let listed = match texts.iter().any(|text| text == "-") {
-        true => job_list()?,
-        false => String::new(),
-    };
+    let listed = if texts.iter().any(|text| text == "-") { job_list()? } else { String::new() };
     let mut found = Vec::new();
     for text in texts {
         if text.trim().is_empty() {
@@ -195,9 +192,10 @@ pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<Selected
             JobRef::Recent(count) => recent(cluster, *count).await?,
             JobRef::Name(name) => newest_named(cluster, name).await?,
         };
-        chosen.push(match selector.is_best {
-            true => best_trial(cluster, job).await?,
-            false => SelectedJob { job, tasks: selector.tasks },
+        chosen.push(if selector.is_best {
+            best_trial(cluster, job).await?
+        } else {
+            SelectedJob { job, tasks: selector.tasks }
         });
     }
     Ok(chosen)

@@ -46,11 +46,13 @@ pub(super) async fn obtain(
     let text = Zeroizing::new(text);
     let token = Token::parse_for(TokenKind::Login, text.trim());
     let token = token.map_err(|error| unusable(chain(&error)))?;
-    let (id, marker) = (token.id.to_string(), directory.join(REDEEMED));
+    let id = token.id.to_string();
+    let marker = directory.join(REDEEMED);
     let is_redeemed = files::read_text(&marker, TOKEN_BYTES_MAX).is_ok_and(|last| last == id);
     let identity = match stored {
         Some(stored) if stored.trust().fingerprint() != token.fingerprint => {
-            let (directory, cluster) = (options.directory.display(), stored.trust().cluster());
+            let directory = options.directory.display();
+            let cluster = stored.trust().cluster();
             return Err(unusable(format!(
                 "it is for another cluster than {directory}, which belongs to cluster {cluster}; \
                  set another `directory`"
@@ -85,7 +87,8 @@ fn remove_spent(token_file: &Path) {
 
 /// Redeems a token. It retries until a coordinator accepts or rejects the token.
 async fn log_in(token: &str, roster: &RefCell<Roster>) -> Result<Identity, String> {
-    let (addresses, mut backoff) = (roster.borrow().addresses(), Backoff::new(100, 10_000));
+    let addresses = roster.borrow().addresses();
+    let mut backoff = Backoff::new(100, 10_000);
     loop {
         for address in &addresses {
             let why = match timeout(LOGIN_TIMEOUT, yard_client::login(address, token)).await {

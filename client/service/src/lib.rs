@@ -239,7 +239,9 @@ pub fn has_identity(directory: &std::path::Path) -> bool {
 
 /// Connects to one coordinator after another, until the cluster refuses this instance.
 async fn follow_leader(session: &Session<'_>) -> ServiceError {
-    let (mut backoff, mut tries, mut leader) = (RECONNECT, 0, None);
+    let mut backoff = RECONNECT;
+    let mut tries = 0;
+    let mut leader = None;
     let (mut denied_since, mut warned): (Option<Instant>, Option<Instant>) = (None, None);
     let mut next = 0;
     loop {
@@ -248,7 +250,8 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
             next += 1;
             addresses[(next - 1) % addresses.len()].clone()
         });
-        let (began, mut welcomed) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut welcomed = false;
         let end = session.run(&address, &mut welcomed).await;
         session.active.send_replace(None);
         if welcomed {

@@ -34,11 +34,12 @@ impl Roster {
     /// Reads the file in the identity's directory. `given` replaces earlier given addresses.
     pub(super) fn load(directory: &Path, given: &[String]) -> Result<Roster, ServiceError> {
         let path = directory.join(FILE);
-        let saved = match path.exists() {
-            false => Saved::default(),
-            true => serde_json::from_slice(&files::read(&path, CONFIG_FILE_BYTES_MAX)?).map_err(
+        let saved = if path.exists() {
+            serde_json::from_slice(&files::read(&path, CONFIG_FILE_BYTES_MAX)?).map_err(
                 |error| ServiceError::Refused(format!("cannot read {}: {error}", path.display())),
-            )?,
+            )?
+        } else {
+            Saved::default()
         };
         let mut current = saved.clone();
         if !given.is_empty() {

@@ -75,9 +75,10 @@ impl HuggingFace {
             self.is_blanked = true;
         } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
             let report = Report::parse(&line[start..]);
-            match line.contains("'epoch': 0}") || line.contains("'epoch': '0'}") {
-                true => self.initial.push(Report { step: Some(0), ..report }),
-                false => self.unpaired.push_back(report),
+            if line.contains("'epoch': 0}") || line.contains("'epoch': '0'}") {
+                self.initial.push(Report { step: Some(0), ..report })
+            } else {
+                self.unpaired.push_back(report)
             }
         } else {
             self.progress_bar(line);
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn printed_evaluations_get_the_first_and_the_last_step() {
-        let (mut trainer, blank) = (HuggingFace::default(), " ".repeat(20));
+        let mut trainer = HuggingFace::default();
+        let blank = " ".repeat(20);
         let [half, end, evaluation] =
             ["15/30", "30/30", "8/8"].map(|it| format!("9%|#| {it} [00:01]"));
         let stderr = [&evaluation, &blank, &half, &blank, &end, &evaluation];
@@ -183,7 +185,8 @@ mod tests {
     #[test]
     fn trainer_lines_get_the_steps_of_the_redrawn_bars() {
         let bar = |step: u32| format!("\r {step}%|#   | {step}/100 [00:01<00:09, 9.9it/s]");
-        let (blank, nested) = ("\r              \r", "\n\r100%|####| 2/2 [00:00<00:00]\x1b[A");
+        let blank = "\r              \r";
+        let nested = "\n\r100%|####| 2/2 [00:00<00:00]\x1b[A";
         let stderr = [&bar(7), blank, &bar(10), &bar(15), blank, nested, &bar(20), &bar(25), "\n"];
         let stdout = "{'loss': '0.5', 'epoch': '0.1'}\n{'lr': 3}\n\
                       {'eval_loss': 0.4, 'epoch': 0.2}\n\

@@ -72,9 +72,10 @@ impl Recording {
     /// Adds the batches of another one.
     pub fn merge(&mut self, other: Recording) {
         let end = |of: &Recording| of.batches.last().map(|range| range.end);
-        self.total_steps = match end(&other) >= end(self) {
-            true => other.total_steps.or(self.total_steps),
-            false => self.total_steps.or(other.total_steps),
+        self.total_steps = if end(&other) >= end(self) {
+            other.total_steps.or(self.total_steps)
+        } else {
+            self.total_steps.or(other.total_steps)
         };
         self.add_batches(other.batches);
         for (key, series) in other.series {

@@ -161,7 +161,8 @@ fn integer(key: &str, value: &Value) -> Result<u64, String> {
 /// Rewrites every scalar as a JSON string, so that a strict parser reads the rest.
 fn quote_scalars(line: &str) -> String {
     let is_bare = |c: &char| !c.is_whitespace() && !"{}[],:\"'".contains(*c);
-    let (mut json, mut chars) = (String::with_capacity(line.len() + 16), line.chars().peekable());
+    let mut json = String::with_capacity(line.len() + 16);
+    let mut chars = line.chars().peekable();
     while let Some(first) = chars.next() {
         if is_bare(&first) {
             json.extend(['"', first]);

@@ -94,7 +94,8 @@ pub struct EventReader {
 impl EventReader {
     /// The reports that these bytes complete.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<Report> {
-        let (mut buffer, mut reports) = (std::mem::take(&mut self.buffer), Vec::new());
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let mut reports = Vec::new();
         buffer.extend_from_slice(bytes);
         let mut rest = &buffer[..];
         while !self.is_damaged {
@@ -124,7 +125,8 @@ impl EventReader {
     }
 
     fn report(&mut self, event: Event) -> Report {
-        let (step, wall_ms) = (event.step.max(0) as u64, (event.wall_time * 1e3) as u64);
+        let step = event.step.max(0) as u64;
+        let wall_ms = (event.wall_time * 1e3) as u64;
         let mut report = Report { step: Some(step), wall_ms: Some(wall_ms), ..Report::default() };
         for Value { tag, simple_value, tensor, metadata } in
             event.summary.unwrap_or_default().values

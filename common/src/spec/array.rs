@@ -78,7 +78,8 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
     let ends = range.split_once("..").or_else(|| range.split_once('-'));
     if ends.is_none() && part != range {
         // To some 1:10 are ten numbers, to Python nine, and here a step of one index.
-        let (first, step) = (index(range)?, step as TaskIndex);
+        let first = index(range)?;
+        let step = step as TaskIndex;
         let range = format!("{}-{}", first.min(step), first.max(step));
         let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {range}"));

@@ -70,7 +70,8 @@ impl<'a> Records<'a> {
     }
 
     fn record(&mut self) -> Result<Record, &'static str> {
-        let (line, whole) = (self.line, self.text);
+        let line = self.line;
+        let whole = self.text;
         let mut fields = Vec::new();
         loop {
             self.skip_spaces();
@@ -106,7 +107,8 @@ impl<'a> Records<'a> {
     }
 
     fn quoted(&mut self) -> Result<String, &'static str> {
-        let (mut out, mut rest) = (String::new(), &self.text[1..]);
+        let mut out = String::new();
+        let mut rest = &self.text[1..];
         loop {
             let (part, after) = rest.split_once('"').ok_or("the quote is not closed")?;
             out.push_str(part);
@@ -122,12 +124,11 @@ impl<'a> Records<'a> {
         let line = self.line;
         self.line += out.matches('\n').count() as u32;
         self.skip_spaces();
-        match self.text.is_empty() || self.text.starts_with([self.separator, '\n', '\r']) {
-            true => Ok(out),
-            false => {
-                self.line = line;
-                Err("unexpected text after the closing quote")
-            }
+        if self.text.is_empty() || self.text.starts_with([self.separator, '\n', '\r']) {
+            Ok(out)
+        } else {
+            self.line = line;
+            Err("unexpected text after the closing quote")
         }
     }
 }

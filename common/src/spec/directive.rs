@@ -105,7 +105,8 @@ fn named<'a>(prefix: &str, assignment: &'a str) -> Option<(String, Cow<'a, str>)
 
 /// The text up to a `#` behind white space, as shells and YAML have it, unless it is in quotes.
 fn without_remark(text: &str) -> &str {
-    let (mut before, mut quote) = (' ', None);
+    let mut before = ' ';
+    let mut quote = None;
     for (at, c) in text.char_indices() {
         match quote {
             Some(open) if c == open => quote = None,

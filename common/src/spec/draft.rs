@@ -113,8 +113,8 @@ impl Draft {
                 }
                 Line::Bad(issue) => issue,
                 Line::Comment(fix) => {
-                    let (field, message) =
-                        (String::new(), "this line is a comment, and sets nothing");
+                    let field = String::new();
+                    let message = "this line is a comment, and sets nothing";
                     draft.warnings.push(Warning { at, field, message: message.into(), fix });
                     continue;
                 }
@@ -240,10 +240,11 @@ impl Draft {
         let Rows { list, notes, names_one, .. } = rows::read(bytes, file, &mut self.problems);
         self.notes = notes;
         let at = At { line: 0, column: 0, origin: Origin::Rows(shown(file).into()) };
-        let value = match list.is_empty() {
-            false => Value::List(list),
+        let value = if list.is_empty() {
             // Nothing is said of what the rows lack: the problems of the file are told instead.
-            true => Value::Scalar("rows".into(), Style::Quoted),
+            Value::Scalar("rows".into(), Style::Quoted)
+        } else {
+            Value::List(list)
         };
         self.put("array.each", Node { value, at });
         // Indices say which of the rows are tasks.
@@ -347,7 +348,8 @@ impl Draft {
         if path.starts_with("image.") {
             self.lengthen("image", "ref");
         }
-        let (at, shown_value) = (node.at.clone(), node.shown());
+        let at = node.at.clone();
+        let shown_value = node.shown();
         if let Err(issue) = put(&mut self.root, &steps(path), node) {
             self.problems.push(place(issue, at, shown(path), shown_value));
         }

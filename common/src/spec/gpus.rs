@@ -127,7 +127,8 @@ impl Gpus {
 
     /// Reads texts of which each is a count, a model, or both: one count, and any of the models.
     fn read_short(items: &[(String, &Node)], walk: &mut Walk<'_>) -> Option<Gpus> {
-        let (mut models, mut counts) = (Vec::new(), Vec::new());
+        let mut models = Vec::new();
+        let mut counts = Vec::new();
         for (text, node) in items {
             let (model, count) = walk.settle(node, parse_short(text))?;
             models.extend(model);
@@ -138,9 +139,10 @@ impl Gpus {
         if let (Some(count), Some(odd)) = (count, odd) {
             let same: Vec<String> =
                 models.iter().map(|model: &Model| format!("{model}:{}", shown(count))).collect();
-            let fix = match same.is_empty() {
-                true => "write one number, such as 8".into(),
-                false => format!("write [{}]", same.join(", ")),
+            let fix = if same.is_empty() {
+                "write one number, such as 8".into()
+            } else {
+                format!("write [{}]", same.join(", "))
             };
             walk.refuse(
                 items[odd].1,
@@ -348,7 +350,8 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
     ];
     /// More is no memory of a GPU: that of a GH200 480GB belongs to its CPU.
     const GB_MAX: u64 = 400;
-    let (mut memory, mut words) = (None, Vec::new());
+    let mut memory = None;
+    let mut words = Vec::new();
     for word in model.0.split('-').filter(|word| !VARIANTS.contains(word)) {
         let size = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
         match size.and_then(|size| size.parse::<u64>().ok()) {

@@ -285,9 +285,10 @@ enum Letters {
 #[must_use]
 pub fn plain_text(text: &str) -> Cow<'_, str> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    match text.contains("\r\n") || text.ends_with('\r') {
-        false => Cow::Borrowed(text),
-        true => Cow::Owned(text.replace("\r\n", "\n").trim_end_matches('\r').to_string()),
+    if text.contains("\r\n") || text.ends_with('\r') {
+        Cow::Owned(text.replace("\r\n", "\n").trim_end_matches('\r').to_string())
+    } else {
+        Cow::Borrowed(text)
     }
 }
 

@@ -102,7 +102,10 @@ pub(crate) fn parse_job_json(text: &str, problems: &mut Problems) -> Option<Node
 }
 
 fn parse(text: &str, by_hand: bool, problems: &mut Problems) -> Option<Node> {
-    let (position, line, counted, nodes) = (0, 1, (0, 0), 0);
+    let position = 0;
+    let line = 1;
+    let counted = (0, 0);
+    let nodes = 0;
     let mut reader = Reader { text, by_hand, position, line, counted, nodes, problems };
     let result = reader.value(0).and_then(|node| {
         reader.skip_space();
@@ -239,7 +242,8 @@ impl Reader<'_> {
 
     fn map(&mut self, depth: usize) -> Result<Value, Failure> {
         self.position += 1;
-        let (mut entries, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut entries = Vec::new();
+        let mut seen = BTreeSet::new();
         if self.take(b'}') {
             return Ok(Value::Map(entries));
         }

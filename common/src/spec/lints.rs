@@ -46,11 +46,13 @@ fn variables(env: &Node, walk: &mut Walk<'_>) {
     let expected: Vec<_> = entries.iter().filter(|(_, node)| expects_shell(&text(node))).collect();
     if let Some((_, first)) = expected.first() {
         let names: Vec<&str> = expected.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
-        let (name, value) = (names[0], text(first));
+        let name = names[0];
+        let value = text(first);
         let message = format!("~ and variables are not replaced in env: {}", names.join(", "));
-        let fix = match value.contains(['"', '`', '\\', '\n']) {
-            true => "set it in the command, where a shell replaces them".into(),
-            false => format!("set it in the command: export {name}={}", for_shell(&value)),
+        let fix = if value.contains(['"', '`', '\\', '\n']) {
+            "set it in the command, where a shell replaces them".into()
+        } else {
+            format!("set it in the command: export {name}={}", for_shell(&value))
         };
         walk.warn(&first.at, message, fix);
     }
@@ -84,7 +86,8 @@ fn expects_shell(value: &str) -> bool {
 
 /// A character that no shell and no program takes for what it looks like.
 fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
-    let (mut before, mut quote) = (' ', None);
+    let mut before = ' ';
+    let mut quote = None;
     let mut rest = line.chars().peekable();
     while let Some(c) = rest.next() {
         let begins = before.is_whitespace() || before == '=';
@@ -155,11 +158,10 @@ fn program(node: &Node, walk: &mut Walk<'_>) {
         return;
     }
     let are_lines = texts(node).count() > 1 && texts(node).all(|(_, text, _)| text.contains(' '));
-    let fix = match are_lines {
-        true => "write the lines below command: |, each on its own".to_string(),
-        false => format!(
-            "write each argument as its own item: [{name}, ...], or the command as one line"
-        ),
+    let fix = if are_lines {
+        "write the lines below command: |, each on its own".to_string()
+    } else {
+        format!("write each argument as its own item: [{name}, ...], or the command as one line")
     };
     let message =
         format!("the first item is the program, so \"{text}\" is treated as one program name");

@@ -112,7 +112,8 @@ fn judge(
     walk: &mut Walk<'_>,
 ) -> Option<&'static Starter> {
     let starter = find(command)?;
-    let (launch, name) = (job.launch, starter.name);
+    let launch = job.launch;
+    let name = starter.name;
     let is_right = starter.stays && starter.launch == Some(launch);
     let message = match launch {
         // On one node it is the whole launcher that such a program needs.

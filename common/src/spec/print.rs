@@ -106,7 +106,8 @@ impl Schema<'_> {
 
     /// Comments that are too long go on below.
     fn line(&mut self, text: &str, comment: &str) {
-        let (mut text, mut rest) = (text, comment);
+        let mut text = text;
+        let mut rest = comment;
         loop {
             let room = LINE_CHARS_MAX - COMMENT_COLUMN;
             let end = match rest.char_indices().nth(room) {

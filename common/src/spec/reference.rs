@@ -24,9 +24,10 @@ pub fn reference_page() -> String {
     let fields = JobFields::fields();
     let mut lines = vec![format!("{INTRODUCTION}\n## Top-level fields\n{TABLE_HEADER}")];
     for field in &fields {
-        let name = match field.inner.is_empty() {
-            true => format!("`{}`", field.key),
-            false => format!("[`{0}`](#{0})", field.key),
+        let name = if field.inner.is_empty() {
+            format!("`{}`", field.key)
+        } else {
+            format!("[`{0}`](#{0})", field.key)
         };
         lines.push(row(&name, field));
     }

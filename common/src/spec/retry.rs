@@ -52,7 +52,8 @@ impl Scalar for Backoff {
 
     fn parse(text: &str) -> Result<Backoff, Issue> {
         let (min, max) = text.split_once("..").unwrap_or((text, text));
-        let (min, max) = (DurationMs::parse(min.trim())?, DurationMs::parse(max.trim())?);
+        let min = DurationMs::parse(min.trim())?;
+        let max = DurationMs::parse(max.trim())?;
         if min > max {
             let swapped = format!("{max}..{min}");
             let fix = format!("write {swapped}");
@@ -237,7 +238,8 @@ impl Part for RetryRules {
     fn write(&self, _: Detail) -> Json {
         let mut fields: Vec<(String, Json)> = Vec::new();
         for rule in &self.0 {
-            let (name, retries) = (rule.cause.name(), Json::Int(rule.retries.into()));
+            let name = rule.cause.name();
+            let retries = Json::Int(rule.retries.into());
             let Some(number) = rule.cause.number() else {
                 fields.push((name.into(), retries));
                 continue;

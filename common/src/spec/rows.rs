@@ -16,9 +16,10 @@ pub(crate) fn read(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
     let mut found = Problems::default();
     if let Some(text) = decode(bytes, &mut found) {
         let text = without_fence(&text);
-        match is_json(file, &text) {
-            true => rows.json(&text, &mut found),
-            false => table::read(&text, &mut rows, &mut found),
+        if is_json(file, &text) {
+            rows.json(&text, &mut found)
+        } else {
+            table::read(&text, &mut rows, &mut found)
         }
         if rows.list.is_empty() && found.is_empty() {
             let fix = "write a row of parameters for each task";

@@ -72,7 +72,8 @@ impl<'n> Rules<'_, '_, 'n> {
     }
 
     fn report(&mut self, key: &str, issue: Issue) {
-        let (at, value) = (self.at(key), self.map.get(key).map_or(String::new(), Node::shown));
+        let at = self.at(key);
+        let value = self.map.get(key).map_or(String::new(), Node::shown);
         self.walk.within(key, |walk| walk.report(at, value, issue));
     }
 

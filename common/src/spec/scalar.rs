@@ -48,9 +48,10 @@ pub(crate) fn check_base(text: &str) -> Result<(), Issue> {
     }
     let message = "some YAML parsers read this as a number in another base";
     let digits = text.trim_start_matches('0');
-    let fix = match digits.bytes().all(|b| b.is_ascii_digit()) && !digits.is_empty() {
-        true => format!("write {digits}"),
-        false => "write it in decimal digits".into(),
+    let fix = if digits.bytes().all(|b| b.is_ascii_digit()) && !digits.is_empty() {
+        format!("write {digits}")
+    } else {
+        "write it in decimal digits".into()
     };
     Err(Issue::new(ErrorCode::AmbiguousScalar, message, fix))
 }
@@ -218,7 +219,8 @@ pub(crate) fn without_exponent(text: &str) -> Cow<'_, str> {
         let digits = format!("{zeros}{whole}{fraction}{zeros}");
         let point = (zeros.len() + whole.len()).checked_add_signed(exponent.into())?;
         let (whole, fraction) = digits.split_at(point);
-        let (whole, fraction) = (whole.trim_start_matches('0'), fraction.trim_end_matches('0'));
+        let whole = whole.trim_start_matches('0');
+        let fraction = fraction.trim_end_matches('0');
         let point = if fraction.is_empty() { "" } else { "." };
         Some(format!("{sign}{whole:0>1}{point}{fraction}"))
     };
@@ -385,9 +387,10 @@ macro_rules! word_or {
                     Value::Scalar(text, _) => plain(text).to_ascii_lowercase(),
                     Value::List(_) | Value::Map(_) => String::new(),
                 };
-                match word == $word || $means(&word) {
-                    true => Some($name::$none),
-                    false => T::read(node, walk).map($name::$some),
+                if word == $word || $means(&word) {
+                    Some($name::$none)
+                } else {
+                    T::read(node, walk).map($name::$some)
                 }
             }
 

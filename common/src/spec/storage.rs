@@ -243,7 +243,8 @@ impl Part for Output {
 
     fn write(&self, detail: Detail) -> Json {
         let form = |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
-            let (under, path) = (under.cloned(), path.cloned());
+            let under = under.cloned();
+            let path = path.cloned();
             OutputForm { under, suffix: suffix.clone(), path }.write(Detail::Changed)
         };
         match self {

@@ -56,13 +56,15 @@ fn read_table(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<()
     }
     rows.notes.extend(header_like(names, &columns, table));
     if let ([column], [_, ..]) = (columns.as_slice(), &*table) {
-        let (count, name) = (table.len(), names[*column].text.to_ascii_uppercase());
+        let count = table.len();
+        let name = names[*column].text.to_ascii_uppercase();
         let tasks = if count == 1 { "1 task with" } else { &format!("{count} tasks, each with") };
         rows.names_one = Some(format!("{tasks} YARD_PARAM_{name}, as the first line names it"));
     }
     for (line, fields) in table {
         let entry = |column: &usize| {
-            let (name, field) = (&names[*column], &fields[*column]);
+            let name = &names[*column];
+            let field = &fields[*column];
             let at = rows.at(*line, field.column);
             let value = Value::Scalar(field.text.clone(), Style::Quoted);
             (Key { text: name.text.clone(), at: at.clone() }, Node { value, at })
@@ -152,9 +154,10 @@ fn columns(
             let one = problem(line, *column, &message, &format!("{fix} in this line"));
             problems.push(Problem { code, nearest, ..one });
         } else if let Some(before) = named[..position].iter().find(is_like) {
-            let message = match names[*before].text == *text {
-                true => format!("two columns are named {}", shown(text)),
-                false => format!("{} and {text} would be one variable", names[*before].text),
+            let message = if names[*before].text == *text {
+                format!("two columns are named {}", shown(text))
+            } else {
+                format!("{} and {text} would be one variable", names[*before].text)
             };
             problems.push(problem(line, *column, &message, "rename one"));
         }
@@ -238,7 +241,9 @@ fn numeral(text: &str) -> Option<Numeral> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let exponent = exponent.strip_prefix(['-', '+']).unwrap_or(exponent);
-    let (mut commas, mut points, mut spaces) = (0, 0, 0);
+    let mut commas = 0;
+    let mut points = 0;
+    let mut spaces = 0;
     for c in digits.chars() {
         match c {
             '0'..='9' => {}

@@ -312,7 +312,9 @@ fn split_nodes(text: &str) -> Result<Vec<String>, String> {
             let (first, last) =
                 range.trim().split_once('-').unwrap_or((range.trim(), range.trim()));
             let number = |text: &str| text.parse::<usize>().map_err(|_| bad());
-            let (from, to, width) = (number(first)?, number(last)?, first.len());
+            let from = number(first)?;
+            let to = number(last)?;
+            let width = first.len();
             if width > NAME_BYTES_MAX {
                 return Err(bad());
             }

@@ -207,14 +207,17 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
     if !text.strip_prefix('.').unwrap_or(text).starts_with(|c: char| c.is_ascii_digit()) {
         return Err(not_a_duration());
     }
-    let (mut rest, mut total, mut last_size) = (text, 0u64, u64::MAX);
+    let mut rest = text;
+    let mut total = 0u64;
+    let mut last_size = u64::MAX;
     while !rest.is_empty() {
         let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.');
         let Some(number_end) = number_end else {
             let is_number = rest.starts_with(|c: char| c.is_ascii_digit());
-            return Err(match is_number {
-                true => unit_missing(text, rest, last_size),
-                false => not_a_duration(),
+            return Err(if is_number {
+                unit_missing(text, rest, last_size)
+            } else {
+                not_a_duration()
             });
         };
         let (number, tail) = rest.split_at(number_end);
@@ -264,8 +267,9 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
     }
     // Four digits at most each: nothing can overflow.
     let number = |text: Option<&&str>| text.and_then(|t| t.parse().ok()).unwrap_or(0u64);
-    let (hours, minutes, seconds) =
-        (number(parts.first()), number(parts.get(1)), number(parts.get(2)));
+    let hours = number(parts.first());
+    let minutes = number(parts.get(1));
+    let seconds = number(parts.get(2));
     if minutes > 59 || seconds > 59 || (days.is_some() && hours > 23) {
         let fix = "hours go up to 23 after days, minutes and seconds up to 59";
         return Err(Issue::new(
@@ -291,7 +295,8 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
     }
     let mut total = 0u64;
     for (part, units) in [(date, "WD"), (time, "HMS")] {
-        let (mut rest, mut units) = (part, units);
+        let mut rest = part;
+        let mut units = units;
         while !rest.is_empty() {
             let end = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(not_a_duration)?;
             let unit = rest[end..].chars().next().map_or(' ', |c| c.to_ascii_uppercase());
@@ -419,10 +424,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     let (Some(hour), Some(minute), true) = (number(11, 2), number(14, 2), is_clock) else {
         return Err(wrong("this is not an RFC 3339 time"));
     };
-    let (second, end) = match separator(16, b":") {
-        true => (number(17, 2), 19),
-        false => (Some(0), 16),
-    };
+    let (second, end) = if separator(16, b":") { (number(17, 2), 19) } else { (Some(0), 16) };
     let second = second.ok_or_else(|| wrong("this is not an RFC 3339 time"))?;
     let mut rest = &text[end..];
     let mut ms = 0;
@@ -489,10 +491,12 @@ fn parse_offset(text: &str) -> Option<i64> {
 /// A point in time as RFC 3339 in UTC, with milliseconds only when there are some.
 #[must_use]
 pub fn format_rfc3339(ms: u64) -> String {
-    let (days, of_day) = (ms / DAY_MS, ms % DAY_MS);
+    let days = ms / DAY_MS;
+    let of_day = ms % DAY_MS;
     // A u64 of milliseconds is at most 213 billion days: it fits an i64.
     let (year, month, day) = civil_from_days(days as i64);
-    let (hour, minute) = (of_day / HOUR_MS, of_day / MINUTE_MS % 60);
+    let hour = of_day / HOUR_MS;
+    let minute = of_day / MINUTE_MS % 60;
     let second = of_day / SECOND_MS % 60;
     let date = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     match ms % SECOND_MS {

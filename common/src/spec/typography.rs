@@ -38,7 +38,9 @@ pub(crate) fn is_typographic_quote(c: char) -> bool {
 
 /// The words of a line as a shell parts them; `None`: a shell would do more than that.
 pub(crate) fn words(line: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     for c in line.chars() {
         match (quote, c) {
             (Some(open), c) if c == open => quote = None,

@@ -228,7 +228,9 @@ impl Walk<'_> {
 
     /// Tells what may not be meant as it is written.
     pub(crate) fn warn(&mut self, at: &At, message: impl Into<String>, fix: impl Into<String>) {
-        let (field, message, fix) = (self.field(), message.into(), fix.into());
+        let field = self.field();
+        let message = message.into();
+        let fix = fix.into();
         self.warnings.push(Warning { at: at.clone(), field, message, fix });
     }
 
@@ -566,7 +568,8 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
     }
 
     fn outline() -> Vec<Outline> {
-        let (inner, about) = (V::outline(), "One entry per name.".to_string());
+        let inner = V::outline();
+        let about = "One entry per name.".to_string();
         let named = Outline { key: "NAME", type_name: V::type_name(), default: None, about, inner };
         if named.inner.is_empty() { Vec::new() } else { vec![named] }
     }

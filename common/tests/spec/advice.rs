@@ -73,7 +73,8 @@ fn what_a_fix_says_is_taken_and_means_what_was_meant() {
         let written = named(fix);
         assert_eq!(written.len(), meant.len(), "{path}: {typed}: {fix}");
         for (written, meant) in written.iter().zip(*meant) {
-            let (given, wanted) = (good(&file(path, written)), good(&file(path, meant)));
+            let given = good(&file(path, written));
+            let wanted = good(&file(path, meant));
             assert_eq!(given, wanted, "{path}: {typed}: {fix}");
         }
     }

@@ -81,7 +81,8 @@ fn recipes_are_stored_as_they_are_expected() {
 #[test]
 fn a_file_of_all_defaults_is_the_file_of_one_line() {
     let text = std::fs::read_to_string(directory().join("defaults.yaml")).unwrap();
-    let (whole, minimal) = (good(&text), good("command: python3 train.py"));
+    let whole = good(&text);
+    let minimal = good("command: python3 train.py");
     assert_eq!(whole, minimal);
     assert_eq!(minimal.to_json(), r#"{"name":"train","command":"python3 train.py"}"#);
     // The file has every field, so that this test speaks of every default.
@@ -181,9 +182,10 @@ fn a_job_without_a_name_is_called_after_its_file_or_program() {
         (None, "[sh, -c, 'A=1 ./solve.sh --fast; sleep 1']", "solve"),
         (None, "???", "job"),
     ] {
-        let text = match command.starts_with('[') {
-            true => format!("command: {command}"),
-            false => format!("command: {command:?}"),
+        let text = if command.starts_with('[') {
+            format!("command: {command}")
+        } else {
+            format!("command: {command:?}")
         };
         let spec = Draft::read(text.as_bytes(), file).validate(&Features::all()).unwrap();
         assert_eq!(spec.name(), name, "{command}");

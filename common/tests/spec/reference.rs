@@ -81,7 +81,8 @@ fn every_variable_in_the_code_is_documented() {
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });
-    let (mut count, mut missing) = (0, Vec::new());
+    let mut count = 0;
+    let mut missing = Vec::new();
     for path in paths {
         let source = fs::read_to_string(&path).unwrap();
         for name in variables_in(&source) {

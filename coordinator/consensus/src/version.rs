@@ -42,7 +42,8 @@ impl Build {
     /// What `yard --version` prints after the program name.
     #[must_use]
     pub fn long_version(&self) -> String {
-        let (version, level) = (self.version, self.feature_level_max);
+        let version = self.version;
+        let level = self.feature_level_max;
         format!("{version} (feature level {level}, data format {})", data_format(level))
     }
 }

@@ -103,7 +103,8 @@ pub fn summary(record: &JobRecord) -> Option<&v1::Job> {
 impl Writer<'_> {
     pub(crate) fn index_job(&self, seq: i64, record: &JobRecord) -> Result<()> {
         let Some(job) = summary(record) else { return Ok(()) };
-        let (id, ended_ms) = (job.id, job.ended.unwrap_or_default().wall_ms);
+        let id = job.id;
+        let ended_ms = job.ended.unwrap_or_default().wall_ms;
         self.run(
             "INSERT INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
@@ -183,7 +184,8 @@ impl Reader<'_> {
         rows_max: usize,
     ) -> Result<Experiments> {
         let sql = "SELECT experiment, scope, state, id FROM jobs WHERE experiment > ? ORDER BY 1";
-        let (mut query, mut found) = (self.connection.prepare_cached(sql)?, Experiments::new());
+        let mut query = self.connection.prepare_cached(sql)?;
+        let mut found = Experiments::new();
         let mut rows = query.query([after])?;
         while let Some(row) = rows.next()? {
             let (name, scope): (String, String) = (row.get(0)?, row.get(1)?);
@@ -219,7 +221,8 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
         ("queue", text(&request.queue)),
         ("scope", scopes.0.clone().map(|all| all.into_iter().map(Value::from).collect())),
     ];
-    let (mut conditions, mut index) = (String::new(), None);
+    let mut conditions = String::new();
+    let mut index = None;
     for (column, allowed) in filters {
         let Some(allowed) = allowed else { continue };
         index = index.or((allowed.len() == 1).then_some(column));

@@ -87,7 +87,9 @@ impl Reader<'_> {
 
     /// The records that were added or changed after a cursor.
     pub fn changes(&self, after: HistoryCursor) -> Result<HistoryPage> {
-        let (mut next, mut page, mut bytes) = (self.resolve(after)?, HistoryPage::default(), 0);
+        let mut next = self.resolve(after)?;
+        let mut page = HistoryPage::default();
+        let mut bytes = 0;
         let mut query = self.connection.prepare_cached(
             "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq",
         )?;

@@ -45,7 +45,8 @@ fn batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
             let values = vec![("loss".into(), if step == 77 { 1e9 } else { step as f64 })];
             recorder.record(Report { values, ..Report::default() }, 0);
         }
-        let (recording, owner) = (recorder.take_batch().to_bytes().into(), "1".into());
+        let recording = recorder.take_batch().to_bytes().into();
+        let owner = "1".into();
         let batch =
             MetricBatch { job_id, task, attempt: 1, recording, owner, ..Default::default() };
         HistoryRecord { what: Some(What::Metrics(batch)), ..HistoryRecord::default() }

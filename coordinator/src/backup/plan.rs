@@ -77,17 +77,17 @@ pub(crate) async fn plan(
     for why in health.failures().chain(health.gap(0)).chain(backlog) {
         plan.summary.omitted.add(Data::Unknown, &why, []);
     }
-    match scope.copies {
-        true => add_copies(&mut plan, member, state, &survey).await?,
-        false => omit_copies(&mut plan.summary, state, &survey.rows),
+    if scope.copies {
+        add_copies(&mut plan, member, state, &survey).await?
+    } else {
+        omit_copies(&mut plan.summary, state, &survey.rows)
     }
     for mut found in replication::uncopied_outputs(member, &survey).await? {
-        let why = match found.is_confirmed {
-            true => "no coordinator has one, so only the nodes have these outputs",
-            false => {
-                "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
+        let why = if found.is_confirmed {
+            "no coordinator has one, so only the nodes have these outputs"
+        } else {
+            "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
                  nodes that cannot be queried"
-            }
         };
         found.outputs.retain(|job| state.jobs.contains(*job));
         if !found.outputs.is_empty() {
@@ -100,9 +100,11 @@ pub(crate) async fn plan(
 /// `all` has every coordinator, this one first.
 fn code(state: &State, rows: &[Row], all: &[MemberId], is_legacy: bool) -> Vec<Wanted> {
     let rows: BTreeMap<&Item, &Row> = rows.iter().map(|row| (&row.item, row)).collect();
-    let (own, mut wanted) = (all.first().copied().unwrap_or(MemberId(0)), Vec::new());
+    let own = all.first().copied().unwrap_or(MemberId(0));
+    let mut wanted = Vec::new();
     for ((owner, tree), users) in code_of(state) {
-        let (row, is_required) = (rows.get(&Item::Code(owner, tree)), !users.unfinished.is_empty());
+        let row = rows.get(&Item::Code(owner, tree));
+        let is_required = !users.unfinished.is_empty();
         // A finished job whose code has expired can no longer be retried.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
@@ -113,7 +115,8 @@ fn code(state: &State, rows: &[Row], all: &[MemberId], is_legacy: bool) -> Vec<W
             let others: Vec<_> = all.iter().filter(|id| !holders.contains(id)).collect();
             holders.extend(others);
         }
-        let (key, jobs) = (Key::Code(owner, tree), [users.unfinished, users.finished].concat());
+        let key = Key::Code(owner, tree);
+        let jobs = [users.unfinished, users.finished].concat();
         wanted.push(Wanted { key, owner, pin: None, jobs, holders, is_required });
     }
     wanted
@@ -128,7 +131,8 @@ fn holders_of(row: &Row, own: MemberId) -> Vec<MemberId> {
 
 /// The attempt history as of the state.
 fn history(member: &Member, state: &State) -> Vec<Page> {
-    let (mut pages, mut from) = (Vec::new(), AllocationId(0));
+    let mut pages = Vec::new();
+    let mut from = AllocationId(0);
     loop {
         let Page { mut noted, has_more } = member.attempts.page(from);
         let last = noted.last().map(|(id, _)| *id).filter(|_| has_more);
@@ -173,7 +177,8 @@ async fn add_copies(
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
             continue;
         };
-        let (holders, mut pin) = (holders_of(row, member.id), None);
+        let holders = holders_of(row, member.id);
+        let mut pin = None;
         if let Some(on) = row.damaged.first().filter(|_| holders.is_empty()) {
             plan.summary.missing.add(key.data(), &format!("damaged on coordinator {on}"), [id]);
             plan.summary.missing_items.insert(key);
@@ -188,7 +193,8 @@ async fn add_copies(
                 }
             }
         }
-        let (owner, is_required) = (job.owner, is_only_copy(row, state));
+        let owner = job.owner;
+        let is_required = is_only_copy(row, state);
         plan.copies.push(Wanted { key, owner, pin, jobs: vec![id], holders, is_required });
     }
     for row in &survey.excess {

@@ -158,7 +158,8 @@ fn a_byte_that_differs_is_found_whichever_it_is() {
 
 #[test]
 fn parts_of_two_backups_do_not_fit_together() {
-    let (one, two) = (bytes_of(&head(), &state(3)), bytes_of(&head(), &state(4)));
+    let one = bytes_of(&head(), &state(3));
+    let two = bytes_of(&head(), &state(4));
     for at in (0..one.len().min(two.len())).step_by(7) {
         let mixed = [&one[..at], &two[at..]].concat();
         assert!(mixed == one || mixed == two || read(&mixed).is_err(), "{at}");

@@ -166,7 +166,8 @@ impl History {
             queue.retain(|put| !put.reply.is_closed());
             queue.push(Put { records, reply });
         }
-        let (store, _turn) = (Arc::clone(&self.store), self.turn.lock().await);
+        let store = Arc::clone(&self.store);
+        let _turn = self.turn.lock().await;
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
         }

@@ -272,7 +272,8 @@ async fn scan(member: &Arc<Member>, from: JobId) -> Result<Option<JobId>, String
 }
 
 fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
-    let (index, mut records) = (entry.index, Vec::new());
+    let index = entry.index;
+    let mut records = Vec::new();
     let Some(Transition { before, after }) = &entry.states else { return records };
     for (position, (envelope, command, applied)) in entry.outcomes.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
@@ -311,7 +312,8 @@ fn job_record(member: &Member, state: &State, id: JobId) -> Option<HistoryRecord
         yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
     // The spec has them.
     runs.iter_mut().for_each(|run| run.parameters.clear());
-    let (known, mut bytes) = (member.attempts.of(id), 0);
+    let known = member.attempts.of(id);
+    let mut bytes = 0;
     let attempts = known.iter().rev().flat_map(|(id, kept)| ended_attempts(state, job, *id, kept));
     let fitting = attempts.take_while(|attempt| {
         bytes += attempt.encoded_len();

@@ -22,8 +22,9 @@ pub(super) async fn run(member: &Member) {
         return;
     }
     // A coordinator that hangs must not delay the copies from the others.
-    let (mut pulls, mut busy, mut ticks) =
-        (FuturesUnordered::new(), BTreeSet::new(), interval(PERIOD));
+    let mut pulls = FuturesUnordered::new();
+    let mut busy = BTreeSet::new();
+    let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged_damage = 0;
     loop {

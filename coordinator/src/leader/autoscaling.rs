@@ -53,7 +53,8 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 async fn autoscale(member: &Member) {
     let mut applied = member.raft.applied();
-    let (mut delays, mut failures) = (Delays::default(), Backoff::new(1_000, 60_000));
+    let mut delays = Delays::default();
+    let mut failures = Backoff::new(1_000, 60_000);
     loop {
         if member.raft.state().1.managed_pools.is_empty() {
             member.provisioning.notified().await;
@@ -64,7 +65,8 @@ async fn autoscale(member: &Member) {
         applied.borrow_and_update();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.time_ms().max(state.now_ms());
-        let (began, copy) = (Instant::now(), state.clone());
+        let began = Instant::now();
+        let copy = state.clone();
         let work = move || io::Result::Ok(decide(&copy, now_ms));
         let decisions = match run_blocking(&*member.env, work).await {
             Ok(decisions) => decisions,
@@ -96,7 +98,8 @@ async fn autoscale(member: &Member) {
 async fn propose_all(member: &Member, state: &State, decisions: Decisions, delays: &mut Delays) {
     let commands = decisions.commands.into_iter().map(Decision::Command);
     let all = commands.chain(decisions.requests.into_iter().map(Decision::Request)).collect();
-    let (mut proposals, mut requests) = (Vec::new(), Vec::new());
+    let mut proposals = Vec::new();
+    let mut requests = Vec::new();
     // The rest is decided again in the next round.
     for decision in delays.filter(all, Instant::now()).into_iter().take(BATCH_COMMANDS_MAX) {
         match &decision {
@@ -121,7 +124,8 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
         let decision = Decision::Request(request.clone());
         if is_accepted {
             let pool = state.pools.get(request.pool).map_or("", |pool| &pool.name);
-            let (count, shape) = (request.count, &*request.offering.shape);
+            let count = request.count;
+            let shape = &*request.offering.shape;
             tracing::info!(pool, count, shape, "machines ordered");
             member.metrics.provisioning.order(count);
             after = MachineId(after.0 + u64::from(count));
@@ -178,7 +182,8 @@ mod tests {
     #[tokio::test]
     async fn a_decision_without_effect_is_delayed_and_delays_no_other() {
         let keep = |id| Decision::Command(ProvisionCommand::Keep(MachineId(id)));
-        let (mut delays, mut now) = (Delays::default(), Instant::now());
+        let mut delays = Delays::default();
+        let mut now = Instant::now();
         for wait_ms in [200, 400, 800] {
             assert_eq!(delays.filter(vec![keep(1)], now), [keep(1)]);
             delays.add(keep(1), now, u64::MAX);

@@ -35,7 +35,8 @@ struct Watch {
 
 /// Runs until it is stopped.
 pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
-    let (mut beat, detector) = (Beat::every(PERIOD, stop), FailureDetector::default());
+    let mut beat = Beat::every(PERIOD, stop);
+    let detector = FailureDetector::default();
     let mut watch = Watch { member, leader, detector, is_near: false, undecided: 0 };
     while beat.next().await && beat.work(watch.sweep()).await {
         if watch.is_near {
@@ -54,7 +55,8 @@ impl Watch {
             let now_ms = self.member.env.boot_ms();
             self.detector.count(swept.member, &swept.silent_ms, &swept.said, now_ms);
         }
-        let (member, sessions) = (&self.member, &self.member.sessions);
+        let member = &self.member;
+        let sessions = &self.member.sessions;
         for (by, receipt) in sessions.arbiters.take_receipts() {
             self.detector.on_receipt(by, receipt);
         }
@@ -92,7 +94,8 @@ impl Watch {
     /// What the members say; who does not answer in time says it at the next question. While a
     /// loss is near a majority is enough: a member may have died with the node.
     async fn ask(&self, state: &State) -> Vec<Swept> {
-        let (member, peers) = (&self.member, self.member.raft.peers());
+        let member = &self.member;
+        let peers = self.member.raft.peers();
         let sweep = |id| Sweep { leader: self.leader, asks: self.detector.asks(id) };
         let others = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
             let sweep = sweep(*id);

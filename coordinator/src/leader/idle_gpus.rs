@@ -20,7 +20,8 @@ const PAUSE_MS_MAX: u64 = 30_000;
 /// Runs until it is stopped.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut beat = Beat::every(Duration::from_millis(PAUSE_MS_MIN), stop);
-    let (mut idle_since_ms, mut polled_ms) = (BTreeMap::new(), 0);
+    let mut idle_since_ms = BTreeMap::new();
+    let mut polled_ms = 0;
     while beat.next().await {
         let ((_, state), Some(now_ms)) = (member.raft.state(), member.raft.cluster_ms()) else {
             continue;
@@ -51,7 +52,8 @@ async fn poll(
     let utilization = gpu_utilization(member, state, &watched).await;
     let before = std::mem::take(idle_since_ms);
     for id in watched {
-        let (attempt, rule) = (&state.allocations[id], rule(&state.allocations[id]));
+        let attempt = &state.allocations[id];
+        let rule = rule(&state.allocations[id]);
         let is_idle = utilization.get(&id).is_some_and(|percent| *percent < rule.below_percent);
         let since_ms = before.get(&id).copied().or(attempt.idle_since_ms).unwrap_or(now_ms);
         let since_ms = is_idle.then_some(since_ms);
@@ -88,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_warning_precedes_the_stop_and_work_withdraws_it() {
-        let (id, rule) = (AllocationId(1), IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 100 });
+        let id = AllocationId(1);
+        let rule = IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 100 };
         assert_eq!(decide(id, rule, false, Some(0), 49), None);
         assert_eq!(
             decide(id, rule, false, Some(0), 500),

@@ -44,7 +44,8 @@ enum Round {
 
 /// Runs until it is stopped.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let (mut cache, mut cursor) = (Cache::default(), Cursor::default());
+    let mut cache = Cache::default();
+    let mut cursor = Cursor::default();
     let mut applied = member.raft.applied();
     let mut broken = Backoff::new(1_000, 60_000);
     loop {

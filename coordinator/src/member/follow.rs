@@ -82,9 +82,10 @@ fn take(member: &Member, entry: &AppliedEntry) {
     if news.touches_leases() {
         // As of now, which may be later than the entry: what is applied is committed.
         let (_, state) = member.raft.state();
-        match news.all_leases {
-            true => member.leases.learn(&state, state.nodes.iter().map(|(id, _)| id)),
-            false => member.leases.learn(&state, news.leases.iter().copied()),
+        if news.all_leases {
+            member.leases.learn(&state, state.nodes.iter().map(|(id, _)| id))
+        } else {
+            member.leases.learn(&state, news.leases.iter().copied())
         }
         // Managed pools remove nodes all the time, so their entries would accumulate.
         let removed = news.leases.iter().filter(|node| state.nodes.get(**node).is_none());
@@ -96,9 +97,10 @@ fn take(member: &Member, entry: &AppliedEntry) {
     }
     if news.volumes || news.nodes {
         let (_, state) = member.raft.state();
-        let servers = match news.volumes {
-            true => member.sessions.file_servers.learn(&state),
-            false => member.sessions.file_servers.moved(),
+        let servers = if news.volumes {
+            member.sessions.file_servers.learn(&state)
+        } else {
+            member.sessions.file_servers.moved()
         };
         news.sessions.extend(servers);
     }
@@ -106,9 +108,10 @@ fn take(member: &Member, entry: &AppliedEntry) {
         let (_, state) = member.raft.state();
         news.sessions.extend(news.machines.iter().filter_map(|id| state.machines.get(id)?.node));
     }
-    match news.all_sessions {
-        true => member.sessions.wake_all(),
-        false => news.sessions.iter().for_each(|node| member.sessions.wake(*node)),
+    if news.all_sessions {
+        member.sessions.wake_all()
+    } else {
+        news.sessions.iter().for_each(|node| member.sessions.wake(*node))
     }
 }
 

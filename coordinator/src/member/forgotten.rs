@@ -97,7 +97,8 @@ pub(crate) async fn run(member: Arc<Member>, folder: PathBuf, stop: Cancellation
 async fn scan(member: &Member, lost: &Arc<LostJobs>) -> BTreeSet<JobId> {
     let (_, state) = member.raft.state();
     let kept = Arc::new(Mutex::new(BTreeSet::new()));
-    let (lost, found) = (Arc::clone(lost), Arc::clone(&kept));
+    let lost = Arc::clone(lost);
+    let found = Arc::clone(&kept);
     let is_removed = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && lost.contains(job) {

@@ -132,10 +132,7 @@ impl Leases {
         }
         // The place in the queue comes first: once the grantor has given an intent away, nothing
         // may keep it from the disk, not even a leader that asks no more.
-        let place = match sweep.asks.is_empty() {
-            true => None,
-            false => self.writes.reserve().await.ok(),
-        };
+        let place = if sweep.asks.is_empty() { None } else { self.writes.reserve().await.ok() };
         let mut intents = Vec::new();
         {
             let (mut grantor, now_ms) = self.awake();

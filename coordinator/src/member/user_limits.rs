@@ -194,7 +194,8 @@ mod tests {
     #[tokio::test]
     async fn a_user_waits_for_its_own_work_alone() {
         let limit = PerUserLimit::new(2);
-        let (first, second) = (limit.enter(ANN).await, limit.enter(ANN).await);
+        let first = limit.enter(ANN).await;
+        let second = limit.enter(ANN).await;
         let mut third = Box::pin(limit.enter(ANN));
         assert!((&mut third).now_or_never().is_none());
         assert!(limit.try_enter(ANN).is_none() && limit.try_enter(BOB).is_some());
@@ -218,7 +219,8 @@ mod tests {
     #[test]
     fn a_user_waits_after_a_burst_at_the_rate_of_all() {
         let each = Duration::from_secs(1);
-        let (rate, now) = (RateLimit::new(4 * each), Instant::now());
+        let rate = RateLimit::new(4 * each);
+        let now = Instant::now();
         let waits = |user, now| rate.next(user, each, now).duration_since(now);
         assert!((0..5).all(|_| waits(ANN, now).is_zero()), "a burst");
         assert_eq!([waits(ANN, now), waits(ANN, now)], [each, 2 * each]);

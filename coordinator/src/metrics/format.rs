@@ -35,9 +35,10 @@ impl Format {
     }
 
     pub(crate) fn content_type(self) -> &'static str {
-        match self.is_open_metrics {
-            true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-            false => "text/plain; version=0.0.4; charset=utf-8",
+        if self.is_open_metrics {
+            "application/openmetrics-text; version=1.0.0; charset=utf-8"
+        } else {
+            "text/plain; version=0.0.4; charset=utf-8"
         }
     }
 

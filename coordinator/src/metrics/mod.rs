@@ -156,7 +156,9 @@ fn zeros(
 fn health(member: &Member, state: &State, registry: &mut Registry) {
     let conditions = zeros("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
     let gpus = zeros("state", ["free", "used", "bad", "held_back"]);
-    let (mut cordoned, mut unwell, mut setup_due) = (0, 0, 0);
+    let mut cordoned = 0;
+    let mut unwell = 0;
+    let mut setup_due = 0;
     for (_, node) in state.nodes.iter() {
         for condition in &node.facts.conditions {
             conditions.get_or_create(&[("kind", condition.kind.name())]).inc();
@@ -185,7 +187,10 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
     gauge("nodes_unwell", "Nodes that accept no jobs because of a health condition", unwell);
     gauge("nodes_setup_due", "Nodes that have not completed their pool's setup", setup_due);
     // Of nodes with a stream to this member: those of the leader.
-    let (mut busy_percent, mut power_mw, mut used_bytes, mut told) = (0_u64, 0_u64, 0_u64, 0);
+    let mut busy_percent = 0_u64;
+    let mut power_mw = 0_u64;
+    let mut used_bytes = 0_u64;
+    let mut told = 0;
     member.sessions.each_facts(|_, facts| {
         for gpu in &facts.gpus {
             told += 1;

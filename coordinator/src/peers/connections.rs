@@ -87,7 +87,8 @@ impl Connections {
             // Of members that are gone; those that are there connect again.
             all.clear();
         }
-        let (channel, address) = (open()?, address.to_string());
+        let channel = open()?;
+        let address = address.to_string();
         let streams = Arc::default();
         let connection = (channel.clone(), Arc::clone(&streams));
         all.insert(end, Known { address, channel, streams, silent_since: None });

@@ -160,7 +160,8 @@ async fn admit(member: Arc<Member>, path: &str, caller: Caller) -> Result<Downlo
 /// The machine that a path identifies and the digest of its program, if it has yet to join.
 fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token) = path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
-    let (token, (_, state)) = (token.parse::<TokenId>().ok()?, member.raft.state());
+    let token = token.parse::<TokenId>().ok()?;
+    let (_, state) = member.raft.state();
     let (id, machine) = state.machine_named(name)?;
     let is_expected = machine.token == token && machine.phase <= MachinePhase::Booting;
     is_expected.then_some((id, machine.bootstrap.program_sha256))
@@ -177,7 +178,8 @@ impl Download {
         // Only progress keeps the connection open, so a stalled download soon frees its slot.
         let stalled = Instant::now() + Duration::from_millis(UNAUTHENTICATED_MS);
         self.caller.extend(stalled.min(self.deadline));
-        let (executable, offset) = (self.executable.clone(), self.offset);
+        let executable = self.executable.clone();
+        let offset = self.offset;
         let chunk = run_blocking(&*self.member.env, move || executable.chunk(offset)).await?;
         self.offset += chunk.len() as u64;
         Ok(Some((Frame::data(chunk), self)))

@@ -208,7 +208,8 @@ async fn list(
     named: Vec<Item>,
     scope: Scope,
 ) -> Result<Inventory, ReplicationError> {
-    let (mut entries, mut trees) = (Vec::new(), BTreeSet::new());
+    let mut entries = Vec::new();
+    let mut trees = BTreeSet::new();
     for item in named {
         match item {
             Item::Key(id) => {

@@ -62,9 +62,10 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
     let stays = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.leaves);
     let wanted = copies(row.item.kind(), &row.need).unwrap_or(usize::MAX);
     let wanted = wanted.min(sites.keys().filter(stays).count());
-    match row.need.is_changing || row.holders.iter().filter(stays).count() >= wanted {
-        true => Health::Replicated,
-        false => Health::UnderReplicated,
+    if row.need.is_changing || row.holders.iter().filter(stays).count() >= wanted {
+        Health::Replicated
+    } else {
+        Health::UnderReplicated
     }
 }
 

@@ -56,7 +56,8 @@ impl Promotions {
         }
         self.checks.retain(|id, _| state.members.contains(id));
         self.logged.retain(|id, _| state.members.contains(id));
-        let (member, cancel) = (Arc::clone(member), CancellationToken::new());
+        let member = Arc::clone(member);
+        let cancel = CancellationToken::new();
         let (done, outcome) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
             let outcome = check(&member, id).await.map_err(|error| error.to_string());

@@ -107,7 +107,8 @@ async fn code(
         Some(_) => packs.absent(owner, contents.clone()).await?,
         None => packs.missing(owner, contents.clone()).await?,
     };
-    let (mut wanted, mut wanted_ranges) = (Vec::new(), Vec::new());
+    let mut wanted = Vec::new();
+    let mut wanted_ranges = Vec::new();
     for at in missing {
         wanted.push(contents[at as usize]);
         wanted_ranges.push(ranges[at as usize].clone());
@@ -135,13 +136,15 @@ async fn output(
     let is_wanted = member.raft.state().1.jobs.contains(label.job);
     let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
     let Some(owner) = owner.filter(|_| is_wanted) else { return Ok(()) };
-    let pin = match is_evacuated {
-        true => Some(pins.get(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?),
-        false => None,
+    let pin = if is_evacuated {
+        Some(pins.get(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?)
+    } else {
+        None
     };
     let mut archive = Archive::new(member, from, &row.item);
     let Head { list, contents, ranges } = archive.head().await?;
-    let (label, used) = (Some(label.clone()), row.used_wall_ms);
+    let label = Some(label.clone());
+    let used = row.used_wall_ms;
     let upload = member.outputs.begin_replica(owner, list, contents, label, pin, used).await?;
     archive.copy(ranges, upload).await
 }
@@ -153,7 +156,8 @@ async fn log(
     (row, stream): (&Row, StreamId),
     own: u64,
 ) -> Result<(), ReplicationError> {
-    let (own, wanted) = (LogExtent::of_version(own), LogExtent::of_version(row.version));
+    let own = LogExtent::of_version(own);
+    let wanted = LogExtent::of_version(row.version);
     let mut at = if own.head_len < wanted.head_len { own.head_len } else { own.end };
     while at < wanted.end {
         let chunk = source::read(member, from, &row.item, at).await?;
@@ -237,7 +241,8 @@ mod tests {
 
     #[test]
     fn only_consecutive_failed_calls_rule_out_a_source() {
-        let (mut pass, id) = (Pass::default(), MemberId(2));
+        let mut pass = Pass::default();
+        let id = MemberId(2);
         let late = Err(ReplicationError::Peer(id, PeerError::Late));
         for answer in [Ok(()), Err(ReplicationError::NoCopy(id))] {
             (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| pass.record(id, &late));

@@ -84,7 +84,8 @@ async fn push_to_all(member: &Arc<Member>, item: &Item, is_here: bool) -> Result
     let (_, state) = member.raft.state();
     let mut holders: BTreeSet<MemberId> = is_here.then_some(member.id).into_iter().collect();
     let start = |id: MemberId| {
-        let (member, item) = (Arc::clone(member), item.clone());
+        let member = Arc::clone(member);
+        let item = item.clone();
         async move { (id, push(&member, id, &item).await) }
     };
     let others = member.raft.peers().into_keys().filter(|id| *id != member.id);

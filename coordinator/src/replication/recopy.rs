@@ -22,15 +22,17 @@ use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
 pub(super) async fn run(member: &Arc<Member>) {
-    let (mut waiting, mut retry) = (restored_nodes(member), RETRY);
+    let mut waiting = restored_nodes(member);
+    let mut retry = RETRY;
     loop {
         let is_complete = request_copies(member, &mut waiting).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot determine the copies that nodes must send again");
             false
         });
-        let pause = match is_complete {
-            true => Duration::from_millis(PERIOD_MS),
-            false => retry.next(member.env.random()),
+        let pause = if is_complete {
+            Duration::from_millis(PERIOD_MS)
+        } else {
+            retry.next(member.env.random())
         };
         if timeout(pause, member.replication.damage.notified()).await.is_ok() || is_complete {
             retry = RETRY;

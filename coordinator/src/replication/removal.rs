@@ -105,9 +105,11 @@ impl Removal {
 
 impl Drain {
     fn start(member: &Arc<Member>, leaving: MemberId) -> Drain {
-        let (cancel, progress) = (member.stop.child_token(), Arc::<Mutex<Progress>>::default());
+        let cancel = member.stop.child_token();
+        let progress = Arc::<Mutex<Progress>>::default();
         let (done, outcome) = oneshot::channel();
-        let (member, shared) = (Arc::clone(member), Arc::clone(&progress));
+        let member = Arc::clone(member);
+        let shared = Arc::clone(&progress);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
             let outcome = drain(&member, leaving, &shared).await;
             let _ = done.send((outcome, Instant::now()));
@@ -128,7 +130,8 @@ async fn drain(
         let lost: Vec<&Row> = now.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
         return Ok(outcome(member, &now, leaving, &lost, BTreeMap::new()));
     }
-    let (mut verified, mut round) = (BTreeSet::new(), 1);
+    let mut verified = BTreeSet::new();
+    let mut round = 1;
     loop {
         *lock(progress) = left(&now, leaving);
         let problems = tokio::select! {
@@ -174,7 +177,8 @@ async fn repair_all(
     let ids = remaining(survey, leaving);
     let mut repairs = Vec::new();
     for id in &ids {
-        let (leaving_member_id, verify) = (leaving.0, !verified.contains(id));
+        let leaving_member_id = leaving.0;
+        let verify = !verified.contains(id);
         let request = RepairRequest { leaving_member_id, verify, ..RepairRequest::default() };
         repairs.push(request_repair(member, *id, request));
     }
@@ -240,7 +244,8 @@ fn outcome(
     for kind in Kind::ALL {
         let rows: Vec<&Row> = lost.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
-            let (items, of) = (count(rows.len() as u64, kind.noun()), affected(&rows));
+            let items = count(rows.len() as u64, kind.noun());
+            let of = affected(&rows);
             outcome.losses.push(format!("the last copy of {items} ({})", affected_text(&of)));
         }
     }

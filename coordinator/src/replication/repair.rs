@@ -64,10 +64,12 @@ async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
-    let (code, outputs) = (member.packs.discarded(), member.outputs.discarded());
+    let code = member.packs.discarded();
+    let outputs = member.outputs.discarded();
     let logs = member.log_replicas.discarded();
     let mut gaps = member.attempts.gaps();
-    let (mut retry, mut wakes_others) = (RETRY, true);
+    let mut retry = RETRY;
+    let mut wakes_others = true;
     loop {
         let roster = member.raft.roster_index();
         let is_complete = repair_in_background(member, wakes_others).await;
@@ -169,7 +171,9 @@ async fn pull_kind(
         let has_other_copy = row.holders.iter().any(|id| Some(*id) != leaving);
         (!row.need.is_required, has_other_copy)
     });
-    let (mut pass, mut pulled, mut first) = (Pass::default(), 0, None);
+    let mut pass = Pass::default();
+    let mut pulled = 0;
+    let mut first = None;
     // By owner: the items of a user whose quota is full must not keep those of others from moving.
     let mut failures: BTreeMap<_, usize> = BTreeMap::new();
     for row in share {
@@ -264,9 +268,10 @@ async fn repair(
     // A required item is on a majority, so only a majority can show that it is lost.
     let answered = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
     let lacks = survey.rows.iter().any(|row| row.need.is_required && row.holders.is_empty());
-    match lacks && !survey.state.membership.is_majority(answered) {
-        true => Err(ReplicationError::NoQuorum),
-        false => Ok(()),
+    if lacks && !survey.state.membership.is_majority(answered) {
+        Err(ReplicationError::NoQuorum)
+    } else {
+        Ok(())
     }
 }
 

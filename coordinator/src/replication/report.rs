@@ -48,7 +48,10 @@ pub(crate) async fn status(
 
 fn summary(survey: &Survey, uncopied: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
     let kind = |kind: Kind| {
-        let (mut items, mut under, mut unavailable, mut lost) = (0, vec![], vec![], vec![]);
+        let mut items = 0;
+        let mut under = vec![];
+        let mut unavailable = vec![];
+        let mut lost = vec![];
         for row in survey.rows.iter().filter(|row| row.item.kind() == kind) {
             items += 1;
             match health(row, &survey.sites) {

@@ -73,7 +73,9 @@ pub(crate) async fn read(
             let answer = member.peers.log_copy(from, &address, request).await.map_err(failed)?;
             let end = End { size: answer.final_size, other_is_empty: answer.other_is_empty };
             let end = Some(end).filter(|end| end.size > 0);
-            let (is_found, offset, data) = (answer.found, answer.offset, answer.data);
+            let is_found = answer.found;
+            let offset = answer.offset;
+            let data = answer.data;
             return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
         }
     }
@@ -91,7 +93,8 @@ async fn read_own(member: &Member, item: &Item, offset: u64) -> Result<Chunk, Re
         Item::Output(label) => member.outputs.labelled(label.clone()).await?,
         Item::Log(stream) => {
             let piece = member.log_replicas.read(*stream, offset).await;
-            let (is_found, (offset, data)) = (piece.is_some(), piece.unwrap_or_default());
+            let is_found = piece.is_some();
+            let (offset, data) = piece.unwrap_or_default();
             let end = if data.is_empty() { member.log_replicas.end(*stream).await } else { None };
             return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
         }
@@ -136,8 +139,10 @@ impl<'a> Archive<'a> {
             let data = self.next(bytes.len() as u64..u64::MAX).await?;
             bytes.extend_from_slice(&data);
         };
-        let (mut at, list) = (range.end as u64, bytes.freeze().slice(range));
-        let (parsed, tree) = (list.clone(), self.chunk.tree.clone());
+        let mut at = range.end as u64;
+        let list = bytes.freeze().slice(range);
+        let parsed = list.clone();
+        let tree = self.chunk.tree.clone();
         let parse = move || {
             let is_intact = Manifest::hash_of(&parsed)[..] == tree[..];
             let manifest = Manifest::from_bytes(&parsed).ok().filter(|_| is_intact);

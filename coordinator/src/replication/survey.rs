@@ -183,7 +183,8 @@ pub(super) async fn survey_within(
     for (id, site) in &mut sites {
         site.leaves = state.members.get(id).is_some_and(|record| record.leaves);
     }
-    let (wall_ms, own) = (member.env.wall_ms(), entries.get(&member.id).cloned());
+    let wall_ms = member.env.wall_ms();
+    let own = entries.get(&member.id).cloned();
     let combine = move || {
         let mut rows = rows(named, |item| item::derived(&state, item), &sites, &entries, wall_ms);
         keep_newest(&mut rows, Kind::Attempt, ATTEMPTS_KEPT_MAX / 2, u64::MAX);
@@ -208,7 +209,8 @@ impl Memory {
     ) -> (Sites, Entries) {
         self.entries.retain(|id, _| answers.contains_key(id));
         self.unreachable_since_ms.retain(|id, _| answers.get(id).is_some_and(Result::is_err));
-        let (mut sites, mut entries) = (Sites::new(), Entries::new());
+        let mut sites = Sites::new();
+        let mut entries = Entries::new();
         for (id, answer) in answers {
             let mut site = Site::default();
             match answer {
@@ -269,7 +271,8 @@ fn keep_newest(rows: &mut Vec<Row>, kind: Kind, count_max: usize, bytes_max: u64
     let mut by_age: Vec<usize> =
         (0..rows.len()).filter(|at| rows[*at].item.kind() == kind).collect();
     by_age.sort_unstable_by_key(|at| Reverse((rows[*at].used_wall_ms, *at)));
-    let (mut stored, mut by_load) = (BTreeMap::<_, (u128, u128)>::new(), Vec::new());
+    let mut stored = BTreeMap::<_, (u128, u128)>::new();
+    let mut by_load = Vec::new();
     for at in by_age {
         let (count, bytes) = stored.entry(rows[at].need.owner).or_default();
         (*count, *bytes) = (*count + 1, *bytes + u128::from(rows[at].bytes));
@@ -278,7 +281,8 @@ fn keep_newest(rows: &mut Vec<Row>, kind: Kind, count_max: usize, bytes_max: u64
         by_load.push((load, at));
     }
     by_load.sort_unstable();
-    let (mut bytes, mut dropped) = (0u64, BTreeSet::new());
+    let mut bytes = 0u64;
+    let mut dropped = BTreeSet::new();
     for (count, (_, at)) in by_load.into_iter().enumerate() {
         bytes = bytes.saturating_add(rows[at].bytes);
         if count >= count_max || bytes > bytes_max {

@@ -35,7 +35,8 @@ pub(crate) async fn uncopied_on(
     member: &Arc<Member>,
     node: NodeId,
 ) -> Result<NodeOnly, ReplicationError> {
-    let (survey, search) = (survey(member).await?, Search { node: Some(node), with_logs: true });
+    let survey = survey(member).await?;
+    let search = Search { node: Some(node), with_logs: true };
     let items = find(member, &survey, search).await?.remove(&node).unwrap_or_default();
     Ok(confirm(member, node, items, Uncopied::is_possible).await)
 }
@@ -82,7 +83,9 @@ pub(super) async fn find(
             Item::Key(_) | Item::Attempt(..) | Item::Code(..) => continue,
         };
     }
-    let (own, state, wall_ms) = (Arc::clone(member), survey.state.clone(), member.env.wall_ms());
+    let own = Arc::clone(member);
+    let state = survey.state.clone();
+    let wall_ms = member.env.wall_ms();
     let find =
         move || Ok::<_, ReplicationError>(own.attempts.uncopied(&state, &copies, search, wall_ms));
     run_blocking(&*member.env, find).await
@@ -136,6 +139,8 @@ pub(super) async fn query(
 }
 
 fn to_wire(Uncopied { label, .. }: &Uncopied) -> UncopiedItem {
-    let (job_id, task_index, attempt) = (label.job.0, label.task, label.attempt.0);
+    let job_id = label.job.0;
+    let task_index = label.task;
+    let attempt = label.attempt.0;
     UncopiedItem { job_id, task_index, attempt, name: label.name.clone() }
 }

@@ -205,7 +205,8 @@ async fn fill(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     let Contents { head, authority, state, state_bytes, source, .. } = backup;
-    let (dir, cluster) = (&DataDir::of(folder), head.cluster);
+    let dir = &DataDir::of(folder);
+    let cluster = head.cluster;
     let next_job = bootstrap(dir, options, plan, (&authority, state_bytes), env).await?;
     let own = if let Source::Directory(own) = &source { Some(own) } else { None };
     let sources = own.into_iter().chain(&options.copies_from);
@@ -238,11 +239,13 @@ async fn bootstrap(
         peers: BTreeMap::from([(member, Peer { address: address.clone() })]),
     };
     storage::seed(env, &dir.data, own, (last, state_bytes), members).await?;
-    let (tls, timeouts) = (ClientTls::new(&identity)?, Timeouts::new(proposer::ROUND_TRIP_MS));
+    let tls = ClientTls::new(&identity)?;
+    let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), incarnation, timeouts));
     // How much room there must be is a setting of the process that will run.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let (folder, round_trip_ms) = (dir.data.clone(), proposer::ROUND_TRIP_MS);
+    let folder = dir.data.clone();
+    let round_trip_ms = proposer::ROUND_TRIP_MS;
     let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build: *build };
     let service = proposer::Service::start(data, Arc::clone(env), peers).await?;
     let handle = service.handle();
@@ -282,7 +285,8 @@ mod tests {
 
     #[test]
     fn one_backup_restored_twice_is_two_lives_that_share_no_number() {
-        let (head, state) = (head(NOW_MS - 3_600_000), State::default());
+        let head = head(NOW_MS - 3_600_000);
+        let state = State::default();
         let first = plan(&head, &state, NOW_MS).unwrap();
         assert_eq!((first.incarnation, first.after_ms), (Incarnation(1_795_000_000), 3_600_000));
         assert_eq!(first.member, MemberId(1_795_000_000));

@@ -142,13 +142,15 @@ fn label(cluster: ClusterId, of: &SecretName, version: u32) -> Vec<u8> {
 /// Stores a key on this coordinator's disk, unless its file is there and intact.
 pub(crate) async fn keep(member: &Member, text: &str) -> Result<Arc<SealingKey>, SecretError> {
     let key = Arc::new(SealingKey::from_text(text)?);
-    let (folder, same) = (member.sealing_keys.folder.clone(), SealingKey::from_text(text)?);
+    let folder = member.sealing_keys.folder.clone();
+    let same = SealingKey::from_text(text)?;
     let write = move || {
         let stored = files::read_private(&file_of(&folder, &same), CONFIG_FILE_BYTES_MAX);
         let stored = stored.map(Zeroizing::new);
-        match stored.is_ok_and(|stored| stored.trim() == same.to_text().as_str()) {
-            true => Ok(()),
-            false => put_keys(&folder, &[same]),
+        if stored.is_ok_and(|stored| stored.trim() == same.to_text().as_str()) {
+            Ok(())
+        } else {
+            put_keys(&folder, &[same])
         }
     };
     let written = run_blocking(&*member.env, write).await;

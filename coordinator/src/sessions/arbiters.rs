@@ -69,7 +69,8 @@ impl TermsTold {
         let node = state.nodes.get(id).filter(|_| state.feature_level >= feature::RECOVERY)?;
         let given_up = of.underway().given_up.get(&id).cloned().unwrap_or_default();
         let fences_ms = [false, true].map(|alone| state.fence_ms(node.pool, alone));
-        let (gist, now) = ((state.roll_id(), fences_ms, given_up), Instant::now());
+        let gist = (state.roll_id(), fences_ms, given_up);
+        let now = Instant::now();
         if self.0.as_ref().is_some_and(|(told, again)| *told == gist && now < *again) {
             return None;
         }

@@ -53,8 +53,8 @@ pub(crate) fn control(
 ) -> Answers<CoordinatorMessage> {
     let handle = member.sessions.enter(node);
     let Some(handle) = handle else {
-        let (leader, reason) =
-            (leader_of(&member), "this coordinator is not the leader".to_string());
+        let leader = leader_of(&member);
+        let reason = "this coordinator is not the leader".to_string();
         let goodbye = message(What::Goodbye(Goodbye { leader, reason, removed: false }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
@@ -418,7 +418,8 @@ impl Session {
             return;
         }
         let Some(inventory) = self.wanted.take() else { return };
-        let (node, raft) = (self.node, self.member.raft.clone());
+        let node = self.node;
+        let raft = self.member.raft.clone();
         let propose = async move {
             let command = Command::Node(NodeCommand::Update { node, inventory });
             raft.propose(Actor::Node(node), None, &command).await
@@ -464,7 +465,8 @@ impl Session {
     /// once that what it has still holds; its text goes to those alone who have another one.
     fn say_setup(&mut self, state: &State, node: &Node, is_first: bool) -> Result<(), End> {
         let pool = &state.pools[node.pool];
-        let (told, wanted) = (self.setup, pool.setup_id);
+        let told = self.setup;
+        let wanted = pool.setup_id;
         let looks = state.looks(self.node);
         let image = image_to_check(pool);
         let is_other = told != wanted || looks != self.looks || image != self.default_image;

@@ -36,9 +36,10 @@ impl Details {
         let job = state.jobs.get(allocation.job)?;
         let text = self.texts.entry((allocation.job, job.revision));
         let text = text.get_or_init(|| JobText::read(job));
-        let layout = match allocation.shares.len() >= CACHED_FROM_NODES {
-            true => self.layouts.entry((id.allocation, now_ms / LAYOUT_MS)),
-            false => Arc::default(),
+        let layout = if allocation.shares.len() >= CACHED_FROM_NODES {
+            self.layouts.entry((id.allocation, now_ms / LAYOUT_MS))
+        } else {
+            Arc::default()
         };
         let layout = layout.get_or_init(|| GangLayout::of(state, allocation, text));
         let packed = detail(state, node, id, text, layout)?;

@@ -122,8 +122,9 @@ impl Sessions {
         let leader = registry.leads?;
         registry.serial += 1;
         let (calls, asked) = mpsc::channel(DATA_CALLS_MAX);
-        let (serial, wake, over) =
-            (registry.serial, Arc::new(Notify::new()), CancellationToken::new());
+        let serial = registry.serial;
+        let wake = Arc::new(Notify::new());
+        let over = CancellationToken::new();
         let wakes = Arc::clone(&wake);
         let entry = Entry { serial, through: None, wake: wakes, calls, over: over.clone() };
         if let Some(before) = registry.streams.insert(node, entry) {

@@ -67,7 +67,8 @@ impl Relays {
 
     pub(super) fn enter(&self, node: NodeId) -> Option<RelayPermit> {
         let mut nodes = self.lock();
-        let (all, own) = (nodes.values().sum::<usize>(), nodes.get(&node).copied().unwrap_or(0));
+        let all = nodes.values().sum::<usize>();
+        let own = nodes.get(&node).copied().unwrap_or(0);
         if all >= RELAYS_MAX || own >= RELAYS_PER_NODE_MAX {
             return None;
         }
@@ -109,7 +110,8 @@ pub(crate) async fn relay(
     let far = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let near = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out);
-    let (stop, mut carrying) = (member.stop.clone(), JoinSet::new());
+    let stop = member.stop.clone();
+    let mut carrying = JoinSet::new();
     // A task of its own: one direction must not wait until the other is read. It goes with the
     // stream.
     carrying.spawn(async move {
@@ -135,7 +137,8 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
 
 /// Carries both directions until one fails or both have ended.
 async fn carry(near: impl AsyncRead + AsyncWrite, far: impl AsyncRead + AsyncWrite) {
-    let ((near_in, near_out), (far_in, far_out)) = (split(near), split(far));
+    let (near_in, near_out) = split(near);
+    let (far_in, far_out) = split(far);
     // How it ended is told to both ends by its end.
     let _ = tokio::try_join!(one_way(near_in, far_out), one_way(far_in, near_out));
 }
@@ -186,7 +189,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_carried_until_it_ends_or_is_silent() {
-        let ((mut agent, near), (far, mut leader)) = (duplex(64), duplex(64));
+        let (mut agent, near) = duplex(64);
+        let (far, mut leader) = duplex(64);
         let carrying = tokio::spawn(carry(near, far));
         let mut word = [0; 5];
         agent.write_all(b"hello").await.unwrap();

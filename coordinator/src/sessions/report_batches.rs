@@ -41,7 +41,9 @@ pub(crate) struct Batches {
 
 impl Batches {
     pub(crate) fn new(node: NodeId, raft: Handle) -> Batches {
-        let (waiting, on_the_way, unanswered) = (Vec::new(), FuturesOrdered::new(), Vec::new());
+        let waiting = Vec::new();
+        let on_the_way = FuturesOrdered::new();
+        let unanswered = Vec::new();
         Batches { node, raft, waiting, on_the_way, unanswered }
     }
 
@@ -84,7 +86,8 @@ impl Batches {
     async fn send(&mut self) {
         while !self.waiting.is_empty() && self.on_the_way.len() < REPORT_BATCHES_MAX {
             let count = fitting(&self.waiting);
-            let (node, reports) = (self.node, self.waiting.drain(..count).collect::<Vec<_>>());
+            let node = self.node;
+            let reports = self.waiting.drain(..count).collect::<Vec<_>>();
             self.unanswered.push(reports.len());
             let raft = self.raft.clone();
             let propose = async move {

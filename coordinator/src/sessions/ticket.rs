@@ -108,7 +108,8 @@ impl Tickets {
         if own >= TICKETS_USER_MAX {
             return Err(AskError::TooManyOfOne(own));
         }
-        let (high, low) = (member.env.random(), member.env.random());
+        let high = member.env.random();
+        let low = member.env.random();
         let ticket = (u128::from(high) << 64 | u128::from(low)).to_be_bytes();
         let (opened, answer) = oneshot::channel();
         let ends_ms = now_ms + TICKET_LIFE_MS;

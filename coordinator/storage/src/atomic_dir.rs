@@ -124,7 +124,8 @@ impl AtomicDir {
         let entries = std::fs::read_dir(&self.beside).map_err(failed(&self.beside, "read"))?;
         for entry in entries {
             let entry = entry.map_err(failed(&self.beside, "read"))?;
-            let (path, kind) = (entry.path(), entry.file_type());
+            let path = entry.path();
+            let kind = entry.file_type();
             let removed = match kind.map_err(failed(&path, "inspect"))?.is_dir() {
                 true => std::fs::remove_dir_all(&path),
                 false if entry.file_name() == files::LOCK_FILE => Ok(()),

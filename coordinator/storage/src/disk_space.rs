@@ -22,7 +22,8 @@ struct Inner {
 impl DiskSpace {
     /// Space is low below `floor_bytes` of free space. The reserve has `reserve_bytes`.
     pub fn new(log: Gauge, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
-        let (free_bytes, is_low) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
+        let free_bytes = AtomicU64::new(u64::MAX);
+        let is_low = AtomicBool::new(false);
         DiskSpace(Arc::new(Inner { log, reserve, floor_bytes, reserve_bytes, free_bytes, is_low }))
     }
 

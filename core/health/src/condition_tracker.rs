@@ -167,7 +167,8 @@ impl ConditionTracker {
         self.differs.retain(|key, _| keys.contains(key));
         let mut holds = BTreeMap::new();
         for key in keys {
-            let (now, was) = (found.get(&key), before.get(&key));
+            let now = found.get(&key);
+            let was = before.get(&key);
             let (come_ms, go_ms) = patience_ms(key.0);
             if now.is_some() == was.is_some() {
                 self.differs.remove(&key);
@@ -347,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_gpu_that_vanishes_is_barred_and_the_other_one_is_not() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         assert_eq!(look(&mut judge, &mut told, &clean(), None), "|");
         assert_eq!(look(&mut judge, &mut told, &clean()[..1], None), "GpuGone@1|1");
         // Back for one look may be a driver that restarts.
@@ -357,7 +359,8 @@ mod tests {
 
     #[test]
     fn a_driver_that_hangs_says_nothing_about_what_is_there() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         let all = "GpuUnresponsive@0 GpuUnresponsive@1 Driver|0 1";
         assert_eq!(look(&mut judge, &mut told, &[], Some("no answer")), all);
         assert_eq!(look(&mut judge, &mut told, &clean(), None), all);
@@ -382,7 +385,8 @@ mod tests {
             (recovery(7), "GpuFault@0|0"),
             (recovery(9), "GpuFault@0|0"),
         ] {
-            let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+            let mut judge = ConditionTracker::default();
+            let mut told = Vec::new();
             let bad = [change, Reading::clean("b", GIB)];
             assert_eq!(look(&mut judge, &mut told, &bad, None), told_of, "{bad:?}");
             assert!(!judge.check(&devices(), &bad));
@@ -396,7 +400,8 @@ mod tests {
 
     #[test]
     fn what_flickers_is_not_told() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         let mut used = clean();
         used[0].processes = vec![7];
         used[0].foreign = vec![7];
@@ -422,7 +427,8 @@ mod tests {
 
     #[test]
     fn lanes_count_while_the_gpu_works() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         let link = Link { width: 8, width_max: 16, generation: 1, generation_max: 5 };
         let mut narrow = clean();
         narrow[0].link = Some(link);
@@ -447,7 +453,8 @@ mod tests {
 
     #[test]
     fn a_condition_keeps_its_time_and_its_text() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         let mut worn = clean();
         worn[0].uncorrected = 1;
         look(&mut judge, &mut told, &worn, None);
@@ -459,7 +466,8 @@ mod tests {
 
     #[test]
     fn a_fault_holds_until_a_check_or_a_boot() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         assert!(judge.xid(0, 119, 5).ends && judge.xid(1, 79, 5).ends);
         let both = "GpuFault@0 GpuFault@1|0 1";
         assert_eq!(look(&mut judge, &mut told, &clean(), None), both);
@@ -476,7 +484,8 @@ mod tests {
 
     #[test]
     fn the_second_contained_error_of_a_day_takes_the_gpu_out() {
-        let (mut judge, mut told) = (ConditionTracker::default(), Vec::new());
+        let mut judge = ConditionTracker::default();
+        let mut told = Vec::new();
         assert_eq!(judge.xid(0, 74, 5).condition, None);
         assert_eq!(judge.xid(1, 74, 6).condition, None, "another GPU");
         assert_eq!(judge.xid(0, 74, 5 + GPU_FAULT_WINDOW_MS).condition, None, "another day");

@@ -81,7 +81,8 @@ impl LossVote {
 
     /// The outcome of the votes so far.
     pub fn outcome(&self) -> Outcome {
-        let (node, lease) = (self.node, self.lease);
+        let node = self.node;
+        let lease = self.lease;
         if self.majority() {
             return Outcome::Lost(Lost { node, lease, membership: self.membership.id });
         }

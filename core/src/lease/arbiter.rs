@@ -264,7 +264,8 @@ mod tests {
 
     #[test]
     fn a_new_incarnation_drops_and_refuses_promises_of_the_previous_one() {
-        let (old, new) = (terms(1, 9, &[(7, 4)]), terms(2, 0, &[]));
+        let old = terms(1, 9, &[(7, 4)]);
+        let new = terms(2, 0, &[]);
         assert_eq!(new.after(Some(&old)), new);
         assert_eq!(old.after(Some(&new)), new);
         assert_eq!(old.receipt(&new).given_up, []);

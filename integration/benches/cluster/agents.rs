@@ -26,10 +26,8 @@ impl Agents {
         let mut agents = Agents(
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts"),
         );
-        let (client, request) = (
-            world.client(),
-            v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() },
-        );
+        let client = world.client();
+        let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
         let tokens = stream::iter(numbers.clone()).map(|_| client.join_token(request.clone()));
         for (number, token) in numbers.clone().zip(tokens.buffered(64).collect::<Vec<_>>().await) {
             let token = token.expect("the administrator may invite").token.unwrap_or_default().text;
@@ -64,7 +62,8 @@ pub(crate) fn serve(address: &str, directory: &Path) {
     for (nth, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
         let permit = runtime.block_on(joins.clone().acquire_owned());
         joins.add_permits(if nth == 1 { JOINS - 1 } else { 0 });
-        let (address, directory) = (address.to_string(), directory.to_path_buf());
+        let address = address.to_string();
+        let directory = directory.to_path_buf();
         runtime.spawn(async move {
             let (name, token) = line.split_once(' ').expect("a name and a token");
             let token = token.parse().expect("a token");

@@ -63,7 +63,8 @@ fn packages(world: &World) {
 
 /// What jobs take that read the same copy of an input.
 fn input(world: &World) {
-    let (data, file) = (world.scratch().join("data"), world.scratch().join("input.yaml"));
+    let data = world.scratch().join("data");
+    let file = world.scratch().join("input.yaml");
     std::fs::write(&data, vec![7; INPUT_BYTES]).expect("there is room");
     let job = format!(
         "resources: {{cpus: 1, memory: 256MiB}}\n\

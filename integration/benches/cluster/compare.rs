@@ -29,7 +29,8 @@ pub(crate) fn run(programs: [&Path; 2]) {
 }
 
 fn measure(program: &Path) -> [f64; FIGURES.len()] {
-    let (world, runtime) = (World::start_program(program.into(), 1, 1), runtime());
+    let world = World::start_program(program.into(), 1, 1);
+    let runtime = runtime();
     let (wait_ms, _) = percentiles(&latency::commands(&world, &["submit", "--wait", "--", "true"]));
     let (tasks, _) = runtime.block_on(throughput::array(&world, 10_000));
     let began = Instant::now();

@@ -75,7 +75,8 @@ impl Fleet {
         }
         world.start_again();
         world.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);
-        let (began, end) = (Instant::now(), nodes - part(nodes));
+        let began = Instant::now();
+        let end = nodes - part(nodes);
         let mut agents = vec![Agents::start(&world, 0..part(nodes) / 2).await];
         for first in (part(nodes) / 2..end).step_by(AGENTS_PER_PROCESS) {
             agents.push(Agents::start(&world, first..end.min(first + AGENTS_PER_PROCESS)).await);
@@ -94,7 +95,8 @@ impl Fleet {
 
     /// Returns how many nodes it has really stopped.
     async fn scenario(&mut self, name: &str) -> usize {
-        let (leader, began) = (leader(&self.world, &self.client).await, Instant::now());
+        let leader = leader(&self.world, &self.client).await;
+        let began = Instant::now();
         match name {
             "grow" => {
                 self.agents.push(
@@ -243,7 +245,8 @@ impl Fleet {
         for (signal, message, name) in
             [("STOP", LOST, "lost_detected"), ("CONT", RETURNED, "lost_back")]
         {
-            let (before, began) = (self.logged(message), Instant::now());
+            let before = self.logged(message);
+            let began = Instant::now();
             self.world.signal(self.agents[0].pid(), signal);
             until(message, async || self.logged(message) >= before + count).await;
             print_seconds(name, began);

@@ -127,7 +127,8 @@ struct Got {
 /// One job of as many ranks; all of them are followed, or none.
 async fn job(client: &Client, folder: &Path, follow: bool) -> Got {
     let own = std::env::current_exe().expect("this program has a path");
-    let (own, at) = (own.display(), folder.display());
+    let own = own.display();
+    let at = folder.display();
     let spec = format!(
         r#"{{"command":["{own}","flood","{at}"],"ranks_per_node":{RANKS},
             "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{KEPT}"}}}}"#
@@ -171,7 +172,9 @@ pub(crate) fn flood(folder: &Path) {
     let rank = std::env::var("YARD_RANK").expect("ranks have a number");
     let block = vec![b'x'; BLOCK_BYTES];
     let mut out = std::io::stdout().lock();
-    let (began, mut blocks, mut longest) = (Instant::now(), 0u32, Duration::ZERO);
+    let began = Instant::now();
+    let mut blocks = 0u32;
+    let mut longest = Duration::ZERO;
     while began.elapsed() < LONG {
         let due = Duration::from_secs(1) * blocks / BLOCKS_PER_S;
         std::thread::sleep(due.saturating_sub(began.elapsed()));
@@ -187,7 +190,8 @@ pub(crate) fn flood(folder: &Path) {
 
 /// Prints what the ranks noted: the slowest of them, and the longest write of all.
 fn print(name: &str, folder: &Path) {
-    let (mut slowest, mut longest) = (f64::MAX, 0.0f64);
+    let mut slowest = f64::MAX;
+    let mut longest = 0.0f64;
     for rank in 0..RANKS {
         let mut text = String::new();
         let file = std::fs::File::open(folder.join(rank.to_string()));

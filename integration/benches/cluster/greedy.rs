@@ -59,7 +59,8 @@ pub(crate) fn run() {
 
 async fn measure(others: &Handle) {
     let world = World::start_with(2, 3);
-    let (client, scratch) = (world.client(), world.scratch());
+    let client = world.client();
+    let scratch = world.scratch();
     let alone = rounds(&client, &scratch).await;
     print("alone_submit_to_end", &alone);
     tell_memory(&world, "alone");

@@ -69,11 +69,13 @@ async fn depths() {
     println!("request_size {bytes} bytes");
     let etcd = Etcd::start().await;
     for depth in DEPTHS {
-        let (mut submits, mut puts) = (Samples::default(), Samples::default());
+        let mut submits = Samples::default();
+        let mut puts = Samples::default();
         for turn in 0..TURNS {
             let clients = connections(depth, |at| world.client_from(turn + at));
             let submitted = measure(&mut submits, depth, |at| {
-                let (client, request) = (clients[at % clients.len()].clone(), request.clone());
+                let client = clients[at % clients.len()].clone();
+                let request = request.clone();
                 async move { drop(client.submit(request).await.expect("it is taken")) }
             });
             submitted.await;
@@ -199,7 +201,8 @@ async fn life(kills: usize, in_order_too: bool, seen: &mut Seen) {
     let stop = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn(load(Arc::clone(&world), Arc::clone(&numbers), Arc::clone(&stop)));
     let killed = end_leaders(&world, &client, "KILL", kills, KILL_EVERY).await;
-    let (mut stopped, mut handed_over) = (Vec::new(), Vec::new());
+    let mut stopped = Vec::new();
+    let mut handed_over = Vec::new();
     if in_order_too {
         stopped = end_leaders(&world, &client, "TERM", HANDOVERS, BETWEEN).await;
         for _ in 0..HANDOVERS {
@@ -246,7 +249,9 @@ async fn load(world: Arc<World>, numbers: Arc<AtomicU64>, stop: Arc<AtomicBool>)
     let clients = connections(WAITING, |at| world.client_from(at));
     let mut workers = JoinSet::new();
     for at in 0..WAITING {
-        let (numbers, stop, world) = (Arc::clone(&numbers), Arc::clone(&stop), Arc::clone(&world));
+        let numbers = Arc::clone(&numbers);
+        let stop = Arc::clone(&stop);
+        let world = Arc::clone(&world);
         let client = clients[at % clients.len()].clone();
         workers.spawn(async move {
             let mut acked = Vec::new();

@@ -30,7 +30,8 @@ pub(crate) fn run() {
     world.yard(&["dev", "stop"]);
     let directory = world.dev().join("coordinator/history");
     let database = Database::open(Some(&directory), 1, Quotas::default()).expect("it opens");
-    let (began, now_ms) = (Instant::now(), yard_sdk::now_wall_ms());
+    let began = Instant::now();
+    let now_ms = yard_sdk::now_wall_ms();
     for first in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
         let all: Vec<_> =
             (first..first + JOBS_PER_TRANSACTION).flat_map(|id| records(id, now_ms)).collect();

@@ -27,7 +27,8 @@ pub(crate) fn run(jobs: usize) {
 }
 
 fn follow(name: &str, nodes: u16, arguments: &str, bytes: u64) {
-    let (world, began) = (World::start(nodes), Instant::now());
+    let world = World::start(nodes);
+    let began = Instant::now();
     world.yard(&["submit"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     let mut command = world.command(&["logs", "last", "--follow", "--raw", "--rank", "all"]);
     let mut reader = command.stdout(Stdio::piped()).spawn().expect("it starts");
@@ -74,7 +75,9 @@ async fn many_jobs(jobs: usize) {
         world.yard(words);
         report(&format!("jobs_{name}"), began).await;
     }
-    let (began, client, _member) = (Instant::now(), world.client(), world.join_member());
+    let began = Instant::now();
+    let client = world.client();
+    let _member = world.join_member();
     until("the new coordinator has caught up", async || {
         let members =
             client.status(v1::StatusRequest::default()).await.expect("it answers").members;

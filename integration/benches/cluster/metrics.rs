@@ -59,8 +59,8 @@ fn cost() {
 /// The program of each task.
 pub(crate) fn report() {
     let path = std::env::var("YARD_METRICS_SOCKET").expect("it runs as a job");
-    let (mut socket, began) =
-        (UnixStream::connect(path).expect("the shim listens"), Instant::now());
+    let mut socket = UnixStream::connect(path).expect("the shim listens");
+    let began = Instant::now();
     for step in 0u32.. {
         let values: String =
             (0..METRICS).map(|at| format!(",\"m{at}\":{}", f64::from(step).sin())).collect();
@@ -93,11 +93,14 @@ fn load() {
         sleep(Duration::from_secs(1));
     }
     let parts = [("coordinator", world.pid("coordinator")), ("agent", world.pid("n1"))];
-    let (before, cpu, began) =
-        (latest(), parts.map(|(_, pid)| world::cpu_seconds(pid)), Instant::now());
-    let (mut ages, mut memory) = (Vec::new(), [0; 2]);
+    let before = latest();
+    let cpu = parts.map(|(_, pid)| world::cpu_seconds(pid));
+    let began = Instant::now();
+    let mut ages = Vec::new();
+    let mut memory = [0; 2];
     for first in (0..TASKS).cycle().take_while(|_| began.elapsed() < LOAD) {
-        let (tasks, names) = (Some(v1::TaskRange { first, len: 1 }), vec!["m0".into()]);
+        let tasks = Some(v1::TaskRange { first, len: 1 });
+        let names = vec!["m0".into()];
         let request =
             v1::ReadMetricsRequest { job_id, tasks, names, points_max: 5, ..Default::default() };
         let answer = runtime.block_on(client.metrics(request)).expect("it answers");

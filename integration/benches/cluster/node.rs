@@ -121,7 +121,8 @@ struct Seen {
 
 async fn kills(name: &str, replaces: bool) {
     let world = World::start(1);
-    let (client, folder) = (world.client(), world.scratch());
+    let client = world.client();
+    let folder = world.scratch();
     let gate = folder.join("gate");
     let mut all = Vec::new();
     for number in 0..KILLS + RANKS {
@@ -177,7 +178,8 @@ async fn kills(name: &str, replaces: bool) {
 /// One job with so many ranks: until all run, and what agent and shim hold then.
 async fn many_ranks(ranks: usize) {
     let world = World::start(1);
-    let (client, folder) = (world.client(), world.scratch());
+    let client = world.client();
+    let folder = world.scratch();
     let began = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
     let id = start(&client, job(command, ranks, &folder)).await;
@@ -223,7 +225,8 @@ fn own_kib(pid: u32) -> Option<u64> {
 async fn idle() {
     const JOBS: usize = 100;
     let world = World::start(1);
-    let (client, folder) = (world.client(), world.scratch());
+    let client = world.client();
+    let folder = world.scratch();
     for _ in 0..JOBS {
         start(&client, job("exec sleep 1000", 1, &folder)).await;
     }

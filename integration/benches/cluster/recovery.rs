@@ -50,7 +50,8 @@ fn waiting(world: &World, words: &str) -> v1::SubmitRequest {
 async fn submit_many(world: &Arc<World>, count: usize) -> Vec<Instant> {
     let mut workers = JoinSet::new();
     for at in 0..IN_FLIGHT {
-        let (client, request) = (world.client_from(at), waiting(world, ""));
+        let client = world.client_from(at);
+        let request = waiting(world, "");
         workers.spawn(async move {
             let mut acked = Vec::new();
             for _ in (at..count).step_by(IN_FLIGHT) {
@@ -92,7 +93,8 @@ async fn stalls() {
     let world = Arc::new(World::start_with(1, 3));
     world.raise_job_quota().await;
     let looks = Arc::new(AtomicBool::new(true));
-    let (looking, dev) = (Arc::clone(&looks), world.dev());
+    let looking = Arc::clone(&looks);
+    let dev = world.dev();
     let looking = std::thread::spawn(move || look_for_snapshots(&dev, &looking));
     let acked = submit_many(&world, JOBS_OF_SNAPSHOTS).await;
     looks.store(false, Ordering::Relaxed);
@@ -161,9 +163,11 @@ async fn newcomer() {
         client.submit(waiting(&world, &array)).await.expect("it is taken");
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let (filler, stops) = (Arc::clone(&world), Arc::clone(&stop));
+    let filler = Arc::clone(&world);
+    let stops = Arc::clone(&stop);
     let load = tokio::spawn(async move {
-        let (client, mut took) = (filler.client(), Vec::new());
+        let client = filler.client();
+        let mut took = Vec::new();
         while !stops.load(Ordering::Relaxed) {
             let began = Instant::now();
             client.submit(waiting(&filler, "")).await.expect("it is taken");
@@ -173,7 +177,8 @@ async fn newcomer() {
     });
     let joining = Arc::clone(&world);
     let joined = tokio::task::spawn_blocking(move || joining.join_member());
-    let (began, running) = (Instant::now(), joined.await.expect("it joins"));
+    let began = Instant::now();
+    let running = joined.await.expect("it joins");
     loop {
         let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
         let newest = status.members.iter().max_by_key(|member| member.id);

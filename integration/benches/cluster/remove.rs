@@ -87,8 +87,8 @@ async fn pack(job: JobId, task: u32) -> Vec<u8> {
     };
     let list = Manifest::new(texts.iter().map(entry).collect()).expect("the names are valid");
     // The last task's copy is the newest, so a full store does not evict it.
-    let (disk, wall_ms) =
-        (MemoryDisk::default(), yard_sdk::now_wall_ms() + u64::from(task) - 60_000);
+    let disk = MemoryDisk::default();
+    let wall_ms = yard_sdk::now_wall_ms() + u64::from(task) - 60_000;
     let store = Packs::new("/".into(), Arc::new(TestEnv::new(disk.clone(), 1, wall_ms)), OUTPUTS);
     let label = Label { job, task, attempt: AttemptNumber(1), node: NodeId(0), name: "m".into() };
     let stored = async {

@@ -57,7 +57,8 @@ pub(crate) async fn submits(world: &World, clients: usize) -> f64 {
     let began = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
-        let (client, folder) = (world.client(), folder.clone());
+        let client = world.client();
+        let folder = folder.clone();
         tasks.spawn(async move {
             let mut count = 0;
             while began.elapsed() < LONG {

@@ -37,7 +37,8 @@ impl World {
         let yard = root.path().join("yard");
         let mut world = World { root, program, yard, addresses: Vec::new() };
         world.replace_program();
-        let (nodes, count) = (nodes.to_string(), coordinators.to_string());
+        let nodes = nodes.to_string();
+        let count = coordinators.to_string();
         world.yard(&["dev", "--detach", "--nodes", &nodes, "--coordinators", &count]);
         let address = |number| {
             let file = world.dev().join(coordinator(number)).with_extension("toml");
@@ -74,7 +75,8 @@ impl World {
         let folder = self.root.path().join("joined").display().to_string();
         let free = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
         let own = free.expect("there is a free port").to_string();
-        let (at, token) = (self.addresses[0].as_str(), token.trim());
+        let at = self.addresses[0].as_str();
+        let token = token.trim();
         self.yard(&["coordinator", "join", at, token, "--address", &own, "--folder", &folder]);
         let run = ["coordinator", "run", "--folder", &folder, "--listen", &own];
         let child = self.command(&run).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -210,7 +212,8 @@ pub(crate) fn submit(spec: String, folder: &Path) -> v1::SubmitRequest {
 
 /// All jobs.
 pub(crate) async fn jobs(client: &Client) -> Vec<v1::Job> {
-    let (mut all, mut page) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut page = None;
     loop {
         let request = v1::ListJobsRequest { page, ..Default::default() };
         let answer = client.jobs(request).await.expect("it answers");

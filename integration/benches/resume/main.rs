@@ -63,7 +63,8 @@ fn main() {
 
 /// Runs trials, each at another moment between two renewals.
 fn run(fleet: &mut Fleet, trials: impl Iterator<Item = Trial>) -> Vec<(Trial, Outcome)> {
-    let (mut chance, mut all) = (Chance::new(1, "phase"), Vec::new());
+    let mut chance = Chance::new(1, "phase");
+    let mut all = Vec::new();
     for trial in trials {
         let trial = Trial { phase_ms: chance.within(0, 500), ..trial };
         for outcome in trial.run(fleet) {
@@ -117,7 +118,8 @@ fn gang() {
 }
 
 fn stops() {
-    let (fleet, mut chance) = (Fleet::start(2), Chance::new(1, "phase"));
+    let fleet = Fleet::start(2);
+    let mut chance = Chance::new(1, "phase");
     for (name, stop) in [("drain", Stop::Drain), ("time_limit", Stop::TimeLimit)] {
         let run = |_| steps_lost(&fleet, stop, Duration::from_millis(chance.within(0, 500)));
         let lost: Vec<u64> = (0..20).map(run).collect();

@@ -39,7 +39,8 @@ fn main() -> ExitCode {
 
 /// Whether the running executable ends with the mark.
 fn has_mark() -> io::Result<bool> {
-    let (mut file, mut tail) = (File::open("/proc/self/exe")?, [0; NEXT_VERSION_MARK.len()]);
+    let mut file = File::open("/proc/self/exe")?;
+    let mut tail = [0; NEXT_VERSION_MARK.len()];
     file.seek(SeekFrom::End(-(tail.len() as i64)))?;
     file.read_exact(&mut tail)?;
     Ok(tail == NEXT_VERSION_MARK.as_bytes())

@@ -32,7 +32,8 @@ fn main() -> Result<(), Failure> {
     let first_us = now_us();
     let folder = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
     let attempt = format!("{}.{}", variable("YARD_JOB_ID")?, variable("YARD_ATTEMPT")?);
-    let (rank, node) = (variable("YARD_RANK")?, variable("YARD_NODE_NAME")?);
+    let rank = variable("YARD_RANK")?;
+    let node = variable("YARD_NODE_NAME")?;
     let resumed: u64 = match variable("YARD_RESUME_FROM")?.as_str() {
         "" => 0,
         path => fs::read_to_string(path)?.parse()?,
@@ -64,7 +65,8 @@ fn now_us() -> u64 {
 }
 
 fn stamp(file: &File, first_us: u64) -> std::io::Error {
-    let (mut last_us, mut pause_us) = (first_us, 0);
+    let mut last_us = first_us;
+    let mut pause_us = 0;
     loop {
         let now_us = now_us();
         (last_us, pause_us) = (now_us, pause_us.max(now_us - last_us));
@@ -95,7 +97,8 @@ fn work(file: &File, mut step: u64, saves: bool, order: &Path) -> Result<(), Fai
 
 /// Whether its machine took the report.
 fn save(step: u64) -> Result<bool, Failure> {
-    let (step, directory) = (step.to_string(), variable("YARD_CHECKPOINT_DIR")?);
+    let step = step.to_string();
+    let directory = variable("YARD_CHECKPOINT_DIR")?;
     let path = format!("{directory}/step-{step}");
     fs::write(&path, &step)?;
     let report = ["report", "--checkpoint", &path, "--step", &step];

@@ -9,7 +9,10 @@ const NEEDS: Needs = Needs { answered_min: 60, unknown_max: 30 };
 
 #[test]
 fn what_is_right_passes_both_checkers() {
-    let (mut jobs, mut gpus, mut unknown, mut repeated) = (0, 0, 0, 0);
+    let mut jobs = 0;
+    let mut gpus = 0;
+    let mut unknown = 0;
+    let mut repeated = 0;
     for seed in 0..300 {
         let moves = seed % 2 == 0;
         let run = run(seed, 400, moves);

@@ -83,9 +83,8 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
 }
 
 fn gpu_steps() -> impl Strategy<Value = GpuStep> + Clone {
-    (any::<bool>(), 0u64..2).prop_map(|(granted, holder)| match granted {
-        true => GpuStep::Granted(holder),
-        false => GpuStep::Freed(holder),
+    (any::<bool>(), 0u64..2).prop_map(|(granted, holder)| {
+        if granted { GpuStep::Granted(holder) } else { GpuStep::Freed(holder) }
     })
 }
 

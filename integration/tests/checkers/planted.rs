@@ -343,7 +343,8 @@ fn what_is_planted_in_legal_histories_is_found() {
 
 #[test]
 fn clients_alone_see_most_wrong_answers() {
-    let (mut planted, mut found) = (0, 0);
+    let mut planted = 0;
+    let mut found = 0;
     for seed in 0..200 {
         let mut run = run(seed, 300, false);
         if PLANTS[0].1(&mut run, &mut Chance::new(seed)) {

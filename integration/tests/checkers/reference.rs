@@ -133,7 +133,8 @@ impl Cluster {
                 let holder = self.attempts.len();
                 self.attempts.push(Some(free));
                 self.jobs[number] = (Shown { phase: Phase::Active, ..job }, Some(holder));
-                let (job, holder) = (number as u64, holder as u64);
+                let job = number as u64;
+                let holder = holder as u64;
                 self.write(chance, Input::Granted { job, holder, gpus: vec![gpu(free)] });
                 Some((gpu(free), GpuStep::Granted(holder)))
             }
@@ -180,7 +181,8 @@ pub(crate) fn run(seed: u64, steps: u64, moves: bool) -> Run {
         if moves && chance.one_in(4) {
             let seen = cluster.happen(&mut chance);
             // It happened between the last moment and the next one.
-            let (before, after) = (step * 1_000_000, step * 1_000_000 + 1);
+            let before = step * 1_000_000;
+            let after = step * 1_000_000 + 1;
             sights.extend(seen.map(|(gpu, step)| Sight {
                 gpu,
                 step,

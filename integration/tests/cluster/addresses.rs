@@ -110,7 +110,8 @@ fn coordinators_that_move_together_find_each_other() {
 #[test]
 fn a_coordinator_that_moves_alone_keeps_its_nodes() {
     let cluster = Cluster::start_with_short_lease(1);
-    let (old, port) = (cluster.port.address(), Port::reserve());
+    let old = cluster.port.address();
+    let port = Port::reserve();
     let new = port.address();
     cluster.kill(COORDINATOR);
     set(&cluster, COORDINATOR, "listen", &format!("{new:?}"));

@@ -102,7 +102,8 @@ fn a_directory_of_an_earlier_time_runs_nothing_again_and_holds_up_no_gang() {
     let array = cluster.submit(&words);
     let ran = || fs::read_to_string(&log).unwrap_or_default().lines().count();
     await_true("the first task has run", || ran() > 0);
-    let (directory, backup) = (cluster.dev("n1"), cluster.dev("n1.backup"));
+    let directory = cluster.dev("n1");
+    let backup = cluster.dev("n1.backup");
     copy(&directory, &backup);
     assert_eq!(cluster.wait(array), 0);
     assert_eq!(ran(), 20);

@@ -18,8 +18,8 @@ fn place(cluster: &Cluster) -> PathBuf {
 fn submit(cluster: &Cluster, file: &str, fields: &[&str]) -> u64 {
     let at = place(cluster);
     fs::write(cluster.home.work().join("job.yaml"), file).expect("there is room");
-    let (dir, variable) =
-        (format!("checkpoint.dir={}", at.display()), format!("AT={}", at.display()));
+    let dir = format!("checkpoint.dir={}", at.display());
+    let variable = format!("AT={}", at.display());
     let sets = fields.iter().flat_map(|field| ["--set", field]);
     let words = ["job.yaml", "--set", &dir, "--env", &variable].into_iter().chain(sets);
     cluster.submit(&words.collect::<Vec<_>>())
@@ -51,7 +51,8 @@ fn await_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
 
 /// The second attempt has made the very step that follows the last one of the first.
 fn assert_nothing_lost(cluster: &Cluster, job: u64) {
-    let (second, first) = (await_steps(cluster, job, 2), steps(cluster, job, 1));
+    let second = await_steps(cluster, job, 2);
+    let first = steps(cluster, job, 1);
     assert!(!first.is_empty());
     let all = [first, second].concat();
     assert_eq!(all, (1..=all.len() as u64).collect::<Vec<_>>(), "job {job}");
@@ -90,7 +91,8 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
     drain(&cluster, "n1");
     for job in drained {
         await_true("it waits again", || cluster.job(job)["state"] == "Queued");
-        let (shown, last) = (cluster.job(job), steps(&cluster, job, 1).pop().expect("it ran"));
+        let shown = cluster.job(job);
+        let last = steps(&cluster, job, 1).pop().expect("it ran");
         assert_eq!(shown["checkpoint"]["step"], last, "{shown}");
         let told = cluster.yard(&["why", &job.to_string()]).ok().out;
         assert!(

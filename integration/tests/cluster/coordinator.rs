@@ -104,7 +104,8 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
         .collect();
     let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.only_process(0)).collect();
 
-    let (stop, acked) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let stop = AtomicBool::new(false);
+    let acked = Mutex::new(Vec::new());
     let count = || acked.lock().expect("nobody panicked").len();
     std::thread::scope(|scope| {
         let _stops = Stops(&stop);

@@ -18,7 +18,8 @@ impl Lone {
     /// With its settings written, and nothing else.
     fn new() -> Lone {
         let lone = Lone { home: Home::new(), port: Port::reserve() };
-        let (folder, listen) = (lone.folder(), lone.port.address());
+        let folder = lone.folder();
+        let listen = lone.port.address();
         let text = format!(
             "folder = {folder:?}\nlisten = {listen:?}\ndisk_floor_mib = 2\ndisk_reserve_mib = 2\n"
         );
@@ -44,7 +45,8 @@ impl Lone {
     }
 
     fn init(&self) {
-        let (settings, address) = (self.settings().display().to_string(), self.port.address());
+        let settings = self.settings().display().to_string();
+        let address = self.port.address();
         let words = ["coordinator", "init", &address, "--name", "lone"];
         self.home.yard(&[&words[..], &["--config", &settings]].concat()).ok();
     }

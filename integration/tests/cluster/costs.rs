@@ -21,7 +21,8 @@ struct Trace {
 impl Trace {
     fn start(cluster: &Cluster, flags: &[&str]) -> Trace {
         need_root();
-        let (file, agent) = (cluster.home.path("trace"), cluster.part("n1").pid);
+        let file = cluster.home.path("trace");
+        let agent = cluster.part("n1").pid;
         let pids = descendants(agent).into_iter().chain([agent]).map(|pid| format!("-p{pid}"));
         let strace =
             Command::new("strace").args(["-fqq", "-o"]).arg(&file).args(flags).args(pids).spawn();
@@ -109,8 +110,10 @@ fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
 
 #[test]
 fn simulated_agents_run_a_large_gang_and_an_array() {
-    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
-    let (address, directory) = (cluster.port.address(), cluster.home.path("simulated"));
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let address = cluster.port.address();
+    let directory = cluster.home.path("simulated");
     for name in (0..32).map(|number| format!("sim{number}")) {
         let token = cluster.yard(&["node", "invite"]).ok().out.trim().parse().unwrap();
         let agent = runtime.block_on(SimulatedAgent::join(&address, &token, &name, &directory));

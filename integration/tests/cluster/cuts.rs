@@ -114,20 +114,20 @@ fn whatever_is_cut_a_connected_majority_goes_on_and_nobody_else_as_root() {
     let all = std::env::var_os("YARD_ALL_CUTS").is_some();
     let patterns = if all { (0..64).collect() } else { kinds() };
     let mut net = Net::start();
-    let (mut longest, mut healed) = (Duration::ZERO, Duration::ZERO);
+    let mut longest = Duration::ZERO;
+    let mut healed = Duration::ZERO;
     for pattern in patterns {
         let leader = net.trio.leader();
         let cut = LINKS.iter().enumerate().filter(|(bit, _)| pattern >> bit & 1 == 1);
         let cut: Vec<String> = cut.map(|(_, (from, to))| format!("{from}>{to}")).collect();
         let what = format!("with {} cut, when {leader} led", cut.join(" "));
         net.cut(pattern);
-        match has_majority(pattern) {
-            true => {
-                let took = net.must_ack(&what);
-                println!("{what}: {took:?}");
-                longest = longest.max(took);
-            }
-            false => net.must_not_ack(&what),
+        if has_majority(pattern) {
+            let took = net.must_ack(&what);
+            println!("{what}: {took:?}");
+            longest = longest.max(took);
+        } else {
+            net.must_not_ack(&what)
         }
         net.cut(0);
         healed = healed.max(net.must_ack(&format!("after it healed, {what}")));

@@ -270,10 +270,14 @@ fn a_reader_may_stay_on_its_page() {
 #[test]
 fn a_port_is_waited_for() {
     let cluster = Cluster::start(1);
-    let (file, go) = (cluster.home.path("port"), cluster.home.path("go"));
-    let (here, there) = (crate::world::Port::reserve(), crate::world::Port::reserve());
-    let (echo, port) = (env!("CARGO_BIN_EXE_yard-echo"), there.number);
-    let (server, go_on) = (format!("{echo} {} {port}", file.display()), go.display());
+    let file = cluster.home.path("port");
+    let go = cluster.home.path("go");
+    let here = crate::world::Port::reserve();
+    let there = crate::world::Port::reserve();
+    let echo = env!("CARGO_BIN_EXE_yard-echo");
+    let port = there.number;
+    let server = format!("{echo} {} {port}", file.display());
+    let go_on = go.display();
     let script = format!("until [ -e {go_on} ]; do sleep 0.1; done; exec {server}");
     let id = cluster.submit(&["--", "bash", "-c", &script]).to_string();
     let told = cluster.home.path("told");
@@ -295,7 +299,8 @@ fn a_port_is_waited_for() {
 fn a_job_with_a_terminal_ends_as_its_command_does() {
     let cluster = Cluster::start(2);
     let with = |more: &str, words: &str| {
-        let (flags, program) = (SMALL.join(" "), crate::world::yard::program());
+        let flags = SMALL.join(" ");
+        let program = crate::world::yard::program();
         let line = format!("{} run --pty {flags} {more} -- {words}", program.display());
         cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &line, "/dev/null"])
     };
@@ -321,7 +326,8 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
     let script = "import sys\nprint(sys.stdin.isatty(), sys.argv[1:])\nsys.exit(5)\n";
     fs::write(cluster.home.work().join("dbg.py"), script).expect("a file can be written");
     for code in ["", "--code ."] {
-        let (flags, program) = (SMALL.join(" "), crate::world::yard::program());
+        let flags = SMALL.join(" ");
+        let program = crate::world::yard::program();
         let line = format!("{} run --pty {flags} {code} dbg.py -- a", program.display());
         let ran = cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &line, "/dev/null"]);
         let ran = ran.exits(5);
@@ -332,8 +338,10 @@ fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
 #[test]
 fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_its_client() {
     let cluster = Cluster::start(1);
-    let (go, notes) = (cluster.home.path("go"), cluster.home.path("notes"));
-    let (here, there) = (crate::world::Port::reserve(), crate::world::Port::reserve());
+    let go = cluster.home.path("go");
+    let notes = cluster.home.path("notes");
+    let here = crate::world::Port::reserve();
+    let there = crate::world::Port::reserve();
     // Like debugpy, it serves only its first connection.
     let script = format!(
         "import os, socket, time\n\

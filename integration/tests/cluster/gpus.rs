@@ -181,7 +181,8 @@ fn parts_of_a_gpu_that_is_split_are_shown_and_granted() {
     let lab = Lab::with(2, "", split);
     let told = |gpu: &Value| (text(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
     let shown: Vec<_> = lab.gpus().iter().map(told).collect();
-    let (small, large) = (("1g.10gb".to_string(), 10 << 30), ("2g.20gb".to_string(), 20 << 30));
+    let small = ("1g.10gb".to_string(), 10 << 30);
+    let large = ("2g.20gb".to_string(), 20 << 30);
     assert_eq!(shown, [(String::new(), 80 << 30), small, large]);
     let facts = lab.node()["facts"]["gpus"].clone();
     assert_eq!(facts[2]["parent_uuid"], uuid(1), "{facts}");
@@ -209,7 +210,8 @@ fn ranks_see_their_own_gpus_by_number_if_the_job_says_so() {
 #[test]
 fn a_gpu_that_falls_off_the_bus_costs_its_job_an_attempt_and_no_other_job_anything() {
     let mut lab = Lab::new(2, "");
-    let (hit, other) = (Gate::new(&lab.cluster, "hit"), Gate::new(&lab.cluster, "other"));
+    let hit = Gate::new(&lab.cluster, "hit");
+    let other = Gate::new(&lab.cluster, "other");
     let job = hit.submit(&lab.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
     let first = hit.only_process(0);
     let neighbour = other.submit(&lab.cluster, &["--gpus", "1"]);
@@ -352,7 +354,8 @@ fn drivers_from_before_510_have_their_gpus_and_what_cannot_be_used_is_told() {
 #[test]
 fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let dev = Home::new();
-    let (directory, modprobe) = (dev.path(""), dev.path("nvidia-modprobe"));
+    let directory = dev.path("");
+    let modprobe = dev.path("nvidia-modprobe");
     fs::write(dev.path("nvidiactl"), "").expect("a file can be written");
     let settings = format!("dev_dir = {directory:?}\nnvidia_modprobe = {modprobe:?}\n");
     let lab = Lab::new(1, &settings);
@@ -519,7 +522,8 @@ fn a_gpu_that_is_dirty_fails_the_check_before_a_job() {
 #[test]
 fn a_gpu_that_works_is_a_sign_of_life() {
     let mut lab = Lab::new(1, "");
-    let (file, own) = (lab.cluster.home.work().join("job.yaml"), lab.cluster.home.path("rank"));
+    let file = lab.cluster.home.work().join("job.yaml");
+    let own = lab.cluster.home.path("rank");
     // It waits for its GPU, and does nothing else.
     let script = format!("echo $$ > {}; exec sleep 1000", own.display());
     let text = format!(

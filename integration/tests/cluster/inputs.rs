@@ -100,7 +100,8 @@ mount -t tmpfs -o nosuid,nodev,mode=755 tmpfs "$staged" &&
 #[test]
 fn a_copy_from_a_public_volume_is_for_all_accounts_as_root() {
     let folder = tempfile::tempdir().expect("a folder can be made");
-    let (program, sets) = (folder.path().join("mount-copy"), folder.path().join("sets"));
+    let program = folder.path().join("mount-copy");
+    let sets = folder.path().join("sets");
     write(&program, COPIES);
     write(&sets.join("open/one"), "1\n");
     write(&sets.join("closed/one"), "2\n");

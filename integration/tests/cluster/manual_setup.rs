@@ -25,7 +25,9 @@ struct Machine {
 
 /// Makes a cluster, and runs its coordinator.
 fn head() -> Machine {
-    let (home, port, account) = (Home::new(), Port::reserve(), account());
+    let home = Home::new();
+    let port = Port::reserve();
+    let account = account();
     // The account of jobs must get to its scratch directory.
     let open = fs::Permissions::from_mode(0o711);
     fs::set_permissions(home.path(""), open.clone()).expect("one's own folder");

@@ -30,7 +30,8 @@ impl Trio {
     fn prepare(cluster: Cluster, settings: &str) -> Trio {
         let ports = [Port::reserve(), Port::reserve()];
         for (port, part) in ports.iter().zip(["coordinator-2", "coordinator-3"]) {
-            let (folder, address) = (cluster.dev(part), port.address());
+            let folder = cluster.dev(part);
+            let address = port.address();
             let text = format!("folder = {folder:?}\nlisten = {address:?}\n{settings}");
             fs::write(cluster.dev(&format!("{part}.toml")), text).expect("a file can be written");
         }
@@ -207,7 +208,8 @@ fn a_join_that_was_cut_off_does_not_stop_a_development_cluster() {
     let trio = Trio::prepare(Cluster::start_with_short_lease(1), "");
     let cluster = &trio.cluster;
     // Let in, and killed before it wrote down as whom.
-    let (first, address) = (cluster.port.address(), trio.ports[0].address());
+    let first = cluster.port.address();
+    let address = trio.ports[0].address();
     let folder = cluster.home.path("lost");
     let lost = folder.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
@@ -232,7 +234,8 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     let cluster = Cluster::start_with_short_lease(1);
     let jobs: Vec<u64> = (0..3).map(|_| cluster.submit(&["--", "true"])).collect();
     assert!(jobs.iter().all(|job| cluster.wait(*job) == 0));
-    let (first, port) = (cluster.port.address(), Port::reserve());
+    let first = cluster.port.address();
+    let port = Port::reserve();
     let address = port.address();
     let folder = cluster.home.path("second").display().to_string();
     let token = cluster.yard(&["cluster", "token"]).ok().out.trim().to_string();

@@ -115,7 +115,8 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut chance = Chance::new(seed, "kills of volumes");
     let cluster = Cluster::start(1);
-    let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
+    let node = Node::new(&cluster);
+    let server = SshServer::start(&cluster);
     let [share, sets, ranks] = ["share", "sets", "ranks"].map(|name| cluster.home.path(name));
     [&share, &sets, &ranks].into_iter().for_each(|at| fs::create_dir(at).expect("one's own"));
     fs::write(sets.join("one"), "1").expect("one's own");
@@ -136,7 +137,8 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
     fs::write(cluster.home.work().join("job.yaml"), text).expect("one's own");
     let job = cluster.submit(&["--array", &format!("0-{}", tasks - 1), "job.yaml"]);
     let mut waits = cluster.yard(&["wait", &job.to_string()]).spawn();
-    let (end, mut killed) = (Instant::now() + PATIENCE, 0);
+    let end = Instant::now() + PATIENCE;
+    let mut killed = 0;
     let code = loop {
         if let Some(code) = waits.has_ended() {
             break code;
@@ -168,7 +170,8 @@ fn with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
 #[test]
 fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
     let cluster = Cluster::start_with_short_lease(1);
-    let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
+    let node = Node::new(&cluster);
+    let server = SshServer::start(&cluster);
     let share = cluster.home.path("share");
     fs::create_dir(&share).expect("one's own");
     server.volume(&cluster, "share", &share, &[]);
@@ -215,7 +218,8 @@ fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
 #[test]
 fn each_job_of_a_pool_finds_its_volumes_as_root() {
     let cluster = Cluster::start(1);
-    let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
+    let node = Node::new(&cluster);
+    let server = SshServer::start(&cluster);
     let [tools, own, place] = ["tools", "own", "place"].map(|name| cluster.home.path(name));
     for at in [&tools, &own, &place] {
         fs::create_dir(at).expect("one's own");

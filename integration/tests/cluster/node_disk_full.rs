@@ -96,8 +96,10 @@ impl Small {
 
     /// An ext4 of which nothing is reserved for root.
     fn mount(&self) {
-        let (image, disk) = (self.cluster.home.path("image"), self.disk());
-        let (image, disk) = (image.display().to_string(), disk.display().to_string());
+        let image = self.cluster.home.path("image");
+        let disk = self.disk();
+        let image = image.display().to_string();
+        let disk = disk.display().to_string();
         File::create(&image).and_then(|file| file.set_len(64 << 20)).expect("an image");
         let made = run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
         assert!(made, "this test needs mkfs.ext4: apt-get install e2fsprogs");

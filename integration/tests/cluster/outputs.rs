@@ -81,7 +81,8 @@ fn undeclared_files_and_empty_outputs_are_reported() {
         job(&cluster, "run", fields, "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }").ok();
     ran.says(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
 
-    let (flags, program) = (SMALL.join(" "), crate::world::yard::program());
+    let flags = SMALL.join(" ");
+    let program = crate::world::yard::program();
     let line = format!("{} run --pty --code . {flags} -- cp job.yaml notes", program.display());
     let ran = cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &line, "/dev/null"]).ok();
     assert!(ran.out.contains("in notes, which is not an output"), "{ran}");

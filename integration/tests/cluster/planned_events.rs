@@ -73,7 +73,8 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     let limited = |limit| {
         cluster.submit(&["--set", "place.only_nodes=[n1]", "--time-limit", limit, "--", "true"])
     };
-    let (long, short) = (limited("3h"), limited("1h"));
+    let long = limited("3h");
+    let short = limited("1h");
     assert_eq!(cluster.wait(short), 0);
     prints(&cluster, &["why", &long.to_string()], &["PlannedDrain", "n1 is to be drained"]);
     gate.only_process(0);
@@ -98,7 +99,8 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
 
 #[test]
 fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
-    let (cluster, server) = (Cluster::start(2), azure());
+    let cluster = Cluster::start(2);
+    let server = azure();
     follow(&cluster, &server, "");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &[]);
@@ -132,7 +134,8 @@ fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
 
 #[test]
 fn a_strict_job_sits_out_a_freeze_that_is_longer_than_its_lease() {
-    let (cluster, server) = (Cluster::start_with_short_lease(2), azure());
+    let cluster = Cluster::start_with_short_lease(2);
+    let server = azure();
     follow(&cluster, &server, "cloud = \"azure\"");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
@@ -152,7 +155,8 @@ fn a_strict_job_sits_out_a_freeze_that_is_longer_than_its_lease() {
 
 #[test]
 fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
-    let (cluster, server) = (Cluster::start(2), MetadataServer::start(&[(EC2_TOKEN, "t")]));
+    let cluster = Cluster::start(2);
+    let server = MetadataServer::start(&[(EC2_TOKEN, "t")]);
     follow(&cluster, &server, "cloud = \"ec2\"");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);

@@ -28,7 +28,8 @@ fn leaves(cluster: &Cluster, place: &Path) -> u64 {
 fn a_job_that_has_ended_goes_with_what_is_kept_of_it() {
     let cluster = Cluster::start_with_short_lease(1);
     let own = cluster.home.path("own");
-    let (first, second) = (leaves(&cluster, &own), leaves(&cluster, &own));
+    let first = leaves(&cluster, &own);
+    let second = leaves(&cluster, &own);
     let logs = |job: u64| cluster.dev("n1").join(format!("logs/{job}"));
     assert!(logs(first).join("0.1/outputs/model/w").exists());
     await_true("its output is copied", || {

@@ -67,7 +67,8 @@ fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
     let whole = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
     // The ranks ignore TERM: a repair that waited for this grace would time the test out.
     let (job, at) = submit(&cluster, &[&whole[..], &["--set", "stop.grace=90s"]].concat());
-    let (first, before) = (ranks(&at, 1, 4), attempt(&cluster, &job, 1));
+    let first = ranks(&at, 1, 4);
+    let before = attempt(&cluster, &job, 1);
     let spare = before["spares"][0].as_str().expect("it has a spare");
     shows(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
     shows(&cluster, &["why", &job], &format!("spares: {spare}"));

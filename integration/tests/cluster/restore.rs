@@ -117,7 +117,8 @@ fn an_interrupted_save_leaves_nothing(cluster: &Cluster) {
 }
 
 fn restore(cluster: &Cluster, backup: &str) {
-    let (address, folder) = (cluster.port.address(), cluster.dev(COORDINATOR));
+    let address = cluster.port.address();
+    let folder = cluster.dev(COORDINATOR);
     let folder = folder.display().to_string();
     let words = ["coordinator", "restore", backup, "--folder", &folder, "--address", &address];
     let asked = cluster.yard(&words).exits(64);
@@ -144,7 +145,8 @@ fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
     let pids = gate.starts(0, 2);
     let rank = Process::find(pids[1]).expect("the new attempt runs");
     cluster.kill(COORDINATOR);
-    let (folder, address) = (cluster.dev("former").display().to_string(), cluster.port.address());
+    let folder = cluster.dev("former").display().to_string();
+    let address = cluster.port.address();
     let former = cluster.yard(&["coordinator", "run", "--folder", &folder, "--listen", &address]);
     let former = former.spawn();
     await_true("the agent says so", || {
@@ -166,7 +168,9 @@ fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
 
 /// The restored coordinator lets others join: they get the log as of the new life.
 fn a_second_one_joins(cluster: &Cluster, life: u64) {
-    let (first, port, folder) = (cluster.port.address(), Port::reserve(), file(cluster, "second"));
+    let first = cluster.port.address();
+    let port = Port::reserve();
+    let folder = file(cluster, "second");
     let address = port.address();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
@@ -200,7 +204,8 @@ fn submit_with_code(cluster: &Cluster, name: &str) -> String {
 
 /// Changes one byte of the code of [`submit_with_code`], if the file has it.
 fn damage(path: &Path, name: &str) -> bool {
-    let (mut bytes, text) = (fs::read(path).unwrap_or_default(), name.repeat(20));
+    let mut bytes = fs::read(path).unwrap_or_default();
+    let text = name.repeat(20);
     let found = bytes.windows(text.len()).position(|part| part == text.as_bytes());
     let Some(at) = found else { return false };
     bytes[at] ^= 1;
@@ -235,7 +240,8 @@ fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
     runtime.expect("a runtime starts").block_on(async {
         let request = v1::SaveSnapshotRequest { with_code: true, ..Default::default() };
         let client = Client::connect(&options)?;
-        let (mut pieces, mut bytes) = (client.save_snapshot(request).await?, Vec::new());
+        let mut pieces = client.save_snapshot(request).await?;
+        let mut bytes = Vec::new();
         while let Some(piece) = pieces.message().await? {
             bytes.extend_from_slice(&piece.data);
         }
@@ -245,10 +251,12 @@ fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
 
 /// A backup in format 2 restores its code, and names the finished job that it cannot locate.
 fn an_earlier_format_is_saved_and_restored(cluster: &Cluster) {
-    let (bytes, path) = (save_as_released_client(cluster).expect("it is complete"), "earlier");
+    let bytes = save_as_released_client(cluster).expect("it is complete");
+    let path = "earlier";
     assert!(bytes.starts_with(b"YARDBAK\x02"));
     fs::write(cluster.home.path(path), bytes).expect("a file can be written");
-    let (path, folder) = (file(cluster, path), file(cluster, "from-earlier"));
+    let path = file(cluster, path);
+    let folder = file(cluster, "from-earlier");
     let shown = cluster.yard(&["cluster", "snapshot", "show", &path, "-o", "json"]).ok();
     assert_eq!(shown.says(&["has no outputs, logs or attempt history"]).json()["complete"], false);
     let words = ["coordinator", "restore", &path, "--folder", &folder, "--address", "a:1", "--yes"];
@@ -334,8 +342,10 @@ fn one_disk_of_three_is_enough() {
     assert_eq!(cluster.wait(done), 7);
     cluster.yard(&["user", "add", "bob"]).ok();
     a_backup_takes_code_from_another_coordinator(cluster);
-    let (left, folder) = (cluster.dev("coordinator-2"), cluster.dev(COORDINATOR));
-    let (left, folder) = (left.display().to_string(), folder.display().to_string());
+    let left = cluster.dev("coordinator-2");
+    let folder = cluster.dev(COORDINATOR);
+    let left = left.display().to_string();
+    let folder = folder.display().to_string();
     await_true("it has everything", || {
         member(cluster, 2).is_some_and(|member| member["lag_entries"] == 0)
     });
@@ -382,7 +392,8 @@ fn a_backup_takes_code_from_another_coordinator(cluster: &Cluster) {
         await_true("all coordinators have the code", || pack.exists());
     }
     damage_stored(cluster, "alpha");
-    let (address, backup) = (cluster.port.address(), file(cluster, "backup"));
+    let address = cluster.port.address();
+    let backup = file(cluster, "backup");
     let saved = cluster.yard(&["--address", &address, "cluster", "snapshot", "save", &backup]);
     saved.ok().says(&["1 code upload"]);
 }

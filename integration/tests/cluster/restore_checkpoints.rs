@@ -66,7 +66,8 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
 
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev(COORDINATOR), cluster.dev("former")).unwrap();
-    let (address, folder) = (cluster.port.address(), cluster.dev(COORDINATOR));
+    let address = cluster.port.address();
+    let folder = cluster.dev(COORDINATOR);
     let folder = folder.display().to_string();
     let restore = ["coordinator", "restore", &backup, "--folder", &folder, "--address", &address];
     cluster.yard(&[&restore[..], &["--yes"]].concat()).ok();

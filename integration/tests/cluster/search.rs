@@ -190,11 +190,12 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
         cluster.start_again();
     }
     cluster.yard(&["wait", &job]).ok();
-    let (trials, attempts) =
-        (items(cluster, &["results", &job]), items(cluster, &["show", &job, "--attempts"]));
+    let trials = items(cluster, &["results", &job]);
+    let attempts = items(cluster, &["show", &job, "--attempts"]);
     assert_eq!(trials.len(), 16);
     for trial in &trials {
-        let (x, task) = (trial["parameters"]["x"].as_str().unwrap(), &trial["task"]);
+        let x = trial["parameters"]["x"].as_str().unwrap();
+        let task = &trial["task"];
         let steps: String =
             (1..=trial["step"].as_u64().unwrap()).map(|step| format!("{x} {step}\n")).collect();
         assert_eq!(read(cluster, &format!("{seed}/trial-{task}")), steps, "{trial} {attempts:?}");

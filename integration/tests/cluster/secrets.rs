@@ -14,7 +14,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 pub(crate) fn hits(folder: &Path, texts: &[String]) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let (path, kind) = (entry.path(), entry.file_type());
+        let path = entry.path();
+        let kind = entry.file_type();
         match kind {
             Ok(kind) if kind.is_dir() => found.extend(hits(&path, texts)),
             Ok(kind) if kind.is_file() => {
@@ -92,7 +93,8 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
     assert!(refused.err.contains("yard secret set hub"), "{refused}");
 
     // All is lost but the backup. With its passphrase the secret is there again.
-    let (address, folder) = (cluster.port.address(), cluster.dev(COORDINATOR));
+    let address = cluster.port.address();
+    let folder = cluster.dev(COORDINATOR);
     let keys = cluster.dev("coordinator-keys");
     cluster.kill(COORDINATOR);
     fs::remove_dir_all(&folder).expect("it can be removed");

@@ -54,7 +54,8 @@ impl Lab {
 fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
     let lab = Lab::new();
     let cluster = &lab.cluster;
-    let (gate, before) = (lab.path("gate"), Gate::new(cluster, "before"));
+    let gate = lab.path("gate");
+    let before = Gate::new(cluster, "before");
     let held = before.submit(cluster, &[]);
     let rank = before.only_process(0);
     let wait = format!("echo waits for $WHAT\nuntil [ -e {} ]; do sleep 0.1; done", gate.display());

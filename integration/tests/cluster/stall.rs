@@ -59,7 +59,8 @@ fn told(cluster: &Cluster, job: u64) -> Vec<bool> {
 fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
     let cluster = Cluster::start(2);
     let hush = Hush::new(&cluster);
-    let (quiet, again) = (hush.file("quiet"), hush.file("again"));
+    let quiet = hush.file("quiet");
+    let again = hush.file("again");
     let folder = hush.0.display();
     // Rank 0 writes a line now and then, falls silent when told, and writes again when woken.
     let script = format!(

@@ -48,7 +48,8 @@ fn what_would_be_lost_is_refused_with_what_to_write() {
 #[test]
 fn an_active_virtual_environment_is_taken_along() {
     let cluster = Cluster::start(1);
-    let (venv, bin) = (cluster.home.path("venv"), cluster.home.path("venv/bin"));
+    let venv = cluster.home.path("venv");
+    let bin = cluster.home.path("venv/bin");
     fs::create_dir_all(&bin).expect("there is room");
     fs::write(bin.join("mine"), "#!/bin/sh\necho mine\n").expect("there is room");
     let mode = fs::Permissions::from_mode(0o755);

@@ -22,7 +22,8 @@ fn commands(chapter: &str) -> Vec<String> {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/upgrade.md");
     let text = fs::read_to_string(page).expect("the page can be read");
     let mut found = Vec::new();
-    let (mut here, mut open) = (false, false);
+    let mut here = false;
+    let mut open = false;
     for line in text.lines() {
         if let Some(title) = line.strip_prefix("## ") {
             here = title == chapter;
@@ -147,8 +148,10 @@ fn too_old(trio: &Trio) {
     });
     assert_eq!(cluster.wait(job), 0);
 
-    let (port, folder) = (Port::reserve(), cluster.home.path("fourth").display().to_string());
-    let (address, first) = (port.address(), cluster.port.address());
+    let port = Port::reserve();
+    let folder = cluster.home.path("fourth").display().to_string();
+    let address = port.address();
+    let first = cluster.port.address();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
     let refused = cluster.home.yard_of(&program(), &join).input(&token).exits(1);

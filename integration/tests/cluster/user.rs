@@ -123,7 +123,8 @@ fn a_user_gets_in_works_and_is_shut_out() {
 fn a_lost_laptop_is_shut_out_and_its_user_goes_on() {
     let cluster = Cluster::start(1);
     cluster.yard(&["user", "add", "ann"]).ok();
-    let (laptop, desk) = (User::new(&cluster, "laptop"), User::new(&cluster, "desk"));
+    let laptop = User::new(&cluster, "laptop");
+    let desk = User::new(&cluster, "desk");
     for place in [&laptop, &desk] {
         place.login(&invite(&cluster, "ann")).ok();
     }

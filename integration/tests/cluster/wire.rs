@@ -193,7 +193,8 @@ fn rubbish_after_the_handshake_is_closed() {
 
 #[test]
 fn nobody_gets_in_without_a_certificate_of_the_cluster() {
-    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let cluster = Cluster::start(1);
+    let other = Cluster::start(1);
     // Of another cluster: the handshake fails. With TLS 1.3 a client hears of it afterwards.
     let foreign = identity(&other);
     let mut stream = tls(&cluster, Some(&foreign), b"h2");

@@ -59,7 +59,8 @@ impl Teller {
                     let device = |at| Gpu { node: share.node.0, device: at as u32 };
                     share.gpus.devices.positions().map(device)
                 });
-                let (job, holder) = (placement.job.0, allocation.0);
+                let job = placement.job.0;
+                let holder = allocation.0;
                 self.say(index, Input::Granted { job, holder, gpus: gpus.collect() });
             }
         }

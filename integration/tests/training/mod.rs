@@ -90,8 +90,8 @@ fn run_trials(example: &Example) {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
     let seed = number("YARD_SEED").unwrap_or_else(now);
     eprintln!("{}: YARD_SEED={seed}", example.name);
-    let (mut chance, mut hosts) =
-        (Chance::new(seed, example.name), Hosts::start_with_short_lease(2));
+    let mut chance = Chance::new(seed, example.name);
+    let mut hosts = Hosts::start_with_short_lease(2);
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
     assert!(compiler.arg(source("tests/training/stall.c")).status().expect("cc runs").success());
@@ -107,8 +107,10 @@ fn run_trials(example: &Example) {
 
 /// Switches a host off during one run. Returns the download of its final checkpoint.
 fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, chance: &mut Chance) -> PathBuf {
-    let (name, start) = (format!("trial{trial}"), Instant::now());
-    let (directory, flag) = (hosts.home.path(&name), hosts.home.path(&format!("{name}.stalled")));
+    let name = format!("trial{trial}");
+    let start = Instant::now();
+    let directory = hosts.home.path(&name);
+    let flag = hosts.home.path(&format!("{name}.stalled"));
     let save = chance.within(2, SAVES - 2);
     let checkpoint = (example.checkpoint)(save);
     let file = example.interrupted[trial as usize / 2 % example.interrupted.len()];
@@ -161,7 +163,8 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, chance: &mut Chan
     assert!(step >= (save - 1) * example.steps_per_save, "{why}");
     assert!(file.is_none() || why.contains("incomplete"), "{why}");
     let moment = file.map_or(format!("after {checkpoint} appeared"), |file| format!("in {file}"));
-    let (name, seconds) = (example.name, start.elapsed().as_secs());
+    let name = example.name;
+    let seconds = start.elapsed().as_secs();
     eprintln!("{name} {trial}: n{host} off {moment}; resumed at step {step}; {seconds} s");
     download
 }

@@ -227,7 +227,8 @@ impl Agent {
         let Some(last) = new.last() else { return Some(()) };
         stream.sent = last.sequence.0;
         stream.batches += 1;
-        let (nth, payload) = (stream.batches, new.to_payload().unwrap());
+        let nth = stream.batches;
+        let payload = new.to_payload().unwrap();
         stream.say(Say::Reports(internal::Reports { nth, payload }))
     }
 
@@ -260,7 +261,8 @@ impl Agent {
     }
 
     fn take(&mut self, assignment: &DesiredAssignment) {
-        let (id, chain) = (assignment.id, assignment.chain.clone());
+        let id = assignment.id;
+        let chain = assignment.chain.clone();
         match (self.works.get(&id), assignment.phase) {
             (None, DesiredPhase::Run) => {
                 let gpus = self.gpus_of(id);
@@ -345,7 +347,9 @@ async fn renew(node: u32, calls: Calls, lease: Arc<AtomicU64>) {
         let request =
             internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
         let asks = clients.iter_mut().zip(1..).map(|((client, failures), member)| {
-            let (request, calls, lease) = (request.clone(), calls.clone(), Arc::clone(&lease));
+            let request = request.clone();
+            let calls = calls.clone();
+            let lease = Arc::clone(&lease);
             async move {
                 let answer = timeout(RENEW - Duration::from_millis(100), client.renew(request));
                 let Ok(Ok(told)) = answer.await else {

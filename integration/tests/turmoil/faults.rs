@@ -68,7 +68,8 @@ pub(crate) fn plan(seed: u64) -> Vec<(u64, Fault)> {
         let until_ms = (at_ms + lasts).min(FAULTS_MS);
         let one = chance.within(1, MEMBERS + 1);
         let other = one % MEMBERS + 1;
-        let (low, high) = (one.min(other) as usize, one.max(other) as usize);
+        let low = one.min(other) as usize;
+        let high = one.max(other) as usize;
         let whole = links_ms[low][high] <= at_ms;
         let mut pass = |begins, ends| {
             plan.push((at_ms, begins));

@@ -115,8 +115,10 @@ pub(crate) const DISK: proposer::DiskOptions =
 async fn begin(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let member = MemberId(1);
     let identity = storage::Identity { cluster, incarnation: Incarnation(1), member };
-    let (round_trip_ms, build) = (proposer::ROUND_TRIP_MS, yard_coordinator::Build::CURRENT);
-    let (folder, disk_options) = ("data".into(), DISK);
+    let round_trip_ms = proposer::ROUND_TRIP_MS;
+    let build = yard_coordinator::Build::CURRENT;
+    let folder = "data".into();
+    let disk_options = DISK;
     let options = proposer::Options { identity, folder, disk: disk_options, round_trip_ms, build };
     let env = Arc::new(TestEnv::new(disk, seed, WALL_MS));
     let service = proposer::Service::start(options, env, Arc::new(Nobody)).await.unwrap();
@@ -125,7 +127,8 @@ async fn begin(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let peer = Peer { address: address(1) };
     handle.init_cluster(peer, &Command::Cluster(first)).await.unwrap().unwrap();
     for node in 0..NODES {
-        let (token, secret_sha256) = (TokenId::from_u128(u128::from(node)), [7; 32]);
+        let token = TokenId::from_u128(u128::from(node));
+        let secret_sha256 = [7; 32];
         let scope = Scope::Join(PoolId(0));
         let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
         let inventory = inventory(node);

@@ -72,7 +72,8 @@ fn the_service_is_back_within_a_second() {
 
 #[test]
 fn one_seed_twice_is_one_run() {
-    let (first, second) = (run(7), run(7));
+    let first = run(7);
+    let second = run(7);
     let differs = first.messages.iter().zip(&second.messages).position(|(one, two)| one != two);
     if let Some(at) = differs {
         panic!("message {at}: {:?}, then {:?}", first.messages[at], second.messages[at]);
@@ -99,9 +100,12 @@ fn the_seed_that_is_asked_for() {
 
 fn tell(seed: u64) {
     let ran = run(seed);
-    let (answered, unknown) = (ran.history.answered(), ran.history.unknown());
-    let (sights, messages) = (ran.sights.len(), ran.messages.len());
-    let (live_ms, same_ms) = (ran.live_after_ms, ran.same_after_ms);
+    let answered = ran.history.answered();
+    let unknown = ran.history.unknown();
+    let sights = ran.sights.len();
+    let messages = ran.messages.len();
+    let live_ms = ran.live_after_ms;
+    let same_ms = ran.same_after_ms;
     println!(
         "seed {seed}: {answered} calls answered, {unknown} unknown, GPUs seen {sights} times, \
          {messages} messages, live {live_ms} ms and the same {same_ms} ms after the last fault"

@@ -90,7 +90,8 @@ impl Wires {
     }
 
     fn traced(&self, stream: TcpStream) -> io::Result<Socket> {
-        let (own, other) = (stream.local_addr()?, stream.peer_addr()?);
+        let own = stream.local_addr()?;
+        let other = stream.peer_addr()?;
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.opened += 1;
         let nth = open.opened;

@@ -109,7 +109,9 @@ pub(crate) fn run_plan(seed: u64, plan: Vec<(u64, Fault)>, before: fn(&Made)) ->
     for id in 1..=MEMBERS {
         let wall = WallClock::default();
         let member = Member { id, folder: made.folder(id), disk: made.disk(id), wall };
-        let (software, lives, world) = (member.clone(), Rc::new(Cell::new(0)), world.clone());
+        let software = member.clone();
+        let lives = Rc::new(Cell::new(0));
+        let world = world.clone();
         sim.host(host(id), move || {
             let life = lives.replace(lives.get() + 1);
             software.clone().live(world.clone(), seed ^ id << 32 ^ life << 48)

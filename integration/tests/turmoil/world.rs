@@ -65,7 +65,8 @@ impl World {
     pub(crate) fn dies(&self, member: u64) {
         let mut inner = self.inner();
         inner.may_end.remove(&member);
-        let (handle, wires) = (inner.running.remove(&member), inner.wires.remove(&member));
+        let handle = inner.running.remove(&member);
+        let wires = inner.wires.remove(&member);
         drop(inner);
         if let Some(wires) = wires {
             wires.die();
@@ -112,7 +113,8 @@ impl World {
 
     /// An agent sees what becomes of a GPU.
     pub(crate) fn see(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
-        let (began, ended) = (self.recorder.moment(at_ms), self.recorder.moment(at_ms));
+        let began = self.recorder.moment(at_ms);
+        let ended = self.recorder.moment(at_ms);
         let sight = Sight { gpu, step, began: began.order, ended: Some(ended.order) };
         self.inner().sights.push(sight);
     }
@@ -126,7 +128,9 @@ impl World {
         let mut inner = self.inner();
         let known = inner.log.entry(entry.index.0).or_insert_with(|| Arc::clone(entry));
         if known.outcomes != entry.outcomes {
-            let (known, new, index) = (&known.outcomes, &entry.outcomes, entry.index);
+            let known = &known.outcomes;
+            let new = &entry.outcomes;
+            let index = entry.index;
             let wrong = format!("member {member} applied another entry {index}: {new:?} {known:?}");
             inner.wrong.get_or_insert(wrong);
         }

@@ -74,7 +74,8 @@ impl Guest {
     pub(crate) fn run(self, story: &str) -> Ended {
         let files = self.work.path().join("files");
         fs::write(files.join("story/story.sh"), story).expect("one's own file");
-        let (disk, console) = (self.work.path().join("disk"), self.work.path().join("console"));
+        let disk = self.work.path().join("disk");
+        let console = self.work.path().join("console");
         run(Command::new("tar").arg("-cf").arg(&disk).arg("-C").arg(&files).arg("."));
         let mut machine = Machine(self.start(&disk, &console));
         let output = machine.0.stdout.take().expect("it was piped");

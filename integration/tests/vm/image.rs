@@ -119,7 +119,8 @@ fn make(folder: &Path) {
         .arg("--customize-hook=rm -rf $1/var/cache/apt $1/var/lib/apt/lists $1/usr/share/doc")
         .arg(SUITE)
         .arg(&tree));
-    let (made, version) = (work.path().join("made"), kernel_version(&tree));
+    let made = work.path().join("made");
+    let version = kernel_version(&tree);
     fs::create_dir(&made).expect("one's own folder");
     let kernel = tree.join(format!("boot/vmlinuz-{version}"));
     fs::copy(kernel, made.join("kernel")).expect("the package has a kernel");

@@ -68,7 +68,8 @@ fn a_machine_is_installed_disturbed_and_cleaned_as_documented() {
         let found = page.iter().position(|block| block.section == name);
         found.unwrap_or_else(|| panic!("there is no section {name:?}"))
     };
-    let (nodes, undo) = (at(NODES), at(UNDO));
+    let nodes = at(NODES);
+    let undo = at(UNDO);
     let story = [
         COMMON.to_string(),
         include_str!("scenes/machine.sh").to_string(),

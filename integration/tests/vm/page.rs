@@ -35,7 +35,8 @@ fn blocks(text: &str) -> Vec<Block> {
     for (at, line) in text.lines().enumerate() {
         match (&mut open, line) {
             (None, FENCE) => {
-                let (section, line) = (section.clone(), at + 2);
+                let section = section.clone();
+                let line = at + 2;
                 open = Some(Block { section, line, user: String::new(), commands: String::new() });
             }
             (Some(_), "```") => found.extend(open.take()),
@@ -66,7 +67,8 @@ pub(crate) fn script(blocks: &[Block]) -> String {
         assert!(!block.user.is_empty(), "line {}: a block begins with `# as USER`", block.line);
         let commands = block.commands.replace(NODES, HEAD);
         let commands = words(&commands, NODE, HEAD);
-        let (line, user) = (block.line, &block.user);
+        let line = block.line;
+        let user = &block.user;
         // A string takes everything, so writing cannot fail.
         let _ = writeln!(text, "told {line} {user} <<'COMMANDS'\n{commands}COMMANDS");
     }
@@ -79,7 +81,8 @@ fn words(text: &str, from: &str, to: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(at) = rest.find(from) {
-        let (before, after) = (&rest[..at], &rest[at + from.len()..]);
+        let before = &rest[..at];
+        let after = &rest[at + from.len()..];
         let inside = is_word(before.chars().next_back()) || is_word(after.chars().next());
         out.push_str(before);
         out.push_str(if inside { from } else { to });

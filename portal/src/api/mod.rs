@@ -122,7 +122,8 @@ impl Api {
     {
         self.post(path, summary, run);
         let handler = move |viewer: Viewer, Path(id), body: Bytes| async move {
-            let (app, session) = (Arc::clone(&viewer.app), Arc::clone(&viewer.session));
+            let app = Arc::clone(&viewer.app);
+            let session = Arc::clone(&viewer.session);
             let page = viewer.address.rsplit_once('/').unwrap_or_default().0.to_string();
             match async { run(viewer, id, input::form(&body)?).await }.await {
                 Ok(outcome) => app.site.redirect(&outcome.flash(&session).unwrap_or(page)),

@@ -57,8 +57,8 @@ impl Sampler {
         let mut out = Vec::new();
         let Some(depth) = self.depth.checked_sub(1) else { return out };
         for field in &MESSAGES[name].field {
-            let (tag, name) =
-                (field.number() as u32, field.type_name().rsplit('.').next().unwrap_or_default());
+            let tag = field.number() as u32;
+            let name = field.type_name().rsplit('.').next().unwrap_or_default();
             match field.r#type() {
                 Type::Message => {
                     bytes::encode(tag, &Sampler { depth, ..self }.encode(name), &mut out)
@@ -81,8 +81,9 @@ pub(super) fn response(present: &dyn Fn(Sampler) -> Value) -> Value {
 }
 
 fn infer(values: &[&Value]) -> Value {
-    let (mut types, mut items, mut fields) =
-        (BTreeSet::new(), Vec::new(), BTreeMap::<&str, Vec<_>>::new());
+    let mut types = BTreeSet::new();
+    let mut items = Vec::new();
+    let mut fields = BTreeMap::<&str, Vec<_>>::new();
     for value in values {
         items.extend(value.as_array().into_iter().flatten());
         value

@@ -172,7 +172,8 @@ pub(crate) fn select(label: &str, name: &str, chosen: &str, options: &[(&str, &s
 
 /// A button that asks for confirmation, and then posts `fields` to `OBJECT/VERB`.
 pub(crate) fn action(object: &str, name: &str, verb: &str, effect: &str, fields: Markup) -> Markup {
-    let (address, is_dangerous) = (format!("{object}/{}", verb.to_lowercase()), verb == "Cancel");
+    let address = format!("{object}/{}", verb.to_lowercase());
+    let is_dangerous = verb == "Cancel";
     html! {
         button.danger[is_dangerous] id={ "open-" (address) } data-opens=(address) { (verb) }
         dialog id=(address) aria-label={ (verb) " " (name) } {

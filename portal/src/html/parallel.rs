@@ -52,9 +52,10 @@ impl Axis {
                 scale(it - min, max - min)
             }
         };
-        let ticks = match distinct.len() <= TICKS_MAX / 2 {
-            true => distinct.iter().filter_map(|it| it.parse().ok()).collect(),
-            false => vec![min, if is_log { (min * max).sqrt() } else { min.midpoint(max) }, max],
+        let ticks = if distinct.len() <= TICKS_MAX / 2 {
+            distinct.iter().filter_map(|it| it.parse().ok()).collect()
+        } else {
+            vec![min, if is_log { (min * max).sqrt() } else { min.midpoint(max) }, max]
         };
         Axis {
             name: short(name) + if is_log { " (log)" } else { "" },
@@ -72,7 +73,8 @@ fn short(text: &str) -> String {
 
 /// The runs come best first. The best have the colors of their curves, and the others are gray.
 pub(crate) fn render(axes: &[Axis]) -> Markup {
-    let (last, count) = (axes.len() - 1, axes[0].positions.len());
+    let last = axes.len() - 1;
+    let count = axes[0].positions.len();
     let line = |run: usize| {
         let points = axes
             .iter()

@@ -34,7 +34,8 @@ impl Notifier {
         portal: PublicUrl,
         http: reqwest::Client,
     ) -> Result<Notifier, String> {
-        let (mut names, mut webhooks) = (WebhookList::default(), BTreeMap::new());
+        let mut names = WebhookList::default();
+        let mut webhooks = BTreeMap::new();
         for config in configs {
             let name = config.name.clone();
             names
@@ -48,8 +49,9 @@ impl Notifier {
     }
 
     pub(crate) async fn run(&self, mut work: watch::Receiver<Option<Active>>) -> Infallible {
-        let (mut current, mut started, mut tasks) =
-            (None::<Active>, BTreeMap::new(), JoinSet::new());
+        let mut current = None::<Active>;
+        let mut started = BTreeMap::new();
+        let mut tasks = JoinSet::new();
         while work.changed().await.is_ok() {
             let next = work.borrow_and_update().clone();
             if !current.zip(next.as_ref()).is_some_and(|(old, new)| old.is_same_session(new)) {

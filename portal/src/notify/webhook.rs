@@ -49,7 +49,8 @@ impl Webhook {
     }
 
     pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
-        let (allowed, job) = (&self.config.workspaces, notification.job.as_ref());
+        let allowed = &self.config.workspaces;
+        let job = notification.job.as_ref();
         // Only operators name a webhook for a budget.
         if !allowed.is_empty() && job.is_some_and(|job| !allowed.contains(&job.workspace)) {
             return Err("the job's workspace may no longer use it".into());
@@ -91,10 +92,8 @@ impl Webhook {
             Some(number) => format!("msg_budget_{wall_ms}_{number}"),
             None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
         };
-        let (body, now_s) = (
-            payload(notification, &self.portal, self.config.is_slack).to_string(),
-            now_wall_ms() / 1_000,
-        );
+        let body = payload(notification, &self.portal, self.config.is_slack).to_string();
+        let now_s = now_wall_ms() / 1_000;
         let mut request =
             self.http.post(self.url.clone()).header("content-type", "application/json");
         if let Some(key) = &self.key {
@@ -119,9 +118,10 @@ fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> V
     if let Some(change) = &notification.budget {
         return budget_payload(notification, change, portal, is_slack);
     }
-    let (job, event) = (notification.job.clone().unwrap_or_default(), notification.event.as_str());
-    let (url, title) =
-        (format!("{portal}jobs/{}", job.id), format!("Job {} ({})", job.id, job.name));
+    let job = notification.job.clone().unwrap_or_default();
+    let event = notification.event.as_str();
+    let url = format!("{portal}jobs/{}", job.id);
+    let title = format!("Job {} ({})", job.id, job.name);
     let cause = job.cause.as_ref().filter(|_| matches!(event, "failed" | "retried"));
     let cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
     let verb = match event {

@@ -35,7 +35,8 @@ pub(super) fn verify(
             && key["use"] != "enc"
             && check_signature(&header["alg"], key, signed.as_bytes(), &signature).is_some()
     };
-    let (now_s, client) = (expected.now_s as f64, expected.client_id);
+    let now_s = expected.now_s as f64;
+    let client = expected.client_id;
     let audiences =
         claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
     let is_issued_to_us =

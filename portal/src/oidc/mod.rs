@@ -95,8 +95,8 @@ impl Oidc {
             let risk = "users who can edit this claim choose their own Unix account or roles";
             tracing::warn!(setting, claim, risk, "check that the provider protects this claim");
         }
-        let (redirect_uri, requests) =
-            (format!("{url}auth/callback"), Semaphore::new(REQUESTS_MAX));
+        let redirect_uri = format!("{url}auth/callback");
+        let requests = Semaphore::new(REQUESTS_MAX);
         Ok(Oidc { config, secret, redirect_uri, http, endpoints: OnceCell::new(), requests })
     }
 
@@ -182,9 +182,10 @@ impl Oidc {
             let issuer = self.config.issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
             let found: Endpoints = self.send(self.http.get(url)).await?;
-            match found.issuer.trim_end_matches('/') == issuer {
-                true => Ok(found),
-                false => Err(unusable(format!("its issuer is {}, not {issuer}", found.issuer))),
+            if found.issuer.trim_end_matches('/') == issuer {
+                Ok(found)
+            } else {
+                Err(unusable(format!("its issuer is {}, not {issuer}", found.issuer)))
             }
         };
         self.endpoints.get_or_try_init(discover).await
@@ -197,8 +198,9 @@ impl Oidc {
     ) -> Result<Grant<T>> {
         let methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
         let has_basic = methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic"));
-        let (mut request, mut form, id) =
-            (self.http.post(endpoint(url)?), form.to_vec(), &self.config.client_id);
+        let mut request = self.http.post(endpoint(url)?);
+        let mut form = form.to_vec();
+        let id = &self.config.client_id;
         match &self.secret {
             Some(secret) if has_basic => {
                 request = request.basic_auth(segment(id), Some(segment(secret)))

@@ -26,11 +26,12 @@ pub(super) struct Pair {
 }
 
 pub(super) async fn page(viewer: Viewer, Query(Pair { a, b }): Query<Pair>) -> Response {
-    let content = match a.is_empty() || b.is_empty() {
-        true => html::empty("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`."),
-        false => comparison(&viewer, a.trim(), b.trim())
+    let content = if a.is_empty() || b.is_empty() {
+        html::empty("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`.")
+    } else {
+        comparison(&viewer, a.trim(), b.trim())
             .await
-            .unwrap_or_else(|error| html::banner(Tone::Bad, &error.line())),
+            .unwrap_or_else(|error| html::banner(Tone::Bad, &error.line()))
     };
     let body = html! {
         form #filters .filters action="compare" {
@@ -72,9 +73,10 @@ async fn comparison(viewer: &Viewer, a: &str, b: &str) -> Result<Markup> {
             @else { @for value in it.values { td.wrap { (value.unwrap_or("-".into())) } } }
         } }
     };
-    let table = match rows.0.is_empty() {
-        true => html::empty("No differences."),
-        false => html::table("Differences", &["Field", &sides[0].label, &sides[1].label], rows),
+    let table = if rows.0.is_empty() {
+        html::empty("No differences.")
+    } else {
+        html::table("Differences", &["Field", &sides[0].label, &sides[1].label], rows)
     };
     Ok(html! {
         div #curves .charts { @for name in names.into_iter().take(CHARTS_MAX) { (chart(name)) } }

@@ -26,9 +26,10 @@ pub(super) async fn page(
 ) -> Result<Response> {
     let frame = Frame::load(&viewer, id, query.task).await?;
     let content = async {
-        match frame.job.is_array && query.task.is_none() {
-            true => runs::of_job(&viewer, &frame, &query).await,
-            false => task(&viewer, &frame, &query.metric).await,
+        if frame.job.is_array && query.task.is_none() {
+            runs::of_job(&viewer, &frame, &query).await
+        } else {
+            task(&viewer, &frame, &query.metric).await
         }
     };
     let (why, content, ()) =
@@ -57,11 +58,12 @@ async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
     viewer.add_warnings(details.leaving.clone());
     let whole = (job.is_array && task.is_none())
         .then(|| view::progress::summary(details).unwrap_or_else(|| view::job::counts(job)));
-    let text = match job.archived {
-        true => format!("{}\nIts logs, outputs and code have expired.", view::job::summary(job)),
-        false => queries::explain(viewer, job.id, *task)
+    let text = if job.archived {
+        format!("{}\nIts logs, outputs and code have expired.", view::job::summary(job))
+    } else {
+        queries::explain(viewer, job.id, *task)
             .await
-            .map_or_else(|error| error.line(), |it| view::explain::render(&it)),
+            .map_or_else(|error| error.line(), |it| view::explain::render(&it))
     };
     let (warnings, lines): (Vec<_>, Vec<_>) =
         text.lines().partition(|it| it.starts_with("  - warning: "));
@@ -117,7 +119,9 @@ fn details(frame: &Frame) -> Markup {
 
 /// `prefix` selects metrics by the start of their name.
 async fn task(viewer: &Viewer, frame: &Frame, prefix: &str) -> Result<Markup> {
-    let (job_id, task, pattern) = (frame.job.id, frame.task.unwrap_or(0), format!("{prefix}*"));
+    let job_id = frame.job.id;
+    let task = frame.task.unwrap_or(0);
+    let pattern = format!("{prefix}*");
     let request = v1::AttemptsRequest {
         job_id,
         tasks: frame.task.map(|first| v1::TaskRange { first, len: 1 }),

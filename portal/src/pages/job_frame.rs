@@ -97,7 +97,8 @@ impl Frame {
     fn actions(&self, viewer: &Viewer) -> Markup {
         let job = &self.job;
         let whole = if job.is_array { "all of " } else { "" };
-        let (object, name) = (format!("jobs/{}", job.id), format!("{whole}job {}", job.id));
+        let object = format!("jobs/{}", job.id);
+        let name = format!("{whole}job {}", job.id);
         let plain = |verb, effect| action(&object, &name, verb, effect, html! {});
         let with_reason = |verb, effect| {
             action(&object, &name, verb, effect, html::input("Reason", "reason", "", "Optional"))

@@ -111,9 +111,10 @@ fn status(
 ) -> Markup {
     let counts = job.counts.unwrap_or_default();
     let finished = f64::from(counts.succeeded + counts.failed + counts.cancelled);
-    let progress = match job.is_array {
-        true => Some(finished / f64::from(job.task_count)),
-        false => metrics.and_then(|it| Some(it.step as f64 / it.total_steps? as f64)),
+    let progress = if job.is_array {
+        Some(finished / f64::from(job.task_count))
+    } else {
+        metrics.and_then(|it| Some(it.step as f64 / it.total_steps? as f64))
     };
     let why = view::job::why(job, Some(now));
     html! {

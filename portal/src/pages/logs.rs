@@ -51,11 +51,9 @@ fn stream(line: &Line) -> &'static str {
 }
 
 fn render(viewer: &Viewer, id: u64, query: &LogQuery, window: &Window) -> Markup {
-    let (attempt, is_search, is_all) = (
-        window.head.attempt.to_string(),
-        !query.q.is_empty(),
-        query.is_all_ranks() && window.head.ranks > 1,
-    );
+    let attempt = window.head.attempt.to_string();
+    let is_search = !query.q.is_empty();
+    let is_all = query.is_all_ranks() && window.head.ranks > 1;
     let end = with_query(&viewer.address, &[("q", ""), ("from", ""), ("before", "")]);
     let fixed = with_query(&end, &[("attempt", &attempt)]);
     let near = |line: &Line, key, value: String| {

@@ -33,7 +33,8 @@ pub(super) struct NodeFilter {
 
 pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Result<Response> {
     viewer.client.prefer_leader().await?;
-    let (mut nodes, text) = (queries::nodes(&viewer).await?, filter.q.trim().to_lowercase());
+    let mut nodes = queries::nodes(&viewer).await?;
+    let text = filter.q.trim().to_lowercase();
     nodes.retain(|node| {
         [&*node.name, &node.pool, &state(node), model(node)]
             .iter()
@@ -74,7 +75,8 @@ pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Res
     let node = answer.node.clone().unwrap_or_default();
     let jobs = jobs_on(&viewer, std::slice::from_ref(&node)).await;
     let table = jobs::table(&viewer, &jobs, &answer.now.unwrap_or_default()).await;
-    let (object, title) = (format!("nodes/{}", segment(&name)), format!("node {name}"));
+    let object = format!("nodes/{}", segment(&name));
+    let title = format!("node {name}");
     let fields = html! {
         (html::input("Reason", "reason", "", "Optional"))
         (html::select("Running jobs", "deadline", "", &DEADLINES))
@@ -151,7 +153,8 @@ fn class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
 
 /// A node with a square per GPU, in the color of its job.
 pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
-    let (used, all) = (node.used.unwrap_or_default(), node.amounts.unwrap_or_default());
+    let used = node.used.unwrap_or_default();
+    let all = node.amounts.unwrap_or_default();
     html! {
         a.tile href={ "nodes/" (segment(&node.name)) } {
             span { (node.name) " " small.muted { (model(node)) } }
@@ -168,7 +171,8 @@ pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
 }
 
 fn summary(node: &v1::Node, facts: Option<&v1::NodeFacts>, jobs: &[v1::Job]) -> Markup {
-    let (used, all) = (node.used.unwrap_or_default(), node.amounts.unwrap_or_default());
+    let used = node.used.unwrap_or_default();
+    let all = node.amounts.unwrap_or_default();
     let share =
         |used: u64, all: u64, unit: fn(u64) -> String| html! { (unit(used)) " / " (unit(all)) };
     let rows = html! {

@@ -24,9 +24,10 @@ pub(super) async fn page(
 ) -> Result<Response> {
     let frame = Frame::load_task(&viewer, id, &mut query.task).await?;
     warn(&viewer, &frame).await;
-    let content = match query.path.is_empty() {
-        true => outputs(&viewer, &frame, &query).await,
-        false => directory(&viewer, id, &query).await,
+    let content = if query.path.is_empty() {
+        outputs(&viewer, &frame, &query).await
+    } else {
+        directory(&viewer, id, &query).await
     };
     let choosers = frame.choosers(query.attempt);
     let body = html! {

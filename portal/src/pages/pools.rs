@@ -57,9 +57,10 @@ pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Res
     let title = format!("VMs ({} of {})", live.len().min(MACHINES_SHOWN), live.len());
     live.truncate(MACHINES_SHOWN);
     let table = html::listing(&vm::listing(&live, &machines.now), |row| {
-        match live.iter().any(|it| it.name == row.name && it.has_node) {
-            true => html::node_link(&row.name),
-            false => html! { (row.name) },
+        if live.iter().any(|it| it.name == row.name && it.has_node) {
+            html::node_link(&row.name)
+        } else {
+            html! { (row.name) }
         }
     });
     let body = html! { (summary(&pool, &machines)) @if !live.is_empty() { (card(&title, table)) } };
@@ -97,8 +98,8 @@ fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             div.card { p { (nodes) ", added by an operator. This pool does not scale." } }
         };
     };
-    let (settings, time) =
-        (managed.settings.clone().unwrap_or_default(), managed.time.unwrap_or_default());
+    let settings = managed.settings.clone().unwrap_or_default();
+    let time = managed.time.unwrap_or_default();
     let pending = managed_pool::count(managed, |it| {
         matches!(it, MachineState::Requested | MachineState::Booting | MachineState::Setup)
     });

@@ -192,7 +192,8 @@ async fn render(
 }
 
 async fn curves(viewer: &Viewer, scored: &[&Run], metric: &str) -> Result<Chart> {
-    let (best, names) = (&scored[..scored.len().min(COLORS)], [metric]);
+    let best = &scored[..scored.len().min(COLORS)];
+    let names = [metric];
     let mut reads = Vec::new();
     for run in best {
         reads.push(queries::series(viewer, run.job, run.task.unwrap_or(0), &names, POINTS_MAX));

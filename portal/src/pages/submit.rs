@@ -66,7 +66,8 @@ impl Form {
     }
 
     async fn send(&self, viewer: &Viewer) -> Result<Outcome> {
-        let (spec, workspace) = (self.spec()?, self.get("workspace").trim().to_string());
+        let spec = self.spec()?;
+        let workspace = self.get("workspace").trim().to_string();
         // A double click submits one job, but an edited form submits another.
         let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
         let dry_run = self.get("action") == "check";

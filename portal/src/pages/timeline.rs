@@ -27,7 +27,8 @@ pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
         ]
     };
     let rows: Vec<[u64; 4]> = attempts.iter().rev().map(bounds).collect();
-    let (first, last) = (rows[0][0], rows[rows.len() - 1][3]);
+    let first = rows[0][0];
+    let last = rows[rows.len() - 1][3];
     let width = |from: u64, to: u64| {
         percent(to.saturating_sub(from) as f64 / last.saturating_sub(first) as f64)
     };

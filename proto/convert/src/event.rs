@@ -26,7 +26,8 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         }
         Event::Tasks { job, tasks, state: task_state, cause } => {
             let told = |tasks: TaskRange| {
-                let (job_id, tasks) = (job.0, Some(tasks.into()));
+                let job_id = job.0;
+                let tasks = Some(tasks.into());
                 let cause = cause.map(Into::into);
                 let mut moved = v1::TasksMoved { job_id, tasks, state: 0, cause };
                 moved.set_state((*task_state).into());
@@ -76,11 +77,16 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         Event::Budget(change) => What::Budget(crate::budget_change(state, change)),
         Event::Forgotten(job) => What::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
-            let (job_id, tasks, attempt, step) = (job.0, one(job, task), attempt.0, *step);
+            let job_id = job.0;
+            let tasks = one(job, task);
+            let attempt = attempt.0;
+            let step = *step;
             What::Checkpoint(v1::CheckpointReported { job_id, tasks, attempt, step })
         }
         Event::Silence { job, task, attempt, since_ms } => {
-            let (job_id, tasks, attempt) = (job.0, one(job, task), attempt.0);
+            let job_id = job.0;
+            let tasks = one(job, task);
+            let attempt = attempt.0;
             let since_cluster_ms = *since_ms;
             What::Silence(v1::SilenceChanged { job_id, tasks, attempt, since_cluster_ms })
         }

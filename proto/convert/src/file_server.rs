@@ -31,7 +31,8 @@ pub fn file_server_told(told: internal::FileServer) -> Result<(Vec<Export>, Vec<
         let number = u16::try_from(export.number).ok().filter(|number| *number > 0);
         let number =
             number.ok_or_else(|| format!("{} is not a valid export number", export.number))?;
-        let (name, directory) = (&export.name, &export.directory);
+        let name = &export.name;
+        let directory = &export.directory;
         if !is_word(name)
             || name.contains('/')
             || !directory.starts_with('/')
@@ -39,7 +40,8 @@ pub fn file_server_told(told: internal::FileServer) -> Result<(Vec<Export>, Vec<
         {
             return Err(format!("cannot export {directory:?} as {name:?}: invalid name or path"));
         }
-        let (name, directory) = (export.name.into(), export.directory.into());
+        let name = export.name.into();
+        let directory = export.directory.into();
         Ok(Export { number, name, directory, read_only: export.read_only })
     });
     Ok((exports.collect::<Result<_, String>>()?, told.clients))
@@ -67,10 +69,12 @@ mod tests {
             read_only: true,
         };
         let told = |export: Export, client: &str| {
-            let (exports, clients) = (vec![export.to_proto()], vec![client.to_string()]);
+            let exports = vec![export.to_proto()];
+            let clients = vec![client.to_string()];
             file_server_told(internal::FileServer { exports, clients })
         };
-        let (good, clients) = (export("data.17", "/srv/data"), vec!["10.0.0.0/28".to_string()]);
+        let good = export("data.17", "/srv/data");
+        let clients = vec!["10.0.0.0/28".to_string()];
         assert_eq!(told(good.clone(), &clients[0]), Ok((vec![good.clone()], clients)));
         for bad in ["*", "n1", "10.0.0.1; }", "10.0.0.0/a"] {
             assert!(told(good.clone(), bad).is_err(), "{bad}");

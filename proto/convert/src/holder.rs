@@ -184,7 +184,8 @@ impl FromProto<&v1::PoolSettings> for PoolChange {
             paths.dedup();
             paths
         });
-        let (description, lease_ms) = (settings.description.clone(), settings.lease_ms);
+        let description = settings.description.clone();
+        let lease_ms = settings.lease_ms;
         let fence_ms = settings.fence_ms;
         let isolation = IsolationClass::from_number("isolation", settings.isolation).ok();
         let image = settings.image.clone();

@@ -33,7 +33,8 @@ impl LinkCall {
     pub fn read(metadata: &MetadataMap) -> Option<LinkCall> {
         let number = |name: &'static str| metadata.get(name)?.to_str().ok()?.parse::<u64>().ok();
         let [allocation, group, node, node_rank] = NAMES.map(number);
-        let (allocation, group) = (AllocationId(allocation?), u8::try_from(group?).ok()?);
+        let allocation = AllocationId(allocation?);
+        let group = u8::try_from(group?).ok()?;
         Some(LinkCall {
             id: AssignmentId { allocation, group },
             node: NodeId(u32::try_from(node?).ok()?),

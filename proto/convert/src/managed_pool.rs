@@ -18,7 +18,8 @@ use yard_proto::v1;
 #[must_use]
 pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
-    let (mut counts, mut hourly_micros) = (BTreeMap::<i32, u32>::new(), 0_u64);
+    let mut counts = BTreeMap::<i32, u32>::new();
+    let mut hourly_micros = 0_u64;
     for (_, machine) in state.machines_of(id) {
         *counts.entry(machine_state(state, machine).into()).or_default() += 1;
         let price = machine.created_ms.and(machine.price_micros);

@@ -131,7 +131,8 @@ pub fn setup_for(pool: &Pool, held: SetupId) -> internal::PoolSetup {
 pub fn image_to_check(pool: &Pool) -> &str {
     let image = pool.set.image.as_deref().unwrap_or_default();
     let Ok(yard_common::image::Reference::File(file)) = image.parse() else { return image };
-    let (path, mut mounts) = (std::path::Path::new(&file.path), pool.set.mounts.iter().flatten());
+    let path = std::path::Path::new(&file.path);
+    let mut mounts = pool.set.mounts.iter().flatten();
     if mounts.any(|mount| path.starts_with(&mount.path)) { "" } else { image }
 }
 

@@ -38,7 +38,8 @@ impl TaskIndices {
         let mut start: TaskIndex = 0;
         for range in &self.ranges {
             let end = start.saturating_add(range.len);
-            let (first, last) = (positions.first.max(start), positions.end().min(end));
+            let first = positions.first.max(start);
+            let last = positions.end().min(end);
             if first < last {
                 found.push(TaskRange { first: range.first + (first - start), len: last - first });
             }
@@ -63,7 +64,8 @@ impl TaskIndices {
         let mut found: Option<TaskRange> = None;
         let mut start: TaskIndex = 0;
         for range in &self.ranges {
-            let (first, last) = (shown.first.max(range.first), shown.end().min(range.end()));
+            let first = shown.first.max(range.first);
+            let last = shown.end().min(range.end());
             if first < last {
                 let from = start + (first - range.first);
                 let len = last - first;

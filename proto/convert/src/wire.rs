@@ -100,7 +100,9 @@ pub trait Payload: Encode<()> + for<'b> Decode<'b, ()> {
 
 fn within<T: Payload>(bytes: &[u8]) -> Result<(), PayloadError> {
     if bytes.len() > T::BYTES_MAX {
-        let (what, found, limit) = (T::NAME, bytes.len(), T::BYTES_MAX);
+        let what = T::NAME;
+        let found = bytes.len();
+        let limit = T::BYTES_MAX;
         return Err(PayloadError::TooLong { what, found, limit });
     }
     Ok(())

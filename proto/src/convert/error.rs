@@ -135,7 +135,8 @@ impl From<Refused> for Status {
             let room = details.room.saturating_sub(PROBLEM_LIST.len() + 2 * AROUND_BYTES);
             details.add(PROBLEM_LIST, fitting(problems, room).encode_to_vec());
         }
-        let (code, details) = (refused.code as i32, details.list);
+        let code = refused.code as i32;
+        let details = details.list;
         let bytes = pb::Status { code, message: message.clone(), details }.encode_to_vec();
         Status::with_details(refused.code, message, bytes.into())
     }

@@ -31,7 +31,8 @@ impl Aws {
             if settings.common.reservation(vm).is_none() {
                 match self.quota(vm).await {
                     Ok(quota) => {
-                        let (name, limit) = (quota["QuotaName"].text(), quota["Value"].number());
+                        let name = quota["QuotaName"].text();
+                        let limit = quota["Value"].number();
                         report.quota(
                             pool,
                             vm,
@@ -74,13 +75,14 @@ impl Aws {
         subnet: &Subnet,
         report: &mut Report,
     ) {
-        let (zone, free) = (&subnet.availability_zone, subnet.available_ip_address_count);
+        let zone = &subnet.availability_zone;
+        let free = subnet.available_ip_address_count;
         let found =
             format!("{}: {} in {zone}, {free} free addresses", subnet.subnet_id, subnet.cidr_block);
-        match free.saturating_add(pool.machines) < pool.settings.max {
-            true => report
-                .warn("subnet", format!("{found}; the pool's maximum is {}", pool.settings.max)),
-            false => report.pass("subnet", found),
+        if free.saturating_add(pool.machines) < pool.settings.max {
+            report.warn("subnet", format!("{found}; the pool's maximum is {}", pool.settings.max))
+        } else {
+            report.pass("subnet", found)
         }
         let form = Form::of(&[
             ("LocationType", "availability-zone"),

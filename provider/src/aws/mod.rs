@@ -97,17 +97,14 @@ impl Aws {
                 ("Filter.1.Value.1", &self.settings.account),
             ]);
             let groups = self.call_as(&fetched.0, "DescribeSecurityGroups", form).await?;
-            match groups
-                .security_group_info
-                .item
-                .iter()
-                .any(|it| it.owner_id == self.settings.account)
+            if groups.security_group_info.item.iter().any(|it| it.owner_id == self.settings.account)
             {
-                true => Ok(fetched),
-                false => Err(invalid(format!(
+                Ok(fetched)
+            } else {
+                Err(invalid(format!(
                     "the credentials do not belong to account {}, or it has no VPC in {}",
                     self.settings.account, self.settings.region
-                ))),
+                )))
             }
         };
         self.credential.get(fetch).await
@@ -118,8 +115,8 @@ impl Aws {
         credential: &Credential,
         post: Post<'_>,
     ) -> Result<Response, ProviderError> {
-        let (url, signer) =
-            (post.endpoint.url("", &[]), RequestSigner::new(post.service, &self.settings.region));
+        let url = post.endpoint.url("", &[]);
+        let signer = RequestSigner::new(post.service, &self.settings.region);
         let headers =
             credentials::sign(&signer, credential, &url, post.headers, &post.body).await?;
         let request =
@@ -155,7 +152,8 @@ impl Aws {
 
     /// The instances that have all of these tags.
     async fn instances(&self, tags: &[(&str, &str)]) -> Result<Vec<Instance>, ProviderError> {
-        let (mut form, mut all) = (Form::of(&[("MaxResults", "1000")]), Vec::new());
+        let mut form = Form::of(&[("MaxResults", "1000")]);
+        let mut all = Vec::new();
         for (at, (key, value)) in (1..).zip(tags) {
             form.set(format!("Filter.{at}.Name"), format!("tag:{key}"));
             form.set(format!("Filter.{at}.Value.1"), value);
@@ -211,7 +209,8 @@ impl Aws {
 
     /// The first of the pool's subnets in the VM's zone.
     async fn subnet(&self, vm: &NewVm) -> Result<Subnet, ProviderError> {
-        let (ids, mut form) = (&self.settings.vms.of(&vm.pool).subnets, Form::default());
+        let ids = &self.settings.vms.of(&vm.pool).subnets;
+        let mut form = Form::default();
         if ids.is_empty() {
             return Err(missing("subnets", &vm.pool));
         }

@@ -104,13 +104,15 @@ fn check_image(vm: &NewVm, image: &Image, kind: &InstanceType) -> Result<(), Pro
     if supported.contains(&image.architecture) && !image.platform.eq_ignore_ascii_case("windows") {
         return Ok(());
     }
-    let (shape, wanted) = (&vm.offering.shape, supported.join(" or "));
+    let shape = &vm.offering.shape;
+    let wanted = supported.join(" or ");
     Err(invalid(format!("{shape} needs a Linux image for {wanted}, which {} is not", image.name)))
 }
 
 /// Names every volume of the image, because an image can ask for its volumes to be kept.
 fn add_volumes(form: &mut Form, settings: &VmSettings, image: &Image) -> Result<(), ProviderError> {
-    let (common, devices) = (&settings.common, image.block_device_mapping.item.iter());
+    let common = &settings.common;
+    let devices = image.block_device_mapping.item.iter();
     let volumes = devices.filter_map(|it| Some((&it.device_name, it.ebs.as_ref()?.volume_size)));
     for (at, (name, gib)) in (1..).zip(volumes) {
         let key = |field| format!("BlockDeviceMapping.{at}.{field}");
@@ -133,7 +135,8 @@ fn interface_types(
     settings: &VmSettings,
     network: &Network,
 ) -> Result<Vec<&'static str>, ProviderError> {
-    let (shape, count) = (&vm.offering.shape, usize::from(network.efa_info.maximum_efa_interfaces));
+    let shape = &vm.offering.shape;
+    let count = usize::from(network.efa_info.maximum_efa_interfaces);
     match count {
         _ if !settings.efa => Ok(vec!["interface"]),
         0 => Err(invalid(format!("{shape} has no EFA; set efa = false for pool {}", vm.pool))),

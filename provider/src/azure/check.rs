@@ -34,7 +34,8 @@ const PUBLIC_ACTIONS: &[&str] = &[
 
 impl Azure {
     pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
-        let (settings, location) = (self.settings.vms.of(&pool.name), &self.settings.location);
+        let settings = self.settings.vms.of(&pool.name);
+        let location = &self.settings.location;
         self.settings.vms.check(&pool.pools, report);
         settings.common.check(&vms[0], report);
         self.check_permissions(settings, &vms[0], report).await;
@@ -70,8 +71,8 @@ impl Azure {
             for usage in &usages {
                 let name = usage["name"]["value"].text();
                 if names.iter().any(|one| one.eq_ignore_ascii_case(name)) {
-                    let (limit, used) =
-                        (usage["limit"].number(), Some(usage["currentValue"].number()));
+                    let limit = usage["limit"].number();
+                    let used = Some(usage["currentValue"].number());
                     report.quota(
                         pool,
                         vm,
@@ -170,18 +171,19 @@ impl Azure {
 
     async fn in_region(&self, id: &str, version: &str) -> Result<Value, ProviderError> {
         let found = self.api.get("getting a resource", self.url(id, version, &[])).await?;
-        let (there, here) = (found["location"].text(), &self.settings.location);
-        match there.eq_ignore_ascii_case(here) {
-            true => Ok(found),
-            false => {
-                Err(invalid(format!("{} is in {there}, but `location` is {here}", base_name(id))))
-            }
+        let there = found["location"].text();
+        let here = &self.settings.location;
+        if there.eq_ignore_ascii_case(here) {
+            Ok(found)
+        } else {
+            Err(invalid(format!("{} is in {there}, but `location` is {here}", base_name(id))))
         }
     }
 }
 
 fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Report) {
-    let (shape, zone) = (&vm.offering.shape, vm.key.zone.as_deref());
+    let shape = &vm.offering.shape;
+    let zone = vm.key.zone.as_deref();
     let has_zone = |place: &Value| place["zones"].items().any(|it| it.as_str() == zone);
     let place = zone.map_or("this region".into(), |zone| format!("zone {zone}"));
     let applies = |it: &&Value| it["type"] == "Location" || has_zone(&it["restrictionInfo"]);

@@ -262,10 +262,11 @@ impl Driver for Azure {
         }
         let http = &self.api.http;
         let response = http.send(OPERATION, http.request(Method::GET, url)).await?;
-        match response.status.is_success() {
+        if response.status.is_success() {
             // It is a page blob, which is padded with zeros.
-            true => Ok(response.body.replace('\0', "")),
-            false => Err(transient(response.unexpected(OPERATION).message)),
+            Ok(response.body.replace('\0', ""))
+        } else {
+            Err(transient(response.unexpected(OPERATION).message))
         }
     }
 

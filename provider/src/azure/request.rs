@@ -51,7 +51,8 @@ pub(super) fn body(
     location: &str,
     size: &Value,
 ) -> Result<Value, ProviderError> {
-    let (common, spot) = (&settings.common, (vm.capacity == Capacity::Spot).then_some(()));
+    let common = &settings.common;
+    let spot = (vm.capacity == Capacity::Spot).then_some(());
     if settings.availability_set.is_some()
         && (spot.is_some() || vm.key.zone.is_some() || settings.scale_set.is_some())
     {

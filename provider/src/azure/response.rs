@@ -7,7 +7,8 @@ use yard_core::provision::{ErrorKind, ProviderError, Resources};
 
 pub(super) fn error(error: &Value, default: ErrorKind) -> ProviderError {
     // In an instance view, the code is `ProvisioningState/failed/CODE`.
-    let (code, message) = (cloud::base_name(error["code"].text()), error["message"].text());
+    let code = cloud::base_name(error["code"].text());
+    let message = error["message"].text();
     let kind = match code {
         _ if default == ErrorKind::Throttled => default,
         "AllocationFailed"

@@ -46,7 +46,8 @@ impl Http {
                 invalid(format!("cannot set up HTTPS: {}; install ca-certificates", chain(&error)))
             })
         };
-        let (proxied, direct) = (build(Client::builder())?, build(Client::builder().no_proxy())?);
+        let proxied = build(Client::builder())?;
+        let direct = build(Client::builder().no_proxy())?;
         Ok(Http { proxied, direct, paused_until: Mutex::default() })
     }
 

@@ -101,7 +101,8 @@ impl Command {
     async fn call<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, ProviderError> {
         let output = self.program.run(&request.to_json()).await?;
         let failed = |why: &str| {
-            let (program, call) = (self.program.path.display(), request.name());
+            let program = self.program.path.display();
+            let call = request.name();
             transient(format!("{program} failed in `{call}`: {why}{}", output.stderr_note()))
         };
         match (protocol::parse(&output.stdout), output.failure()) {

@@ -71,7 +71,8 @@ impl Program {
         let (Some(mut stdin), Some(out), Some(err)) = pipes else {
             unreachable!("all three streams are pipes")
         };
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         let write = async move {
             // A program that exits without reading is judged by its response.
             let _ = stdin.write_all(input.as_bytes()).await;

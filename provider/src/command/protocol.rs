@@ -222,7 +222,8 @@ enum StateName {
 
 impl State {
     pub(super) fn into_state(self) -> VmState {
-        let (reclaimed, error) = (self.reclaimed, self.error.map(ProviderError::from));
+        let reclaimed = self.reclaimed;
+        let error = self.error.map(ProviderError::from);
         match self.state {
             StateName::NotFound => VmState::NotFound,
             StateName::Running => VmState::Running,

@@ -77,9 +77,10 @@ impl FromStr for Url {
     fn from_str(text: &str) -> Result<Url, String> {
         let is_http = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
         let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic());
-        match is_http && is_plain && text.len() <= URL_BYTES_MAX {
-            true => Ok(Url(text.into())),
-            false => Err(format!("expected an HTTP or HTTPS URL of at most {URL_BYTES_MAX} bytes")),
+        if is_http && is_plain && text.len() <= URL_BYTES_MAX {
+            Ok(Url(text.into()))
+        } else {
+            Err(format!("expected an HTTP or HTTPS URL of at most {URL_BYTES_MAX} bytes"))
         }
     }
 }
@@ -90,9 +91,10 @@ impl FromStr for Digest {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Digest, &'static str> {
-        match text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            true => Ok(Digest(text.to_ascii_lowercase())),
-            false => Err("expected 64 hexadecimal digits"),
+        if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            Ok(Digest(text.to_ascii_lowercase()))
+        } else {
+            Err("expected 64 hexadecimal digits")
         }
     }
 }

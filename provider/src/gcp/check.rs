@@ -29,7 +29,8 @@ type Seen = BTreeMap<String, Result<Value, ProviderError>>;
 
 impl Gcp {
     pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
-        let (all, seen) = (&self.settings, &mut Seen::new());
+        let all = &self.settings;
+        let seen = &mut Seen::new();
         let common = &all.vms.of(&pool.name).common;
         all.vms.check(&pool.pools, report);
         common.check(&vms[0], report);
@@ -53,7 +54,8 @@ impl Gcp {
             }
             if let Some(name) = common.reservation(vm) {
                 let owner = name.split('/').nth(1).unwrap_or(&all.project);
-                let (zone, name) = (all.zone_of(&vm.key), base_name(name));
+                let zone = all.zone_of(&vm.key);
+                let name = base_name(name);
                 let path =
                     format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone));
                 report.record("reservation", self.read(&path, seen).await.map(|_| path));
@@ -102,10 +104,12 @@ impl Gcp {
     ) {
         let disk = &body["disks"][0]["initializeParams"];
         let image = self.read(disk["sourceImage"].text(), seen).await.and_then(|image| {
-            let (name, gib) = (image["name"].text(), image["diskSizeGb"].number());
-            match gib <= disk["diskSizeGb"].number() {
-                true => Ok(name.into()),
-                false => Err(invalid(format!("{name} needs a `disk` of at least {gib}GiB"))),
+            let name = image["name"].text();
+            let gib = image["diskSizeGb"].number();
+            if gib <= disk["diskSizeGb"].number() {
+                Ok(name.into())
+            } else {
+                Err(invalid(format!("{name} needs a `disk` of at least {gib}GiB")))
             }
         });
         report.record("image", image);
@@ -117,9 +121,10 @@ impl Gcp {
             let Some(subnet) = report.require("subnet", self.read(&path, seen).await) else {
                 continue;
             };
-            match base_name(subnet["region"].text()) == base_name(&region) {
-                true => report.pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].text())),
-                false => report.fail("subnet", format!("{path} is not in {}", base_name(&region))),
+            if base_name(subnet["region"].text()) == base_name(&region) {
+                report.pass("subnet", format!("{path}: {}", subnet["ipCidrRange"].text()))
+            } else {
+                report.fail("subnet", format!("{path} is not in {}", base_name(&region)))
             }
             if is_new {
                 let mut needed = vec!["compute.subnetworks.use"];
@@ -154,8 +159,8 @@ fn check_quotas(
             .filter(|it| vm.capacity == Capacity::Spot && it["limit"].number() > 0.0)
     };
     let accelerator = &machine_type["accelerators"][0];
-    let (cpus, gpus) =
-        (machine_type["guestCpus"].number(), accelerator["guestAcceleratorCount"].number());
+    let cpus = machine_type["guestCpus"].number();
+    let gpus = accelerator["guestAcceleratorCount"].number();
     // Machine types with built-in GPUs need no CPU quota.
     let (regional, global, per_vm) = if gpus > 0.0 {
         let model = accelerator["guestAcceleratorType"].text().replace("tesla-", "");
@@ -173,7 +178,8 @@ fn check_quotas(
     }
     // A limit of -1 means that there is none.
     for quota in regional.into_iter().chain(global).filter(|it| it["limit"].number() >= 0.0) {
-        let (name, limit) = (quota["metric"].text(), quota["limit"].number());
+        let name = quota["metric"].text();
+        let limit = quota["limit"].number();
         report.quota(pool, vm, Quota { name, limit, used: Some(quota["usage"].number()), per_vm });
     }
 }

@@ -84,7 +84,8 @@ impl Gcp {
         path: &str,
         filter: &str,
     ) -> Result<Vec<Value>, ProviderError> {
-        let (mut all, mut url) = (Vec::new(), self.url(path, &[("filter", filter)]));
+        let mut all = Vec::new();
+        let mut url = self.url(path, &[("filter", filter)]);
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
             let zones = page["items"].as_object().into_iter().flatten();
@@ -99,7 +100,8 @@ impl Gcp {
     }
 
     async fn machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
-        let (zone, shape) = (self.settings.zone_of(&vm.key), &vm.offering.shape);
+        let zone = self.settings.zone_of(&vm.key);
+        let shape = &vm.offering.shape;
         let url = self.url(&format!("{zone}/machineTypes/{shape}"), &[]);
         let found = self.api.find("getting a machine type", url).await?;
         found.ok_or_else(|| capacity(format!("{shape} is not offered in {}", base_name(&zone))))

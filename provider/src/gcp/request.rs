@@ -23,9 +23,11 @@ pub(super) fn body(
     all: &Settings,
     machine_type: &Value,
 ) -> Result<Value, ProviderError> {
-    let (settings, zone, region) =
-        (all.vms.of(&vm.pool), all.zone_of(&vm.key), all.region_of(&vm.key));
-    let (common, is_spot) = (&settings.common, vm.capacity == Capacity::Spot);
+    let settings = all.vms.of(&vm.pool);
+    let zone = all.zone_of(&vm.key);
+    let region = all.region_of(&vm.key);
+    let common = &settings.common;
+    let is_spot = vm.capacity == Capacity::Spot;
     let subnet = settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?;
     let images = format!("projects/{}/global/images", all.project);
     let disk = json!({

@@ -199,9 +199,10 @@ impl Vm {
 
     /// Fails unless it was created and is not being deleted.
     pub fn check_created(&self) -> Result<(), ProviderError> {
-        match self.has(CREATED)? && !self.has(DELETING)? {
-            true => Ok(()),
-            false => Err(invalid(format!("there is no machine in {}", self.directory.display()))),
+        if self.has(CREATED)? && !self.has(DELETING)? {
+            Ok(())
+        } else {
+            Err(invalid(format!("there is no machine in {}", self.directory.display())))
         }
     }
 
@@ -341,8 +342,11 @@ fn exists(path: &Path) -> Result<bool, ProviderError> {
 }
 
 fn write(path: &Path, content: &[u8]) -> Result<(), ProviderError> {
-    files::write_durably(path, content, files::PRIVATE).map_err(|error| match error.is_full() {
-        true => crate::error::capacity(chain(&error)),
-        false => transient(chain(&error)),
+    files::write_durably(path, content, files::PRIVATE).map_err(|error| {
+        if error.is_full() {
+            crate::error::capacity(chain(&error))
+        } else {
+            transient(chain(&error))
+        }
     })
 }

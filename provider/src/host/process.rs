@@ -85,7 +85,8 @@ impl Process {
 
     /// Kills it and its process group, and waits until it has exited.
     pub(super) async fn kill(self) -> Result<(), ProviderError> {
-        let (pid, deadline) = (self.pid, Instant::now() + EXIT_TIMEOUT);
+        let pid = self.pid;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while self.is_running()? {
             if Instant::now() > deadline {
                 return Err(transient(format!("process {pid} did not exit after SIGKILL")));

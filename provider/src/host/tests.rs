@@ -26,8 +26,11 @@ async fn state_of(vms: &Vms, key: &VmKey) -> VmState {
 #[tokio::test]
 async fn calls_can_be_repeated_by_another_instance() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, second) = (Vms::open(directory.path()), Vms::open(directory.path()));
-    let (first, second, vm) = (first.unwrap(), second.unwrap(), key(1, "a"));
+    let first = Vms::open(directory.path());
+    let second = Vms::open(directory.path());
+    let first = first.unwrap();
+    let second = second.unwrap();
+    let vm = key(1, "a");
     assert_eq!(first.account(), second.account());
     let (one, two) = tokio::join!(create(&first, &vm), create(&second, &vm));
     assert!(one.is_some() && one == two);
@@ -51,7 +54,8 @@ async fn calls_can_be_repeated_by_another_instance() {
 #[tokio::test]
 async fn interrupted_calls_leave_no_second_process() {
     let directory = tempfile::tempdir().unwrap();
-    let (vms, vm) = (Vms::open(directory.path()).unwrap(), key(1, "a"));
+    let vms = Vms::open(directory.path()).unwrap();
+    let vm = key(1, "a");
     let first = create(&vms, &vm).await.unwrap();
     fs::remove_file(vms.lock(&vm).await.unwrap().directory().join(CREATED)).unwrap();
     assert!(matches!(state_of(&vms, &vm).await, VmState::Failed(_)));
@@ -66,7 +70,9 @@ async fn interrupted_calls_leave_no_second_process() {
 #[tokio::test]
 async fn a_reused_process_id_is_not_killed() {
     let directory = tempfile::tempdir().unwrap();
-    let (vms, vm, other) = (Vms::open(directory.path()).unwrap(), key(1, "a"), key(1, "b"));
+    let vms = Vms::open(directory.path()).unwrap();
+    let vm = key(1, "a");
+    let other = key(1, "b");
     let process = create(&vms, &other).await.unwrap();
     let record = vms.lock(&other).await.unwrap().tail(PROCESS).unwrap();
     let [pid, started, boot] = record.split_whitespace().collect::<Vec<_>>()[..] else {

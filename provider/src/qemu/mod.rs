@@ -119,7 +119,8 @@ impl Driver for Qemu {
         let name = &*new.key.name;
         let seed = vm.directory().join(SEED);
         fs::create_dir_all(&seed).map_err(|error| file_error("create", &seed, &error))?;
-        let (meta_data, config) = (network.meta_data(name), network.config(name));
+        let meta_data = network.meta_data(name);
+        let config = network.config(name);
         vm.write(&format!("{SEED}/meta-data"), meta_data.to_string().as_bytes())?;
         vm.write(&format!("{SEED}/network-config"), config.to_string().as_bytes())?;
         vm.write(&format!("{SEED}/user-data"), new.user_data.as_bytes())?;
@@ -141,10 +142,7 @@ impl Driver for Qemu {
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
         let vm = self.vms.lock(key).await?;
-        match vm.begin_delete().await? {
-            true => vm.remove().await,
-            false => Ok(()),
-        }
+        if vm.begin_delete().await? { vm.remove().await } else { Ok(()) }
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
@@ -203,9 +201,10 @@ fn check_kvm() -> Result<(), String> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/kvm");
     device.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    match cpus.split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
-        true => Ok(()),
-        false => Err("the CPU has no hardware virtualization".into()),
+    if cpus.split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
+        Ok(())
+    } else {
+        Err("the CPU has no hardware virtualization".into())
     }
 }
 
@@ -213,7 +212,8 @@ fn check_kvm() -> Result<(), String> {
 fn command(name: &str, shape: Shape, kvm: bool, network: &Network) -> Vec<String> {
     // An x86-64-v2 CPU: five-level paging and AVX are costly to emulate.
     let (accelerator, cpu) = if kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
-    let (cpus, mib) = (shape.cpus, shape.memory_bytes >> 20);
+    let cpus = shape.cpus;
+    let mib = shape.memory_bytes >> 20;
     // A VM does not outlive a crash of this host, so flushes need not reach the host's disk.
     let fixed = format!(
         "{PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpus} \
@@ -238,9 +238,10 @@ async fn start(vm: &Vm) -> Result<(), ProviderError> {
     let command: Vec<OsString> = vm.tail(COMMAND)?.lines().map(OsString::from).collect();
     let process = vm.start(&command).await?;
     tokio::time::sleep(STARTUP).await;
-    match process.is_running()? {
-        true => Ok(()),
-        false => Err(invalid(format!("QEMU exited at startup: {}", vm.process_log()?.trim()))),
+    if process.is_running()? {
+        Ok(())
+    } else {
+        Err(invalid(format!("QEMU exited at startup: {}", vm.process_log()?.trim())))
     }
 }
 

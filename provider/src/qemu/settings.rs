@@ -77,9 +77,10 @@ impl FromStr for Bridge {
 
     fn from_str(text: &str) -> Result<Bridge, &'static str> {
         let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        match (1..=INTERFACE_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_valid) {
-            true => Ok(Bridge(text.into())),
-            false => Err("not the name of a network interface"),
+        if (1..=INTERFACE_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_valid) {
+            Ok(Bridge(text.into()))
+        } else {
+            Err("not the name of a network interface")
         }
     }
 }

@@ -15,7 +15,8 @@ fn driver(directory: &Path, text: &str) -> Qemu {
 }
 
 fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
-    let (servers, vm_image) = (vec!["127.0.0.1:7100".into()], image.map(Box::from));
+    let servers = vec!["127.0.0.1:7100".into()];
+    let vm_image = image.map(Box::from);
     NewVm {
         key: VmKey { cluster: ClusterId::from_u128(1), name: name.into(), zone: None },
         pool: "gpu".into(),
@@ -46,7 +47,8 @@ async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
         ("", "1cpu-1gb-1gpu", Some("/a.img"), "have no GPUs"),
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
-        let (qemu, vm) = (driver(directory.path(), text), new_vm("gpu-a", shape, image));
+        let qemu = driver(directory.path(), text);
+        let vm = new_vm("gpu-a", shape, image);
         let error = qemu.create(&vm).await.unwrap_err();
         assert!(error.kind == ErrorKind::Invalid && error.message.contains(expected), "{error:?}");
         qemu.delete(&vm.key).await.unwrap();
@@ -58,7 +60,8 @@ async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
 async fn an_address_is_stable_and_not_given_twice() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = driver(directory.path(), "");
-    let (first, second) = (new_vm("gpu-a", "", None), new_vm("gpu-b", "", None));
+    let first = new_vm("gpu-a", "", None);
+    let second = new_vm("gpu-b", "", None);
     let preferred = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
     let other = qemu.vms.lock(&first.key).await.unwrap();
     other.begin_create().await.unwrap();
@@ -73,7 +76,8 @@ async fn an_address_is_stable_and_not_given_twice() {
 #[tokio::test]
 async fn a_long_console_log_keeps_its_end() {
     let directory = tempfile::tempdir().unwrap();
-    let (qemu, key) = (driver(directory.path(), ""), new_vm("gpu-a", "", None).key);
+    let qemu = driver(directory.path(), "");
+    let key = new_vm("gpu-a", "", None).key;
     let vm = qemu.vms.lock(&key).await.unwrap();
     vm.begin_create().await.unwrap();
     let path = vm.directory().join(CONSOLE);

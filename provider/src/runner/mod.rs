@@ -97,7 +97,8 @@ async fn reconcile(
 ) -> Result<(), ServiceError> {
     let start = Instant::now();
     let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let (mut calls, mut active) = (JoinSet::new(), None::<Active>);
+    let mut calls = JoinSet::new();
+    let mut active = None::<Active>;
     loop {
         // No call starts from work that has been replaced or withdrawn.
         if work.has_changed().unwrap_or(false) {
@@ -153,7 +154,8 @@ struct Caller {
 impl Caller {
     /// Makes and logs a call, within the time limit. The result contains no token.
     async fn call(&self, call: &Call) -> Result<Reply, ProviderError> {
-        let (started, action) = (Instant::now(), call.action.to_string());
+        let started = Instant::now();
+        let action = call.action.to_string();
         let is_change =
             matches!(call.action, Action::Create(_) | Action::Delete(_) | Action::Reboot(_));
         if is_change {
@@ -163,7 +165,8 @@ impl Caller {
             let limit_ms = self.limit.as_millis();
             Err(transient(format!("{action} timed out after {limit_ms} ms (call_timeout_ms)")))
         });
-        let (result, elapsed_ms) = (result.map_err(clean), started.elapsed().as_millis());
+        let result = result.map_err(clean);
+        let elapsed_ms = started.elapsed().as_millis();
         if let Action::Delete(vm) = &call.action {
             self.delete_errors.record(&vm.name, result.as_ref().err());
         }
@@ -173,7 +176,8 @@ impl Caller {
             }
             Ok(_) => tracing::debug!(call = action, elapsed_ms, "driver call succeeded"),
             Err(error) => {
-                let (kind, why) = (kind_name(error.kind), &*error.message);
+                let kind = kind_name(error.kind);
+                let why = &*error.message;
                 tracing::warn!(call = action, elapsed_ms, kind, why, "driver call failed");
             }
         }
@@ -181,12 +185,15 @@ impl Caller {
     }
 
     async fn dispatch(&self, call: &Call) -> Result<Reply, ProviderError> {
-        let (driver, cluster) = (&self.driver, call.cluster);
+        let driver = &self.driver;
+        let cluster = call.cluster;
         let key = |vm: &VmRef| VmKey { cluster, name: vm.name.clone(), zone: vm.zone.clone() };
         match &call.action {
             Action::Describe(shape) => driver.describe(shape).await.map(Reply::Described),
             Action::Create(create) => {
-                let (name, token, bootstrap) = (&create.vm.name, &create.token, &create.bootstrap);
+                let name = &create.vm.name;
+                let token = &create.token;
+                let bootstrap = &create.bootstrap;
                 let vm = NewVm {
                     key: key(&create.vm),
                     pool: create.pool.clone(),

@@ -4,7 +4,8 @@ use yard_autoscaler::reconcile::CallId;
 use yard_common::id::ClusterId;
 
 async fn boot_log(program: &str, limit_ms: u64) -> Result<Reply, ProviderError> {
-    let (first_boot, limit) = (first_boot::Settings::default(), Duration::from_millis(limit_ms));
+    let first_boot = first_boot::Settings::default();
+    let limit = Duration::from_millis(limit_ms);
     let action = Action::BootLog(VmRef { name: "a".into(), zone: None });
     let call = Call { id: CallId(1), cluster: ClusterId::from_u128(1), action };
     Caller { driver: script(program), first_boot, limit, delete_errors: DeleteErrors::default() }
@@ -14,7 +15,8 @@ async fn boot_log(program: &str, limit_ms: u64) -> Result<Reply, ProviderError> 
 
 #[tokio::test]
 async fn logs_and_errors_are_cut_and_lose_their_tokens() {
-    let (token, long) = (format!("yard-join-{}", "a".repeat(64)), "x".repeat(20_000));
+    let token = format!("yard-join-{}", "a".repeat(64));
+    let long = "x".repeat(20_000);
     let program = format!(r#"echo '{{"version":1,"result":{{"text":"{long}{token}"}}}}'"#);
     let Ok(Reply::BootLog(log)) = boot_log(&program, 60_000).await else { panic!("no log") };
     assert!(log.len() == BOOT_LOG_BYTES_MAX && log.ends_with("xyard-join-***"));
@@ -39,7 +41,8 @@ async fn a_timeout_is_transient_and_kills_the_children_of_the_program() {
             None => limit_ms *= 4,
         }
     };
-    let (stat, deadline) = (format!("/proc/{}/stat", pid.trim()), Duration::from_secs(30));
+    let stat = format!("/proc/{}/stat", pid.trim());
+    let deadline = Duration::from_secs(30);
     let exited = async {
         while std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")) {
             tokio::time::sleep(Duration::from_millis(10)).await;

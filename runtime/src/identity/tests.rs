@@ -146,7 +146,8 @@ fn saved_authorities_load_and_are_never_overwritten() {
 
 #[test]
 fn a_bundle_is_three_cas_of_one_cluster() {
-    let (ours, theirs) = (authority(), Authority::create(cluster(2), NOW_MS).unwrap());
+    let ours = authority();
+    let theirs = Authority::create(cluster(2), NOW_MS).unwrap();
     let trust = ours.trust();
     let [member_ca, node_ca, user_ca] = trust.certificates() else { panic!("three CAs") };
     let shuffled =

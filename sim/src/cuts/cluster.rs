@@ -57,10 +57,12 @@ impl Cluster {
         let member = |clock| Member { clock, grantor: None, promises: Vec::new() };
         let members = clocks.map(member).into();
         let mut cluster = Cluster { state: State::default(), members, lead: None };
-        let (id, admin) = (ClusterId::from_u128(1), "ada".into());
+        let id = ClusterId::from_u128(1);
+        let admin = "ada".into();
         let first = ClusterCommand::Initialise { cluster: id, admin, unix: None };
         let raises = (1..=FEATURE_LEVEL_MAX.0).map(FeatureLevel).map(|level| {
-            let (version, understood_by) = ("0.2.0".into(), [].into());
+            let version = "0.2.0".into();
+            let understood_by = [].into();
             ClusterCommand::RaiseFeatureLevel(Raise { level, version, understood_by })
         });
         let voters = (0..MEMBERS).map(member_id).collect();
@@ -93,12 +95,14 @@ impl Cluster {
     /// A machine joins, and gets a job of each of these isolations.
     pub(super) fn join(&mut self, work: &[Isolation]) {
         let at = self.state.nodes.len();
-        let (token, secret_sha256) = (TokenId::from_u128(at as u128 + 1), [7; 32]);
+        let token = TokenId::from_u128(at as u128 + 1);
+        let secret_sha256 = [7; 32];
         let scope = Scope::Join(PoolId(0));
         let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
         self.must(ADMIN, Command::Access(add));
         let machine = Machine::new(at, Clock::new(0, 0), 8, Vec::new());
-        let (name, inventory) = (machine.name.clone(), machine.inventory());
+        let name = machine.name.clone();
+        let inventory = machine.inventory();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         self.must(Actor::Bearer, Command::Node(join));
         for isolation in work {
@@ -118,7 +122,8 @@ impl Cluster {
 
     /// A member starts, and knows nothing but the state and its promises.
     pub(super) fn start_member(&mut self, at: usize, now_us: Us) {
-        let (member, membership) = (&mut self.members[at], self.state.membership.clone());
+        let member = &mut self.members[at];
+        let membership = self.state.membership.clone();
         let now_ms = member.clock.now_ms(now_us);
         let mut grantor = LeaseGrantor::new(member_id(at), membership, LeaseTimes::DEFAULT, now_ms);
         grantor.restore(member.promises.iter().copied());

@@ -80,7 +80,8 @@ impl Node {
     pub(super) fn look_at_deadlines(&mut self, now_us: Us) {
         let Some(lease) = self.lease else { return };
         for ranks in self.ranks.iter_mut().filter(|ranks| ranks.dead_us.is_none()) {
-            let (class, extra_ms) = (ranks.isolation.class, ranks.extra_ms());
+            let class = ranks.isolation.class;
+            let extra_ms = ranks.extra_ms();
             if self.clock.now_ms(now_us) >= lease.signal_ms(class, extra_ms, u64::MAX) {
                 ranks.dead_us =
                     Some(self.clock.moment(lease.deadline_ms(class, extra_ms)) + KILL_US);

@@ -166,7 +166,8 @@ impl Trial<'_> {
             self.cluster.lead = Some(Lead { member: self.rng.pick(&up), ..Lead::default() });
         }
         for _ in 0..std::mem::take(&mut self.joining) {
-            let (strict, fenced) = (IsolationClass::Strict, IsolationClass::Fenced);
+            let strict = IsolationClass::Strict;
+            let fenced = IsolationClass::Fenced;
             let classes: [&[_]; 6] =
                 [&[strict], &[strict], &[fenced], &[fenced], &[strict, fenced], &[]];
             let isolation = |class: &IsolationClass, rng: &mut Rng| Isolation {
@@ -198,10 +199,12 @@ impl Trial<'_> {
 
     /// An agent renews, says that it is there, and polls its arbiters if it has no lease.
     fn renew(&mut self, at: usize) {
-        let (node, from) = (&mut self.nodes[at], Party::Machine(at));
+        let node = &mut self.nodes[at];
+        let from = Party::Machine(at);
         let now_ms = node.clock.now_ms(self.now_us);
         let Some(holder) = &mut node.holder else { return };
-        let (renewal, every_ms) = (holder.renewal(now_ms), holder.times().poll_ms());
+        let renewal = holder.renewal(now_ms);
+        let every_ms = holder.times().poll_ms();
         let held = holder.may_start(now_ms).then(|| holder.lease());
         let is_due = node.poll.as_ref().is_none_or(|poll| now_ms >= poll.sent_ms + every_ms);
         if let Some(terms) = node.terms.as_ref().filter(|_| held.is_none() && is_due) {
@@ -219,7 +222,8 @@ impl Trial<'_> {
     }
 
     fn member_hears(&mut self, at: usize, by: usize, message: Message) {
-        let (id, cluster) = (NodeId(by as u32), &mut self.cluster);
+        let id = NodeId(by as u32);
+        let cluster = &mut self.cluster;
         let now_ms = cluster.members[at].clock.now_ms(self.now_us);
         let lead = cluster.lead.as_mut().filter(|lead| lead.member == at);
         let answer = match (message, &mut cluster.members[at].grantor, lead) {
@@ -261,7 +265,8 @@ impl Trial<'_> {
                 }
             }
             (Message::Ask(question, sent_ms), Party::Machine(by)) => {
-                let (by, holds_lease) = (NodeId(by as u32), holder.may_start(now_ms));
+                let by = NodeId(by as u32);
+                let holds_lease = holder.may_start(now_ms);
                 let vouches = |terms: &Terms| terms.vouches(by, question, holds_lease);
                 answer =
                     node.terms.as_ref().is_some_and(vouches).then_some(Message::Vouch(sent_ms));
@@ -303,9 +308,11 @@ impl Trial<'_> {
 
     /// Holds a machine against the rules.
     fn check(&mut self, at: usize) -> Result<(), Violation> {
-        let (node, now_us) = (&self.nodes[at], self.now_us);
+        let node = &self.nodes[at];
+        let now_us = self.now_us;
         let broken = |rule, what: &str| {
-            let (ms, episodes) = (now_us / MS, &self.episodes);
+            let ms = now_us / MS;
+            let episodes = &self.episodes;
             Err(Violation { rule, what: format!("node {at} {what} at {ms} ms, in {episodes:?}") })
         };
         let is_fenced = |isolation: Isolation| isolation.class == IsolationClass::Fenced;

@@ -22,12 +22,13 @@ impl Invariant for AttemptsRise {
         let facts = match seen {
             Seen::Applied(step) => &step.applied.events,
             Seen::Started(run) => {
-                let (of, number) = (run.assignment.allocation, run.attempt);
+                let of = run.assignment.allocation;
+                let number = run.attempt;
                 let mut runs = truth.runs_of(run.job, run.task);
                 let other = runs.find(|r| r.attempt == number && r.assignment.allocation != of);
                 return other.map_or(Ok(()), |other| {
-                    let (task, here) =
-                        (format!("{}[{}]#{number}", run.job, run.task), run.assignment);
+                    let task = format!("{}[{}]#{number}", run.job, run.task);
+                    let here = run.assignment;
                     Err(format!("{task} runs as {here} and ran as {}", other.assignment))
                 });
             }

@@ -19,7 +19,8 @@ impl Invariant for CapableOnly {
         let needs = job.and_then(|job| job.plan.shape.place.needs.as_ref());
         match needs {
             Some(needs) if truth.older.contains(&run.machine) => {
-                let (job, machine) = (run.job, run.machine);
+                let job = run.job;
+                let machine = run.machine;
                 Err(format!("job {job} needs {needs:?}, and started on machine {machine}"))
             }
             Some(_) | None => Ok(()),

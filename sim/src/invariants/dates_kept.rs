@@ -25,7 +25,8 @@ impl Invariant for DatesKept {
 
     fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
         let Seen::Applied(step) = seen else { return Ok(()) };
-        let (state, wall_ms) = (step.state, step.state.clock.wall_ms);
+        let state = step.state;
+        let wall_ms = step.state.clock.wall_ms;
         // What is answered a second time was not done again: the clock may have gone back since.
         let is_new = !step.applied.events.is_empty();
         if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new) {

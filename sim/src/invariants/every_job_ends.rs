@@ -25,7 +25,8 @@ impl World {
     /// What is not at its end yet; none if everything is.
     #[must_use]
     pub fn unfinished(&self) -> Option<String> {
-        let (commands, wanted) = (self.stats.commands, self.scenario.commands);
+        let commands = self.stats.commands;
+        let wanted = self.scenario.commands;
         if commands < wanted {
             return Some(format!("only {commands} commands of {wanted} are applied"));
         }

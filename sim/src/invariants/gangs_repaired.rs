@@ -120,7 +120,8 @@ impl GangsRepaired {
 /// Checks that a plan starts a task, or gives what it has left to nobody but other repairs.
 fn check(state: &State, plan: &Plan, task: TaskId, left: &[(NodeId, u8)]) -> Result<(), String> {
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
-    let (shape, queue) = (&job.plan.shape, &state.queues[job.queue].set);
+    let shape = &job.plan.shape;
+    let queue = &state.queues[job.queue].set;
     let keys = State::payers(job).keys();
     let is_kept_back = !queue.starts
         || job.tasks.get(task.index).is_none_or(|status| status.phase != Phase::Queued)
@@ -147,7 +148,8 @@ fn check(state: &State, plan: &Plan, task: TaskId, left: &[(NodeId, u8)]) -> Res
             let shape = &state.jobs[job].plan.shape;
             Demand::of(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
         };
-        let (own, mut room) = (demand(task.job, *group), FreeResources::of(node));
+        let own = demand(task.job, *group);
+        let mut room = FreeResources::of(node);
         let per_gpu = own.gpus.parts().clamp(1, GPU_PARTS.into());
         let has_room = |room: &FreeResources| {
             // Free parts of different GPUs do not add up.

@@ -42,7 +42,9 @@ fn check_room(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else { return Ok(()) };
     for share in &allocation.shares {
         let Some(node) = state.nodes.get(share.node) else { continue };
-        let (has, held, new) = (&node.facts.amounts, &node.used, &share.amounts);
+        let has = &node.facts.amounts;
+        let held = &node.used;
+        let new = &share.amounts;
         let parts = [
             ("CPUs", has.cpu_milli, held.cpu_milli, new.cpu_milli),
             ("memory", has.memory_bytes, held.memory_bytes, new.memory_bytes),

@@ -63,11 +63,14 @@ fn check_throttle(state: &State, id: JobId) -> Result<(), String> {
     let array = state.jobs.get(id).and_then(|job| job.plan.array.as_ref());
     let Some(max) = array.and_then(|array| array.running_max) else { return Ok(()) };
     let own = || state.allocations.iter().map(|(_, one)| one).filter(|one| one.job == id);
-    let (all, begun) = (own().filter(|one| counts(one)), own().filter(|one| has_begun(one)));
-    let (all, begun) = (all.count(), begun.count());
-    match all > begun.max(max as usize) {
-        true => Err(format!("{all} tasks of array {id} run or may start, {max} may: {begun} run")),
-        false => Ok(()),
+    let all = own().filter(|one| counts(one));
+    let begun = own().filter(|one| has_begun(one));
+    let all = all.count();
+    let begun = begun.count();
+    if all > begun.max(max as usize) {
+        Err(format!("{all} tasks of array {id} run or may start, {max} may: {begun} run"))
+    } else {
+        Ok(())
     }
 }
 

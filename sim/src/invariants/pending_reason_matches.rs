@@ -41,7 +41,8 @@ impl Invariant for PendingReasonMatches {
             Seen::Audit { state, .. } => {
                 self.audits += 1;
                 if self.audits % AUDITS == 1 {
-                    let (now_ms, policy) = (state.now_ms(), Policy::default());
+                    let now_ms = state.now_ms();
+                    let policy = Policy::default();
                     let cache = &mut Cache::default();
                     let planned = plan(cache, state, now_ms, &policy, Budget::UNLIMITED);
                     return self.look(state, now_ms, &policy, &planned);
@@ -148,9 +149,10 @@ impl Records<'_> {
         let placed = self.placements(id).map(|placement| placement.tasks[0].first);
         let (repaired, others): (Vec<_>, Vec<_>) = placed.partition(|it| repairs.contains(it));
         let is_repair = repairs.contains(&task);
-        let placed = match is_repair {
-            true => repaired.iter().filter(|index| **index < task).count(),
-            false => others.len() + repairs.len(),
+        let placed = if is_repair {
+            repaired.iter().filter(|index| **index < task).count()
+        } else {
+            others.len() + repairs.len()
         };
         if running_max.is_some_and(|max| held + placed >= max as usize) {
             return expect(said, Outlook::Waits(Reason::ArrayThrottle));

@@ -41,7 +41,8 @@ impl Invariant for TimeLimitsKept {
                     run.until_us.unwrap_or(run.from_us).saturating_sub(run.from_us) / 1_000;
                 let most_ms = limit_ms.saturating_add(grace_ms + SLACK_MS + ran_ms / 500);
                 if ran_ms > most_ms {
-                    let (job, task) = (run.job, run.task);
+                    let job = run.job;
+                    let task = run.task;
                     return Err(format!("{job}[{task}] ran for {ran_ms} ms; it may {limit_ms}"));
                 }
             }

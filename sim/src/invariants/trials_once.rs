@@ -53,7 +53,8 @@ fn compare(id: JobId, job: &Job, known: &mut BTreeMap<TaskIndex, Trial>) -> Resu
         || job.has_failed_too_often()
         || job.search.as_ref().is_some_and(|search| search.abort.is_some());
     for task in job.tasks.range().indices() {
-        let (old, new) = (known.get(&task), job.trial(task));
+        let old = known.get(&task);
+        let new = job.trial(task);
         let continues = old.is_none_or(|old| {
             new.is_some_and(|new| {
                 new.values == old.values

@@ -87,10 +87,13 @@ impl World {
             let is_reachable = self.is_reachable(vm);
             match self.cloud.vms[vm].guest.node {
                 None if is_reachable => self.join(vm),
-                Some(node) if self.state.nodes.get(node).is_some() => match is_reachable {
-                    true => self.run_agent(vm, node),
-                    false => self.detect_failure(vm, node),
-                },
+                Some(node) if self.state.nodes.get(node).is_some() => {
+                    if is_reachable {
+                        self.run_agent(vm, node)
+                    } else {
+                        self.detect_failure(vm, node)
+                    }
+                }
                 None | Some(_) => (),
             }
         }
@@ -145,7 +148,8 @@ impl World {
 
     fn detect_failure(&mut self, vm: usize, id: NodeId) {
         let node = &self.state.nodes[id];
-        let (lease, state) = (node.lease, node.state);
+        let lease = node.lease;
+        let state = node.state;
         if state == NodeState::Up {
             self.must(Actor::Leader, &Command::Node(NodeCommand::Suspect { node: id, lease }));
             // Arbiters and the eviction limit can delay a loss for long.
@@ -265,7 +269,8 @@ impl World {
     }
 
     fn inventory(&self, vm: usize) -> Inventory {
-        let (name, guest) = (&self.cloud.vms[vm].key.name, &self.cloud.vms[vm].guest);
+        let name = &self.cloud.vms[vm].key.name;
+        let guest = &self.cloud.vms[vm].guest;
         let pool = guest.node.and_then(|node| self.state.nodes.get(node)).map(|node| node.pool);
         let setup_id = pool.map(|pool| self.state.pools[pool].setup_id).filter(|id| id.is_some());
         let has_failed = guest.defect == Some(Defect::FailsSetup);

@@ -186,9 +186,10 @@ impl World {
 
     /// Depending on its settings, a reclaimed VM is deleted or only stopped.
     pub(super) fn reclaim(&mut self, vm: usize) {
-        let state = match self.rng.chance(500) {
-            true => VmState::Terminated { reclaimed: true, error: None },
-            false => VmState::Stopped { reclaimed: true },
+        let state = if self.rng.chance(500) {
+            VmState::Terminated { reclaimed: true, error: None }
+        } else {
+            VmState::Stopped { reclaimed: true }
         };
         self.set_vm_state(vm, state);
     }
@@ -252,7 +253,8 @@ impl World {
     }
 
     fn create(&mut self, cluster: ClusterId, create: &CreateVm) -> Result<Reply, ProviderError> {
-        let (flavor, now_ms) = (self.scenario.flavor, self.now_ms);
+        let flavor = self.scenario.flavor;
+        let now_ms = self.now_ms;
         let alike =
             self.cloud.vms.iter().filter(|vm| vm.exists() && vm.shape == create.offering.shape);
         let existing = alike.count();

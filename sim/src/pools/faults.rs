@@ -19,7 +19,8 @@ impl World {
     }
 
     pub(super) fn submit_plan(&mut self, plan: JobPlan) {
-        let (workspace, queue) = (WorkspaceId(0), QueueId(0));
+        let workspace = WorkspaceId(0);
+        let queue = QueueId(0);
         let submit = Submit { workspace, queue, experiment: None, plan, spec: "{}".into() };
         if self.leader.is_up {
             self.count("jobs");
@@ -150,7 +151,8 @@ impl World {
         settings: Provisioning,
         remeasure: Option<bool>,
     ) {
-        let (pool, settings) = (format!("pool{nth}"), Box::new(settings));
+        let pool = format!("pool{nth}");
+        let settings = Box::new(settings);
         let configure =
             ProvisionCommand::Configure { pool, create: None, settings, initial: 0, remeasure };
         if self.leader.is_up {

@@ -64,7 +64,8 @@ impl Provider {
 
 impl World {
     pub(super) fn provider_event(&mut self, instance: usize, event: ProviderEvent) {
-        let (provider, now_ms) = (&mut self.providers[instance], self.now_ms);
+        let provider = &mut self.providers[instance];
+        let now_ms = self.now_ms;
         match event {
             ProviderEvent::Start => {
                 provider.is_running = true;
@@ -141,7 +142,8 @@ impl World {
     pub(super) fn crash_provider(&mut self, instance: usize) {
         let old = &self.providers[instance];
         if old.is_running {
-            let (process, connection) = (old.process + 1, old.connection + 1);
+            let process = old.process + 1;
+            let connection = old.connection + 1;
             let new = Provider::new(self.scenario.flavor);
             self.providers[instance] = Provider { process, connection, is_running: false, ..new };
             self.count("provider_crash");
@@ -209,7 +211,8 @@ impl World {
     }
 
     fn send_call(&mut self, instance: usize, call: Call) {
-        let (process, faults) = (self.providers[instance].process, self.scenario.call_faults);
+        let process = self.providers[instance].process;
+        let faults = self.scenario.call_faults;
         let id = call.id;
         let delay_ms = self.rng.magnitude(10, 2 * SECOND);
         let request =

@@ -246,8 +246,10 @@ impl World {
         self.service = self.state.service_named("cloud").expect("the service was just added");
         for nth in 0..self.scenario.pools.len() {
             self.scenario.pools[nth].provider = self.service;
-            let (pool, settings) = (format!("pool{nth}"), self.scenario.pools[nth].clone().into());
-            let (create, initial) = (Some(Box::default()), self.rng.pick(&[0, 0, 3]));
+            let pool = format!("pool{nth}");
+            let settings = self.scenario.pools[nth].clone().into();
+            let create = Some(Box::default());
+            let initial = self.rng.pick(&[0, 0, 3]);
             let configure = ProvisionCommand::Configure {
                 pool: pool.clone(),
                 create,

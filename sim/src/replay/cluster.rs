@@ -83,7 +83,8 @@ impl Cluster {
             fallback: None,
         };
         cluster.pool = cluster.core.state.pools.next_id();
-        let (create, settings) = (Some(Box::default()), Box::new(settings));
+        let create = Some(Box::default());
+        let settings = Box::new(settings);
         let create = ProvisionCommand::Configure {
             pool: POOL.into(),
             create,
@@ -201,7 +202,8 @@ impl Cluster {
             token: TokenId::from_u128(id.into()),
             secret_sha256: SECRET,
         };
-        let (bootstrap, machines) = (Bootstrap::default(), ids.clone().map(new).collect());
+        let bootstrap = Bootstrap::default();
+        let machines = ids.clone().map(new).collect();
         let order = Box::new(Order { pool, offering, gang, bootstrap, machines, after, workspace });
         self.core.apply(Actor::Leader, &Command::Provision(ProvisionCommand::Order(order)));
         for id in ids {
@@ -218,8 +220,9 @@ impl Cluster {
     fn boot(&mut self, id: MachineId) {
         let machine = &self.core.state.machines[id];
         let inventory = inventory(&resources(), &machine.name, id.0.into());
-        let (token, name, node) =
-            (machine.token, machine.name.to_string(), self.core.state.nodes.next_id());
+        let token = machine.token;
+        let name = machine.name.to_string();
+        let node = self.core.state.nodes.next_id();
         let first = Inventory { capabilities: None, ..inventory.clone() };
         let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory: first };
         self.core.apply(Actor::Bearer, &Command::Node(join));

@@ -70,7 +70,8 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     let (min, max) = settings.fixed.map_or((0, MACHINES_MAX as u32), |size| (size, size));
     let mut cluster = Cluster::new(settings.boot_ms, settings.idle_ms, min, max);
     cluster.run_until(u64::MAX);
-    let (start_ms, before_ms) = (cluster.core.now_ms, cluster.machine_ms());
+    let start_ms = cluster.core.now_ms;
+    let before_ms = cluster.machine_ms();
     for job in jobs {
         cluster.run_until(start_ms + job.submit_ms);
         cluster.core.now_ms = start_ms + job.submit_ms;

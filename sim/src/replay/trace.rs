@@ -45,7 +45,10 @@ fn read_row(line: &str, positions: [usize; COLUMNS.len()]) -> Result<TraceJob, S
         cell.parse::<u32>()
             .map_err(|_| format!("{} is {cell:?}, not a whole number", COLUMNS[column]))
     };
-    let (submit_s, duration_s, nodes, gpus) = (number(0)?, number(1)?, number(2)?, number(3)?);
+    let submit_s = number(0)?;
+    let duration_s = number(1)?;
+    let nodes = number(2)?;
+    let gpus = number(3)?;
     if !(1..=ORDER_MACHINES_MAX).contains(&(nodes as usize)) {
         return Err(format!("nodes_or_tasks is {nodes}, not between 1 and {ORDER_MACHINES_MAX}"));
     }

@@ -120,7 +120,8 @@ fn check_waiting(
     rule: &'static str,
     deadline_ms: Option<u64>,
 ) -> Result<Option<u64>, Violation> {
-    let (state, job) = (round.state, &round.state.jobs[id]);
+    let state = round.state;
+    let job = &round.state.jobs[id];
     require(!round.fits(job, |_, _| false), rule, || {
         format!("job {id} is first and fits, but waits")
     })?;

@@ -16,7 +16,8 @@ pub(super) struct PreemptionRules {
 
 impl PreemptionRules {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
-        let (state, plan) = (round.state, &round.planned.plan);
+        let state = round.state;
+        let plan = &round.planned.plan;
         // A reservation may take the nodes in the meantime, and a repair the quota.
         let is_certain =
             state.sharing.reservations.is_empty() && state.holdings.limits().next().is_none();
@@ -53,12 +54,13 @@ fn is_guaranteed(round: &Round<'_>, job: &Job) -> bool {
 }
 
 fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Violation> {
-    let (state, job) = (round.state, &round.state.jobs[preemption.job]);
+    let state = round.state;
+    let job = &round.state.jobs[preemption.job];
     let rank = |job: &Job| (state.queues[job.queue].set.priority, job.plan.priority);
     let victims = || preemption.victims.iter().map(|id| &state.allocations[*id]);
     for attempt in victims() {
-        let (victim, what) =
-            (&state.jobs[attempt.job], || format!("job {}: {preemption:?}", attempt.job));
+        let victim = &state.jobs[attempt.job];
+        let what = || format!("job {}: {preemption:?}", attempt.job);
         let is_enabled = state.queues[job.queue].set.policy().preempts;
         require(is_enabled && is_exposed(round, attempt), "preemption_allowed", what)?;
         let is_foreign = victim.workspace != job.workspace;
@@ -82,7 +84,8 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let first = round.planned.claims.holds.first().filter(|hold| hold.placements_before == 0);
     let Some(hold) = first.filter(|_| round.is_plain()) else { return Ok(()) };
-    let (state, job) = (round.state, &round.state.jobs[hold.job]);
+    let state = round.state;
+    let job = &round.state.jobs[hold.job];
     if hold.kind == HoldKind::Waiting && state.queues[job.queue].set.policy().preempts {
         let is_borrower =
             |attempt: &Allocation| round.guarantee(state.jobs[attempt.job].workspace) == 0;

@@ -46,7 +46,8 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(seed: u64, trace: bool) -> World {
-        let (mut rng, mut cluster) = (Rng::new(seed, 0), InstantCluster::new());
+        let mut rng = Rng::new(seed, 0);
+        let mut cluster = InstantCluster::new();
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint = Some(CheckpointPolicy { notice_ms: 0, max_grace_ms: 0 });
         World {
@@ -66,7 +67,8 @@ impl World {
     }
 
     fn configure(&mut self) {
-        let (rng, mut commands) = (&mut self.rng, Vec::new());
+        let rng = &mut self.rng;
+        let mut commands = Vec::new();
         for node in 0..rng.between(3, 8) {
             self.cluster.join(&Resources {
                 amounts: Amounts { cpu_milli: 32_000, memory_bytes: 1 << 38, disk_bytes: 0 },
@@ -101,7 +103,8 @@ impl World {
         commands.push(Command::Sharing(SharingCommand::Configure(settings)));
         let guaranteed = rng.pick(&[0, 2, 4]) * GPU;
         for (workspace, _) in &self.tenants {
-            let (weight, gpu_parts) = (rng.pick(&[1, 1, 3]), rng.below(3) * guaranteed);
+            let weight = rng.pick(&[1, 1, 3]);
+            let gpu_parts = rng.below(3) * guaranteed;
             let entitlement = Entitlement { weight, gpu_parts, cpu_milli: 0 };
             commands.push(Command::Sharing(SharingCommand::Entitle(*workspace, entitlement)));
             let quota = HolderLimit { gpu_parts: Some(3 * GPUS * GPU), ..HolderLimit::default() };
@@ -116,7 +119,9 @@ impl World {
 
     pub(super) fn run(&mut self) -> Result<(), Violation> {
         self.configure();
-        let (mut actions, mut action_ms, mut wake_ms) = (0, Some(self.cluster.now_ms), None);
+        let mut actions = 0;
+        let mut action_ms = Some(self.cluster.now_ms);
+        let mut wake_ms = None;
         for _ in 0..STEPS_MAX {
             let exit_ms = self.exits_ms.values().min().copied();
             let times = [action_ms, wake_ms, exit_ms, self.cluster.state.timers.next_ms()];
@@ -141,7 +146,8 @@ impl World {
     }
 
     fn act(&mut self) {
-        let (state, now_ms) = (&self.cluster.state, self.cluster.now_ms);
+        let state = &self.cluster.state;
+        let now_ms = self.cluster.now_ms;
         let job = JobId(self.rng.below(state.jobs.next_id().0 + 1));
         match self.rng.below(40) {
             0 if self.has_faults => {
@@ -220,14 +226,16 @@ impl World {
             ..self.template.clone()
         };
         let tenant = (self.rng.pick(&self.tenants).0, self.rng.pick(&self.tenants[..2]).1);
-        let (queue, id) = (QueueId(self.rng.chance(80).into()), self.cluster.state.jobs.next_id());
+        let queue = QueueId(self.rng.chance(80).into());
+        let id = self.cluster.state.jobs.next_id();
         self.log(|| format!("job {id} of {tenant:?} in queue {queue}: {plan:?}"));
         self.cluster.submit(tenant, queue, plan);
     }
 
     /// Plans, checks and commits one round. Returns when the next one is due.
     fn schedule(&mut self) -> Result<Option<u64>, Violation> {
-        let (now_ms, policy) = (self.cluster.now_ms, Policy::default());
+        let now_ms = self.cluster.now_ms;
+        let policy = Policy::default();
         let planned =
             plan(&mut self.cache, &self.cluster.state, now_ms, &policy, Budget::UNLIMITED);
         self.log(|| format!("{planned:?}"));
@@ -243,7 +251,8 @@ impl World {
         if self.rng.chance(100) {
             let fresh = plan(&mut Cache::default(), state, now_ms, &policy, Budget::UNLIMITED);
             require(fresh == planned, "queue_order", || format!("without the cache: {fresh:?}"))?;
-            let (lints, audit) = (lint(state, now_ms, &policy, &planned), state.check());
+            let lints = lint(state, now_ms, &policy, &planned);
+            let audit = state.check();
             require(lints.is_empty(), "queue_order", || format!("{lints:?}"))?;
             require(audit.is_empty(), "state_check", || format!("{audit:?}"))?;
         }

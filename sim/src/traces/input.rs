@@ -93,6 +93,7 @@ pub(super) fn job(
     };
     // One millisecond more for all, so that a job that uses its whole limit does not time out.
     let limit_ms = limit_ms.map(|ms| ms + 1).filter(|ms| *ms <= DURATION_MS_MAX);
-    let (submit_ms, user) = (row.required("submit_s", 1_000)?, row.text("user").into());
+    let submit_ms = row.required("submit_s", 1_000)?;
+    let user = row.text("user").into();
     Ok(Job { submit_ms, duration_ms, limit_ms, user, group, gpu_parts, cpu_milli })
 }

@@ -60,7 +60,8 @@ pub(super) fn run(
             HOLDERS_MAX - 1
         ));
     }
-    let (mut replay, all) = (Replay::new(options, nodes, &users), jobs.len());
+    let mut replay = Replay::new(options, nodes, &users);
+    let all = jobs.len();
     let mut metrics = match options.arrive_pct {
         Some(_) if replay.gpu_parts == 0 || jobs.iter().all(|job| job.gpu_parts == 0) => {
             return Err("--arrive-pct needs GPUs in the cluster and in the trace".into());
@@ -79,7 +80,8 @@ pub(super) fn run(
 
 impl Replay {
     fn new(options: &Options, nodes: &[Resources], users: &BTreeSet<&String>) -> Replay {
-        let (mut cluster, preempts) = (InstantCluster::new(), options.preempt.is_some());
+        let mut cluster = InstantCluster::new();
+        let preempts = options.preempt.is_some();
         nodes.iter().for_each(|node| cluster.join(node));
         let policy = Some(QueuePolicy {
             backfill: match options.policy {
@@ -134,8 +136,10 @@ impl Replay {
     }
 
     fn play(&mut self, jobs: Vec<Job>) {
-        let (all, shows_progress) = (jobs.len(), std::io::stderr().is_terminal());
-        let (start_ms, mut jobs) = (self.start_ms, jobs.into_iter().peekable());
+        let all = jobs.len();
+        let shows_progress = std::io::stderr().is_terminal();
+        let start_ms = self.start_ms;
+        let mut jobs = jobs.into_iter().peekable();
         loop {
             let submit_ms = jobs.peek().map(|job| start_ms + job.submit_ms);
             let times = [submit_ms, self.events.first().map(|(at_ms, _)| *at_ms), self.wake_ms];
@@ -182,7 +186,8 @@ impl Replay {
     fn schedule(&mut self) {
         self.wake_ms = None;
         while !self.cluster.state.pending.is_empty() {
-            let (now_ms, begin) = (self.cluster.now_ms, Instant::now());
+            let now_ms = self.cluster.now_ms;
+            let begin = Instant::now();
             let planned =
                 plan(&mut self.cache, &self.cluster.state, now_ms, &self.policy, Budget::UNLIMITED);
             self.plan_ms.push(begin.elapsed().as_secs_f64() * 1e3);
@@ -207,7 +212,9 @@ impl Replay {
         let mut rng = Rng::new(seed, 0);
         jobs.sort_by_cached_key(|_| rng.bits());
         let again = std::iter::repeat_with(|| &jobs[rng.below(jobs.len() as u64) as usize]);
-        let (mut requested, mut allocated, mut dropped) = (0, 0, 0.0);
+        let mut requested = 0;
+        let mut allocated = 0;
+        let mut dropped = 0.0;
         for job in jobs.iter().chain(again) {
             requested += job.gpu_parts;
             if requested * 100 > self.gpu_parts * percent {

@@ -50,9 +50,10 @@ pub(super) fn read<T>(
 
 fn text_of(path: &Path) -> std::io::Result<String> {
     let file = std::fs::File::open(path)?;
-    let text = match path.extension().is_some_and(|extension| extension == "gz") {
-        true => std::io::read_to_string(flate2::read::MultiGzDecoder::new(file).take(BYTES_MAX))?,
-        false => std::io::read_to_string(file.take(BYTES_MAX))?,
+    let text = if path.extension().is_some_and(|extension| extension == "gz") {
+        std::io::read_to_string(flate2::read::MultiGzDecoder::new(file).take(BYTES_MAX))?
+    } else {
+        std::io::read_to_string(file.take(BYTES_MAX))?
     };
     if text.len() as u64 == BYTES_MAX {
         Err(std::io::Error::other("larger than 1 GiB"))

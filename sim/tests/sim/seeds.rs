@@ -5,7 +5,8 @@ use yard_sim::runner::run_seed;
 
 #[test]
 fn a_seed_is_the_same_run_every_time() {
-    let (one, two) = (run_seed(11, true), run_seed(11, true));
+    let one = run_seed(11, true);
+    let two = run_seed(11, true);
     assert!(one.trace.as_ref().is_some_and(|trace| trace.lines().count() > 1_000));
     assert_eq!((one.virtual_us, one.stats.events), (two.virtual_us, two.stats.events));
     assert_eq!(one.trace, two.trace);
@@ -20,7 +21,8 @@ fn a_fixed_seed_holds_every_rule() {
 
 #[test]
 fn a_schedule_of_managed_pools_is_the_same_run_every_time_and_holds_every_rule() {
-    let (one, two) = (yard_sim::pools::run_seed(1, true), yard_sim::pools::run_seed(1, true));
+    let one = yard_sim::pools::run_seed(1, true);
+    let two = yard_sim::pools::run_seed(1, true);
     assert!(one.violations.is_empty(), "{:?}", one.violations);
     assert!(one.counts["vms"] > 0);
     assert_eq!(one.trace, two.trace);

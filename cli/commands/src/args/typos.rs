@@ -67,7 +67,9 @@ enum Kind {
 
 /// The words up to `--`, each as what it is read as, and the command that they name.
 fn kinds(root: &Command, words: &[String]) -> (Vec<Kind>, String) {
-    let (mut at, mut kinds, mut value_next) = (root, vec![Kind::Command], false);
+    let mut at = root;
+    let mut kinds = vec![Kind::Command];
+    let mut value_next = false;
     for word in words.iter().skip(1).take_while(|word| *word != "--") {
         let kind = if value_next {
             value_next = false;
@@ -203,7 +205,8 @@ pub fn advice(
     if !is_whole || !submits && subcommand != "exec" {
         return None;
     }
-    let (first, refused) = (first?, refused?);
+    let first = first?;
+    let refused = refused?;
     let of_file = submits && is_file(&words[first]);
     let (begins, message) = match () {
         () if of_file => (refused, "put arguments for the command after --"),

@@ -62,19 +62,22 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 check_per_user_flags(args, limits)?;
             }
             let queue = get_queue(session, &args.queue).await?;
-            let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
+            let present = queue.settings.unwrap_or_default();
+            let name = args.queue.clone();
             let settings = queue_settings(present.clone(), args)?;
             super::scheduling::set_policy(session, args).await?;
             // Who changes bounds alone need not be asked for the rest.
             if settings != present || !limits::is_named(limits) {
-                let (queue, settings) = (name.clone(), Some(settings));
+                let queue = name.clone();
+                let settings = Some(settings);
                 let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
                 session.client.set_queue(request).await?;
             }
             prefer(session, args).await?;
-            let (what, limit) = match each_user {
-                true => (What::EachOwnerInQueue(name), queue.limit_each_owner),
-                false => (What::Queue(name), queue.limit),
+            let (what, limit) = if each_user {
+                (What::EachOwnerInQueue(name), queue.limit_each_owner)
+            } else {
+                (What::Queue(name), queue.limit)
             };
             limits::change(session, what, limit, limits).await?;
             say(&format!("queue {} updated", args.queue));
@@ -183,7 +186,8 @@ async fn prefer(session: &Session, args: &QueueArgs) -> Result<(), Failure> {
         Some("spot") => v1::CapacityOrder::SpotFirst,
         Some(_) => v1::CapacityOrder::DedicatedFirst,
     };
-    let (queue, order) = (args.queue.clone(), order.into());
+    let queue = args.queue.clone();
+    let order = order.into();
     let request = v1::SetQueueCapacityOrderRequest { queue, order, ..Default::default() };
     session.client.set_queue_capacity_order(request).await.map_err(|error| {
         let failure = Failure::from(error);
@@ -223,7 +227,8 @@ fn queue_settings(
         Some(pools) if pools.iter().any(|pool| pool == "any") => Vec::new(),
         Some(pools) => pools.clone(),
     };
-    let (default, max) = (&args.time_limit_default, &args.time_limit_max);
+    let default = &args.time_limit_default;
+    let max = &args.time_limit_max;
     Ok(v1::QueueSettings {
         priority: args.priority.unwrap_or(present.priority),
         pools,

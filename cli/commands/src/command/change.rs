@@ -27,10 +27,7 @@ fn ranges(chosen: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
     let range = |range: &yard_common::id::TaskRange| {
         Some(v1::TaskRange { first: range.first, len: range.len })
     };
-    match chosen.tasks.is_empty() {
-        true => vec![None],
-        false => chosen.tasks.iter().map(range).collect(),
-    }
+    if chosen.tasks.is_empty() { vec![None] } else { chosen.tasks.iter().map(range).collect() }
 }
 
 /// Does the same to each job, whatever becomes of the others; the last failure's code. What goes
@@ -39,7 +36,8 @@ async fn to_each(
     chosen: Vec<SelectedJob>,
     act: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
 ) -> Result<u8, Failure> {
-    let (many, mut code) = (chosen.len() > 1, 0);
+    let many = chosen.len() > 1;
+    let mut code = 0;
     for one in chosen {
         match act(&one).await {
             Ok(0) => {}
@@ -58,7 +56,9 @@ async fn to_each(
 /// Asks jobs for a checkpoint. Nobody waits until it is written.
 pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
     to_each(chosen(session, args, "checkpoint").await?, async |one| {
-        let (mut ranks, mut nodes, mut missing) = (0, 0, Vec::new());
+        let mut ranks = 0;
+        let mut nodes = 0;
+        let mut missing = Vec::new();
         let mut problem = String::new();
         for tasks in ranges(one) {
             let request = v1::CheckpointRequest { job_id: one.job, tasks };
@@ -221,11 +221,13 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
         ..v1::AdjustRequest::default()
     };
     let answer = session.client.adjust(request).await?;
-    let (before, after) = (answer.before.unwrap_or_default(), answer.after.unwrap_or_default());
+    let before = answer.before.unwrap_or_default();
+    let after = answer.after.unwrap_or_default();
     let mut changes = differences(&before, &after);
     if after.deadline_cluster_ms.is_some() && before.time_limit_ms != after.time_limit_ms {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-        let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
+        let job = answer.job.unwrap_or_default();
+        let now = answer.now.unwrap_or_default();
         changes.extend(
             view::job::left(&job, &now)
                 .map(|left| format!("the running attempt has {left} left\n")),

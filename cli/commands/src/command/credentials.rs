@@ -29,8 +29,8 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
         say(&format!("all earlier credentials and certificates of {name} revoked"));
     }
     let credential = issue(session, name, args.life.ms()).await?;
-    let (secret, expires_wall_ms) =
-        (credential.reveal(), credential.identity.peer().not_after_wall_ms);
+    let secret = credential.reveal();
+    let expires_wall_ms = credential.identity.peer().not_after_wall_ms;
     let usage = match &args.file {
         Some(file) => {
             let line = Zeroizing::new(format!("{}\n", *secret));
@@ -101,7 +101,8 @@ async fn issue(session: &Session, user: &str, life_ms: u64) -> Result<Credential
 
 /// Revokes the one credential in a file.
 pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> Result<(), Failure> {
-    let (name, shown) = (&user.name, file.display());
+    let name = &user.name;
+    let shown = file.display();
     let all = format!("to revoke all of the user's credentials: yard user revoke {name}");
     let bytes = Zeroizing::new(input::read(file, JOB_FILE_BYTES_MAX)?);
     let credential = Credential::parse(&String::from_utf8_lossy(&bytes))

@@ -46,7 +46,8 @@ async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Differ
     for (job, root) in sides.iter().filter_map(|side| side.details.job.as_ref()).zip(&roots) {
         session.job(&job.id.to_string()).await?.download("code", root).await?;
     }
-    let (a, b) = (list(&roots[0]).map_err(failed)?, list(&roots[1]).map_err(failed)?);
+    let a = list(&roots[0]).map_err(failed)?;
+    let b = list(&roots[1]).map_err(failed)?;
     let difference = |path: &PathBuf| {
         let entries = [a.get(path), b.get(path)];
         let text = |at: usize| match entries[at] {
@@ -76,17 +77,20 @@ enum Entry {
 }
 
 fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
-    let (mut found, mut directories) = (BTreeMap::new(), vec![PathBuf::new()]);
+    let mut found = BTreeMap::new();
+    let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
-            let (path, metadata) = (directory.join(entry.file_name()), entry.metadata()?);
+            let path = directory.join(entry.file_name());
+            let metadata = entry.metadata()?;
             if metadata.is_dir() {
                 directories.push(path);
             } else if metadata.is_symlink() {
                 found.insert(path, Entry::Link(fs::read_link(entry.path())?));
             } else {
-                let (bytes, mode) = (metadata.len(), metadata.permissions().mode());
+                let bytes = metadata.len();
+                let mode = metadata.permissions().mode();
                 found.insert(path, Entry::File { bytes, mode, hash: hash(&entry.path())? });
             }
         }
@@ -95,7 +99,8 @@ fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
 }
 
 fn hash(path: &Path) -> io::Result<Hash> {
-    let (mut file, mut hash) = (BufReader::new(File::open(path)?), Sha256::default());
+    let mut file = BufReader::new(File::open(path)?);
+    let mut hash = Sha256::default();
     while let len @ 1.. = file.fill_buf()?.len() {
         hash.update(file.buffer());
         file.consume(len);

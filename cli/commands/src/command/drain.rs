@@ -81,9 +81,10 @@ pub(super) async fn undrain(
         let request = v1::UndrainRequest { node: node.clone(), gpu, ..Default::default() };
         session.client.undrain(request).await?;
         let now = get(session, node).await?;
-        match now.node.unwrap_or_default().conditions.contains(&v1::NodeCondition::Notice.into()) {
-            true => say(&format!("{node}: undrained, but {}", view::lines_of(&now.leaving).trim())),
-            false => say(&format!("{node}: accepts jobs again{what}")),
+        if now.node.unwrap_or_default().conditions.contains(&v1::NodeCondition::Notice.into()) {
+            say(&format!("{node}: undrained, but {}", view::lines_of(&now.leaving).trim()))
+        } else {
+            say(&format!("{node}: accepts jobs again{what}"))
         }
     }
     Ok(())
@@ -96,7 +97,8 @@ async fn get(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failu
 /// How long it is until a time, by the clock of the cluster.
 fn until(at_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     at_ms.checked_sub(now.wall_ms).ok_or_else(|| {
-        let (at, now) = (text::moment(at_ms), text::moment(now.wall_ms));
+        let at = text::moment(at_ms);
+        let now = text::moment(now.wall_ms);
         Failure::usage(
             format!("--at: {at} is in the past; the time is now {now}"),
             "omit --at to drain now",
@@ -119,7 +121,8 @@ fn fate(in_ms: u64, deadline_ms: Option<u64>) -> String {
 async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
     loop {
         let answer = get(session, name).await?;
-        let (node, now) = (answer.node.unwrap_or_default(), answer.now.unwrap_or_default());
+        let node = answer.node.unwrap_or_default();
+        let now = answer.now.unwrap_or_default();
         let Some(drain) = &node.drain else {
             return Err(Failure::new(
                 exit::REFUSED,

@@ -11,9 +11,10 @@ use yard_proto::v1;
 
 /// Prints what happens in the cluster.
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
-    let upto = match args.follow {
-        true => u64::MAX,
-        false => session.client.status(v1::StatusRequest { brief: true }).await?.applied_index,
+    let upto = if args.follow {
+        u64::MAX
+    } else {
+        session.client.status(v1::StatusRequest { brief: true }).await?.applied_index
     };
     let from_index = args.from.unwrap_or(if args.follow { 0 } else { 1 });
     let watch = |from_index| {

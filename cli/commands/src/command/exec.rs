@@ -65,7 +65,8 @@ pub(super) async fn place(
 ) -> Result<v1::RankPlace, Failure> {
     let chosen = resolve_one(session, job).await?;
     let task = chosen.only_task()?;
-    let (task_index, attempt) = (task.unwrap_or(0), attempt.unwrap_or(0));
+    let task_index = task.unwrap_or(0);
+    let attempt = attempt.unwrap_or(0);
     Ok(v1::RankPlace { job_id: chosen.job, task_index, attempt, rank, task })
 }
 
@@ -371,12 +372,14 @@ pub(super) async fn wait_for_port(
     start: v1::ForwardStart,
     limit: Duration,
 ) -> Result<String, Failure> {
-    let (mut waited, mut noted) = (Duration::ZERO, String::new());
+    let mut waited = Duration::ZERO;
+    let mut noted = String::new();
     for until in PORT_NOTES.into_iter().filter(|until| *until < limit) {
         match probe(client, start, until - waited).await {
             Err(failure) if failure.exit == exit::NOT_FOUND => {
                 if failure.message != noted {
-                    let (port, why) = (start.port, &failure.message);
+                    let port = start.port;
+                    let why = &failure.message;
                     say(&format!("note: waiting until the job opens port {port} ({why})"));
                 }
                 (waited, noted) = (until, failure.message);

@@ -41,7 +41,8 @@ pub(crate) fn lead() -> Result<u8, Failure> {
         });
     }
     let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from).map_err(local);
-    let (out, err) = (own(io::stdout().as_fd())?, own(io::stderr().as_fd())?);
+    let out = own(io::stdout().as_fd())?;
+    let err = own(io::stderr().as_fd())?;
     let out = behind.stdout.take().map(|from| carry(from, out));
     let err = behind.stderr.take().map(|from| carry(from, err));
     let status = behind.wait().map_err(local)?;

@@ -103,7 +103,8 @@ async fn show(
 }
 
 async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {
-    let (jobs, name) = (jobs_of(session, experiment).await?, &experiment.name);
+    let jobs = jobs_of(session, experiment).await?;
+    let name = &experiment.name;
     if let Some(v1::Job { id, .. }) = jobs.iter().find(|job| job.ended.is_none()) {
         let message = format!("cannot remove experiment {name}: job {id} has not finished");
         return Err(Failure::new(

@@ -40,7 +40,8 @@ pub(crate) async fn file_server(
             let workspace = &session.workspace(workspace.as_deref()).await?;
             for name in volumes {
                 let server = one(session, workspace, name).await?;
-                let (workspace, name) = (workspace.clone(), name.clone());
+                let workspace = workspace.clone();
+                let name = name.clone();
                 let request = v1::RemoveVolumeRequest { workspace, name, ..Default::default() };
                 session.client.remove_volume(request).await?;
                 let v1::FileServer { name, node, directory, .. } = server;
@@ -54,7 +55,8 @@ pub(crate) async fn file_server(
 }
 
 async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure> {
-    let (name, node) = (&args.volume, &args.node);
+    let name = &args.volume;
+    let node = &args.node;
     let workspace = session.workspace(args.workspace.as_deref()).await?;
     let path = args.path.clone().unwrap_or_else(|| format!("/srv/{name}"));
     let path = path.trim_end_matches('/');

@@ -33,7 +33,8 @@ async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
         return ls_roots(session, job, args).await;
     }
     let tasks = place.tasks(session, &args.spot.scope(), false).await?;
-    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut missing = Vec::new();
     for TaskFiles { index, is_alone, files } in &tasks {
         let listed = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
         match (listed.await, *is_alone) {
@@ -71,7 +72,8 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
     }
     let job_id = resolve_one(session, job).await?.job;
     if session.client.job(v1::GetJobRequest { job_id }).await?.code.is_some() {
-        let (name, kind) = (yard_sdk::files::CODE.to_string(), v1::FileKind::Directory.into());
+        let name = yard_sdk::files::CODE.to_string();
+        let kind = v1::FileKind::Directory.into();
         roots.entry(name.clone()).or_insert(v1::FileEntry { name, kind, ..Default::default() });
     }
     session.list(&view::file::roots(&roots.into_values().collect::<Vec<_>>()))?;
@@ -112,7 +114,8 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
         return Ok(0);
     }
     let tasks = Place::read_all(&args.place)?.tasks(session, &args.spot.scope(), false).await?;
-    let (mut writer, mut missing) = (OutputWriter::open()?, Vec::new());
+    let mut writer = OutputWriter::open()?;
+    let mut missing = Vec::new();
     for TaskFiles { index, files, .. } in &tasks {
         let printed = match files {
             _ if writer.is_closed(Pipe::Out) => break,
@@ -142,7 +145,8 @@ async fn print(
         files.note_other_versions(&found);
     }
     let place = Some(files.place(found.nodes[0], &found.path));
-    let (offset, len) = (args.offset, args.len.unwrap_or(0));
+    let offset = args.offset;
+    let len = args.len.unwrap_or(0);
     let request = v1::ReadFileRequest { place, offset, len, follow: false };
     let mut file = session.client.read_file(request).on_wait(on_stream_wait);
     // Until the reader closes the pipe.

@@ -21,9 +21,10 @@ pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<
     let place = Place::read_all(&args.place)?.find(session, &args.spot.scope()).await?;
     let mut follower =
         Follower { session, writer: OutputWriter::open()?, has_noted_absence: false };
-    let followed = match place.volume.is_empty() {
-        true => follower.over_attempts(place, args.tail).await,
-        false => follower.one(&place, args.tail).await.map(drop),
+    let followed = if place.volume.is_empty() {
+        follower.over_attempts(place, args.tail).await
+    } else {
+        follower.one(&place, args.tail).await.map(drop)
     };
     follower.writer.flush().await?;
     followed.map(|()| 0)
@@ -39,13 +40,16 @@ struct Follower<'a> {
 impl Follower<'_> {
     async fn over_attempts(&mut self, place: v1::FilePlace, tail: usize) -> Result<(), Failure> {
         let is_one = place.attempt > 0;
-        let first = match is_one {
-            true => Some(place.attempt),
-            false => next_attempt(self.session, place.job_id, place.task, 0).await?,
+        let first = if is_one {
+            Some(place.attempt)
+        } else {
+            next_attempt(self.session, place.job_id, place.task, 0).await?
         };
-        let (mut next, mut tail) = (first, tail);
+        let mut next = first;
+        let mut tail = tail;
         // Some attempts may have no such file, but not all.
-        let (mut is_found, mut missing) = (false, None);
+        let mut is_found = false;
+        let mut missing = None;
         while let Some(attempt) = next {
             let place = v1::FilePlace { attempt, ..place.clone() };
             match self.one(&place, tail).await {
@@ -98,7 +102,9 @@ impl Follower<'_> {
 
     async fn try_one(&mut self, place: &v1::FilePlace, tail: usize) -> Result<bool, Failure> {
         let offset = if tail == usize::MAX { 0 } else { self.tail_at(place, tail).await? };
-        let (place, len, follow) = (Some(place.clone()), 0, true);
+        let place = Some(place.clone());
+        let len = 0;
+        let follow = true;
         let request = v1::ReadFileRequest { place, offset, len, follow };
         let mut file = self.session.client.read_file(request);
         let mut next = offset;
@@ -123,7 +129,8 @@ impl Follower<'_> {
         };
         let size = read(0, 1).next().await?.map_or(0, |piece| piece.size_bytes);
         let from = size.saturating_sub(TAIL_BYTES);
-        let (mut file, mut end) = (read(from, TAIL_BYTES), Vec::new());
+        let mut file = read(from, TAIL_BYTES);
+        let mut end = Vec::new();
         while let Some(piece) = file.next().await? {
             end.extend_from_slice(&piece.data);
         }

@@ -18,7 +18,8 @@ pub(super) fn period(
     since: Option<PastTime>,
     until: Option<PastTime>,
 ) -> Result<(u64, Option<u64>), Failure> {
-    let (since, until) = (since.map_or(0, PastTime::wall_ms), until.map(PastTime::wall_ms));
+    let since = since.map_or(0, PastTime::wall_ms);
+    let until = until.map(PastTime::wall_ms);
     if let Some(until) = until.filter(|until| *until <= since) {
         let [since, until] = [since, until].map(yard_present::text::moment);
         return Err(Failure::usage(
@@ -32,8 +33,8 @@ pub(super) fn period(
 pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = period(Some(args.since), args.until)?;
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", args.by.to_uppercase()));
-    let (group, workspace) =
-        (group.unwrap_or_default().into(), args.workspace.clone().unwrap_or_default());
+    let group = group.unwrap_or_default().into();
+    let workspace = args.workspace.clone().unwrap_or_default();
     let report = session
         .client
         .usage_report(v1::UsageReportRequest { group, since_wall_ms, until_wall_ms, workspace })
@@ -46,7 +47,8 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
 
 pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = period(args.since, args.until)?;
-    let (user, mut object) = (args.user.clone().unwrap_or_default(), args.object.join(" "));
+    let user = args.user.clone().unwrap_or_default();
+    let mut object = args.object.join(" ");
     if let Some(job) = object.strip_prefix("job ") {
         object = format!("job {}", resolve_one(session, job).await?.whole("audit")?);
     }
@@ -100,7 +102,9 @@ pub(super) async fn collect<T>(
     limit: usize,
     read: impl AsyncFn(v1::Page) -> Result<Page<T>, Failure>,
 ) -> Result<Rows<T>, Failure> {
-    let (mut rows, mut warnings, mut info) = (Vec::new(), BTreeSet::new(), v1::PageInfo::default());
+    let mut rows = Vec::new();
+    let mut warnings = BTreeSet::new();
+    let mut info = v1::PageInfo::default();
     loop {
         let size = u32::try_from(limit + 1 - rows.len()).unwrap_or(0);
         let page =

@@ -111,7 +111,8 @@ async fn on_each<T>(
 ) -> Result<(), Failure> {
     let ask = &ask;
     let asked = stream::iter(nodes).map(|node| async move { (node, ask(node).await) });
-    let (mut answers, mut outcome) = (asked.buffered(NODES_AT_ONCE), Ok(()));
+    let mut answers = asked.buffered(NODES_AT_ONCE);
+    let mut outcome = Ok(());
     while let Some((node, answer)) = answers.next().await {
         match answer {
             Ok(answer) => take(node, answer),

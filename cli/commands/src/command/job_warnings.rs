@@ -57,9 +57,12 @@ fn explained_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let tail = String::from_utf8_lossy(tail.unwrap_or_default());
     let quoted = tail.lines().filter_map(|line| line.strip_prefix("yard: "));
     let remarks = explanation.remarks.iter().map(String::as_str);
-    let warning = |text: &str| match text.starts_with(MOUNTS) {
-        true => Some(format!("warning: {text}")),
-        false => text.starts_with("warning: ").then(|| text.to_string()),
+    let warning = |text: &str| {
+        if text.starts_with(MOUNTS) {
+            Some(format!("warning: {text}"))
+        } else {
+            text.starts_with("warning: ").then(|| text.to_string())
+        }
     };
     remarks.chain(quoted).filter_map(warning).collect()
 }

@@ -139,7 +139,8 @@ pub(super) fn client_options(
     global: &Global,
     environment: &Environment,
 ) -> Result<(String, Options), Failure> {
-    let (flag, address) = (global.context.as_deref(), global.address.as_deref());
+    let flag = global.context.as_deref();
+    let address = global.address.as_deref();
     let given = address.or(environment.address.as_deref());
     if flag.is_none()
         && let Some(options) = yard_sdk::credential::options(given, on_wait)?

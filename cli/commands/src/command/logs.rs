@@ -45,7 +45,10 @@ async fn logs_of_tasks(
     chosen: &SelectedJob,
     since_wall_ms: u64,
 ) -> Result<u8, Failure> {
-    let (job, mut code, mut failed, mut retries) = (chosen.job, 0, 0, Retries::Allowed);
+    let job = chosen.job;
+    let mut code = 0;
+    let mut failed = 0;
+    let mut retries = Retries::Allowed;
     for Task { index, attempt, .. } in selected(session, chosen).await? {
         say(&format!("==> {job}[{index}] <=="));
         if attempt == 0 && !args.follow {

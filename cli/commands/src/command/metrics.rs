@@ -84,8 +84,8 @@ async fn draw(
     let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS, ..filter };
     loop {
         let status = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
-        let (mut reader, mut series) =
-            (MetricReader::new(session, job.clone(), filter.clone()), Vec::new());
+        let mut reader = MetricReader::new(session, job.clone(), filter.clone());
+        let mut series = Vec::new();
         let mut tasks = BTreeSet::new();
         while tasks.len() <= chart::COLORS.len()
             && let Some(page) = reader.next_page().await?
@@ -122,10 +122,12 @@ async fn print(
 ) -> Result<BTreeSet<String>, Failure> {
     let is_document = matches!(format, Format::Json | Format::Yaml);
     let format = if is_document && follow { Format::Jsonl } else { format };
-    let (mut out, mut document) = (OutputWriter::open()?, view::metrics::points(&[]));
+    let mut out = OutputWriter::open()?;
+    let mut document = view::metrics::points(&[]);
     let header = if format == Format::Csv { document.render(format) } else { String::new() };
     out.push(Pipe::Out, header.clone());
-    let (mut names, mut is_downsampled) = (BTreeSet::new(), false);
+    let mut names = BTreeSet::new();
+    let mut is_downsampled = false;
     while !out.is_closed(Pipe::Out) {
         let Some(page) = reader.next_page().await? else {
             if !follow || reader.is_finished() {
@@ -172,12 +174,14 @@ pub(super) fn print_table(
     order: &SortArgs,
     already_shown: Option<&str>,
 ) -> Result<(), Failure> {
-    let (mut names, sort) = (view::metrics::names(tasks), order.sort.as_deref());
+    let mut names = view::metrics::names(tasks);
+    let sort = order.sort.as_deref();
     warn(&view::metrics::warnings(tasks.iter().flatten().copied()));
     if let Some(name) = sort.filter(|name| !names.contains(name)) {
-        let hint = match names.is_empty() {
-            true => "no metrics were reported so far; leave out --sort".into(),
-            false => format!("use one of: {}", names[..names.len().min(50)].join(", ")),
+        let hint = if names.is_empty() {
+            "no metrics were reported so far; leave out --sort".into()
+        } else {
+            format!("use one of: {}", names[..names.len().min(50)].join(", "))
         };
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }

@@ -46,7 +46,8 @@ pub(super) async fn notebook(
         Some(job) => job.clone(),
         None => start(session, global, args).await?.to_string(),
     };
-    let (place, mut interrupts) = (place(session, &job, 0, None).await?, run::interrupts()?);
+    let place = place(session, &job, 0, None).await?;
+    let mut interrupts = run::interrupts()?;
     let (job_id, request) = (place.job_id, v1::GetJobRequest { job_id: place.job_id });
     let spec: Value = session.client.job(request).await?.spec.parse().unwrap_or_default();
     if spec["labels"][LABEL].is_null() {

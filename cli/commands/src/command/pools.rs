@@ -89,7 +89,8 @@ pub(super) async fn configure(
     settings: &v1::Provisioning,
     initial: u32,
 ) -> Result<(), Failure> {
-    let (pool, provisioning) = (pool.to_string(), Some(settings.clone()));
+    let pool = pool.to_string();
+    let provisioning = Some(settings.clone());
     let request = v1::ConfigurePoolRequest { pool, provisioning, initial, ..Default::default() };
     session.client.configure_pool(request).await?;
     Ok(())
@@ -175,9 +176,11 @@ async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> 
 }
 
 async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let (pool, settings) = (&args.pool, pool_settings(v1::PoolSettings::default(), args)?);
+    let pool = &args.pool;
+    let settings = pool_settings(v1::PoolSettings::default(), args)?;
     let Some(wanted) = provisioning::changed(pool, None, &args.provisioning)? else {
-        let (name, settings) = (pool.clone(), Some(settings));
+        let name = pool.clone();
+        let settings = Some(settings);
         let request = v1::CreatePoolRequest { pool: name, settings, ..Default::default() };
         session.client.create_pool(request).await?;
         setup::change(session, args).await?;
@@ -213,15 +216,18 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
 }
 
 async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let (pool, found) = (&args.pool, get_pool(session, &args.pool).await?);
-    let (present, managed) = (found.settings.unwrap_or_default(), found.managed);
+    let pool = &args.pool;
+    let found = get_pool(session, &args.pool).await?;
+    let present = found.settings.unwrap_or_default();
+    let managed = found.managed;
     let settings = pool_settings(present.clone(), args)?;
     let old = managed.as_ref().and_then(|it| it.settings.as_ref());
     let wanted = provisioning::changed(pool, old, &args.provisioning)?;
     let has_setup = setup::is_named(&args.setup);
     // A change of the setup or the provisioning alone does not send the other settings.
     if settings != present || !(has_setup || wanted.is_some()) {
-        let (name, settings) = (pool.clone(), Some(settings));
+        let name = pool.clone();
+        let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
         session.client.set_pool(request).await?;
     }
@@ -268,7 +274,8 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
 /// # Errors
 /// If the provider rejects a shape that the command line named.
 async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let (name, pool) = (&args.pool, await_shapes(session, &args.pool).await?);
+    let name = &args.pool;
+    let pool = await_shapes(session, &args.pool).await?;
     let settings = pool.settings.clone().unwrap_or_default();
     let capacity = text::capacity(settings.capacity).to_lowercase();
     say(&format!("size: {}", managed_pool::size(&settings)));

@@ -76,8 +76,10 @@ impl Printer {
     /// If the system gives no more files or threads.
     pub(crate) fn new(options: PrintOptions) -> Result<Printer, Failure> {
         let forms = BOTH.map(|_| Form::Exact { within: false });
-        let (writer, screen) = (OutputWriter::open()?, Screen::default());
-        let (progress, phases) = (String::new(), BTreeSet::new());
+        let writer = OutputWriter::open()?;
+        let screen = Screen::default();
+        let progress = String::new();
+        let phases = BTreeSet::new();
         Ok(Printer {
             options,
             writer,
@@ -155,8 +157,11 @@ impl Printer {
     }
 
     fn gap(&mut self, gap: &v1::LogGap) {
-        let (pipe, raw) = (pipe(gap.stream), self.options.raw);
-        let (rank, len, reason) = (gap.rank, gap.len, text::harmless(&gap.reason));
+        let pipe = pipe(gap.stream);
+        let raw = self.options.raw;
+        let rank = gap.rank;
+        let len = gap.len;
+        let reason = text::harmless(&gap.reason);
         if len == 0 {
             // Both streams of a rank are interrupted together: one note is enough.
             let is_err = pipe == Pipe::Err;
@@ -229,7 +234,8 @@ impl Printer {
     pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
         if is_terminal(Pipe::Err) {
             // Text that wraps or scrolls would be erased only in part.
-            let (size, text) = (terminal::size(), text::harmless(text));
+            let size = terminal::size();
+            let text = text::harmless(text);
             let clip =
                 |line: &str| line.chars().take((size.columns as usize).saturating_sub(1)).collect();
             let lines: Vec<String> =
@@ -305,9 +311,10 @@ impl Screen {
             Some(_) | None => Vec::new(),
         };
         // Its line has ended already.
-        let text = match std::mem::take(&mut self.ended[pipe as usize]) {
-            true => text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text),
-            false => text,
+        let text = if std::mem::take(&mut self.ended[pipe as usize]) {
+            text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text)
+        } else {
+            text
         };
         out.extend_from_slice(text);
         if let Some(last) = out.last() {
@@ -325,10 +332,7 @@ impl Screen {
 }
 
 fn pipe(stream: i32) -> Pipe {
-    match stream == i32::from(v1::LogStream::Stderr) {
-        true => Pipe::Err,
-        false => Pipe::Out,
-    }
+    if stream == i32::from(v1::LogStream::Stderr) { Pipe::Err } else { Pipe::Out }
 }
 
 fn is_terminal(pipe: Pipe) -> bool {

@@ -169,7 +169,8 @@ fn defaults(pool: &str, flag: &str, args: &ProvisioningArgs) -> Result<v1::Provi
 }
 
 fn check_sizes(settings: &v1::Provisioning, args: &ProvisioningArgs) -> Result<(), Failure> {
-    let (min, max) = (settings.min, settings.max);
+    let min = settings.min;
+    let max = settings.max;
     let most = match args.max {
         Some(_) => format!("--max {max}"),
         None => format!("the pool's maximum of {max}"),
@@ -292,7 +293,8 @@ fn price(text: &str) -> Result<u64, Failure> {
 /// Parses `cpus=8,memory=64GiB,gpus=1`.
 fn resources(list: &str) -> Result<v1::ShapeResources, Failure> {
     let example = "write for example cpus=96,memory=1TiB,gpus=8,gpu-model=h100";
-    let (mut found, mut amounts) = (v1::ShapeResources::default(), v1::ResourceAmounts::default());
+    let mut found = v1::ShapeResources::default();
+    let mut amounts = v1::ResourceAmounts::default();
     for entry in list.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let invalid = |why: &dyn std::fmt::Display| {
             Failure::usage(format!("--resources {entry:?}: {why}"), example)

@@ -20,7 +20,8 @@ pub(super) async fn raise_level(
     for old in old_agents::findings(&nodes, &status.version) {
         say(&format!("warning: {}\n    fix: {}", old.problem, old.fix));
     }
-    let (current, highest) = (status.feature_level, highest_level(&status));
+    let current = status.feature_level;
+    let highest = highest_level(&status);
     let steps = steps(current, highest, wanted);
     let target = *steps.end();
     if !steps.is_empty() {

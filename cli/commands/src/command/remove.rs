@@ -29,7 +29,8 @@ impl Candidate {
         let Ok(spec) = JobSpec::from_json(spec) else {
             return Candidate { id: job.id, name: job.name.clone(), ..Candidate::default() };
         };
-        let (mut kept, mut elsewhere) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut elsewhere = Vec::new();
         for (name, output) in &spec.outputs.0 {
             match output {
                 Output::Default | Output::Workdir(_) => kept.push(name.to_string()),
@@ -58,11 +59,14 @@ fn question(jobs: &[Candidate]) -> Option<String> {
             Some(format!("remove job {id} ({name}) and its outputs: {}?", kept.join(", ")))
         }
         (_, [one]) => {
-            let (count, id, kept) = (jobs.len(), one.id, one.kept.join(", "));
+            let count = jobs.len();
+            let id = one.id;
+            let kept = one.kept.join(", ");
             Some(format!("remove {count} jobs, including job {id} and its outputs: {kept}?"))
         }
         (_, some) => {
-            let (count, some) = (jobs.len(), some.len());
+            let count = jobs.len();
+            let some = some.len();
             Some(format!("remove {count} jobs, including the outputs of {some} of them?"))
         }
     }
@@ -72,7 +76,8 @@ fn question(jobs: &[Candidate]) -> Option<String> {
 pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
     let chosen = resolve(session, &args.jobs).await?;
     let is_many = chosen.len() > 1;
-    let (mut jobs, mut code) = (Vec::new(), 0);
+    let mut jobs = Vec::new();
+    let mut code = 0;
     let mut report_failure = |failure: Failure, id: &dyn std::fmt::Display| {
         // Nobody would answer for the rest either.
         if !is_many || failure.exit == exit::UNREACHABLE {

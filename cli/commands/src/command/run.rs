@@ -281,7 +281,9 @@ impl<'a> Running<'a> {
 
     async fn next(&mut self) -> Result<RunEvent, Stop> {
         loop {
-            let (start_due, step_due, end_due) = (self.start_due, self.step_due, self.end_due);
+            let start_due = self.start_due;
+            let step_due = self.step_due;
+            let end_due = self.end_due;
             let refresh_due = self.progress.due.or(self.pool_due);
             let output = async {
                 match &mut self.logs {
@@ -407,9 +409,10 @@ impl<'a> Running<'a> {
         let phase = view::job::summary(&job);
         if phase != self.last_phase && !has_ended(&job) && self.progress.summary.is_none() {
             let text = format!("job {job_id} is {phase}");
-            match self.is_array {
-                true => self.printer.show_progress(&text, &text::job_state(job.state)),
-                false => self.printer.say(&text),
+            if self.is_array {
+                self.printer.show_progress(&text, &text::job_state(job.state))
+            } else {
+                self.printer.say(&text)
             }
             self.last_phase = phase;
         }
@@ -529,7 +532,8 @@ impl<'a> Running<'a> {
 
     /// Says what is other in its image, such as where ranks start: that explains most failures.
     async fn report_image(&mut self) {
-        let (job_id, attempt) = (self.job, self.opened);
+        let job_id = self.job;
+        let attempt = self.opened;
         let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
         let mut logs = self.session.client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
@@ -584,9 +588,10 @@ impl<'a> Running<'a> {
             failure.stderr_tail = Default::default();
         }
         // Of an array one task is explained, which is not named yet.
-        let text = match self.is_array {
-            true => view::explain::render(&answer),
-            false => view::explain::details(&answer),
+        let text = if self.is_array {
+            view::explain::render(&answer)
+        } else {
+            view::explain::details(&answer)
         };
         self.printer.say(text.trim_end());
         Ok(())

@@ -24,7 +24,8 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fixes the size of a managed pool.
 pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Failure> {
-    let (name, count) = (&args.pool, args.count);
+    let name = &args.pool;
+    let count = args.count;
     let pool = get_pool(session, name).await?.managed.unwrap_or_default();
     let Some(old) = pool.settings.clone() else {
         return Err(Failure::new(
@@ -161,7 +162,8 @@ async fn await_size(
     args: &ScaleArgs,
     before: &v1::ManagedPool,
 ) -> Result<(), Failure> {
-    let (name, count) = (&args.pool, args.count);
+    let name = &args.pool;
+    let count = args.count;
     let mut progress = Progress::new(&args.wait);
     let mut errors = before.errors.clone();
     let mut unstuck = Instant::now();

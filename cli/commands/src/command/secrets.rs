@@ -75,16 +75,15 @@ pub(super) fn typed(what: &str) -> Result<Vec<u8>, Failure> {
 
 /// Reads standard input; on a terminal, prompts for one line without echo.
 fn read(what: &str) -> Result<Vec<u8>, Failure> {
-    Ok(match io::stdin().is_terminal() {
-        false => input::read(Path::new("-"), SECRET_BYTES_MAX)?,
-        true => {
-            say(&format!("enter {what} (input is hidden):"));
-            let _silent = Silent::take();
-            let mut line = Vec::new();
-            let read = io::stdin().lock().read_until(b'\n', &mut line);
-            read.map_err(|error| Failure::local(&error, ""))?;
-            line.pop_if(|last| *last == b'\n');
-            line
-        }
+    Ok(if io::stdin().is_terminal() {
+        say(&format!("enter {what} (input is hidden):"));
+        let _silent = Silent::take();
+        let mut line = Vec::new();
+        let read = io::stdin().lock().read_until(b'\n', &mut line);
+        read.map_err(|error| Failure::local(&error, ""))?;
+        line.pop_if(|last| *last == b'\n');
+        line
+    } else {
+        input::read(Path::new("-"), SECRET_BYTES_MAX)?
     })
 }

@@ -75,7 +75,8 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     };
     session.show(&view::service::token(&args.service, shown, answer.expires_wall_ms, &server))?;
     let ends = text::moment(answer.expires_wall_ms);
-    let (server, file) = (text::quoted(&server), text::quoted(&file));
+    let server = text::quoted(&server);
+    let file = text::quoted(&file);
     say(&format!("The token can be used once, and expires at {ends}.\n{first}"));
     say(&format!("  yard {kind} --config {kind}.toml --server {server} --token-file {file}"));
     Ok(())

@@ -13,7 +13,8 @@ use yard_sdk::input::text;
 
 /// Changes the setup of a pool, if the command line says anything of it.
 pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let (pool, wanted) = (&args.pool, &args.setup);
+    let pool = &args.pool;
+    let wanted = &args.setup;
     if !is_named(wanted) {
         return Ok(());
     }

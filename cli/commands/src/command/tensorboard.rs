@@ -59,8 +59,8 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
     if args.export.is_some() {
         return Ok(0);
     }
-    let (mut interrupt, mut terminate) =
-        (super::run::interrupts()?, signal(SignalKind::terminate()).map_err(failed)?);
+    let mut interrupt = super::run::interrupts()?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let started = Command::new("tensorboard")
         .arg("--logdir")
         .arg(directory)

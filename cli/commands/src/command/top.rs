@@ -18,10 +18,8 @@ pub(super) const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Shows it once; on a terminal again and again, until Ctrl-C.
 pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure> {
-    let chosen = match args.jobs.is_empty() {
-        true => Vec::new(),
-        false => resolve(session, &args.jobs).await?,
-    };
+    let chosen =
+        if args.jobs.is_empty() { Vec::new() } else { resolve(session, &args.jobs).await? };
     let jobs: Result<Vec<u64>, _> = chosen.iter().map(|one| one.whole("top")).collect();
     let request = v1::LatestSamplesRequest { job_ids: jobs?, all_users: args.all_users };
     let is_table = matches!(session.format, Format::Table | Format::Wide);

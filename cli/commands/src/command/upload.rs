@@ -47,9 +47,10 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
         above(to)
     };
     let mut copy = Copy::new(session.client.write_files(directory));
-    match is_tree {
-        true => copy.directory(&from, name).await?,
-        false => copy.file(&from, &name).await?,
+    if is_tree {
+        copy.directory(&from, name).await?
+    } else {
+        copy.file(&from, &name).await?
     }
     let Copy { files, bytes, left_out, .. } = copy;
     let noun = if files == 1 { "file" } else { "files" };
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_directory_that_is_always_there_gets_what_is_in_another() {
-        let (scratch, output) = (v1::FileRoot::Temp, v1::FileRoot::Output);
+        let scratch = v1::FileRoot::Temp;
+        let output = v1::FileRoot::Output;
         for (root, path, expected) in [
             (scratch, "", true),
             (scratch, "in", false),
@@ -187,7 +189,8 @@ mod tests {
             (output, "model/", true),
             (output, "model/in", false),
         ] {
-            let (root, path) = (root.into(), path.into());
+            let root = root.into();
+            let path = path.into();
             let place = v1::FilePlace { root, path, ..v1::FilePlace::default() };
             assert_eq!(is_top(&place), expected, "{place:?}");
         }

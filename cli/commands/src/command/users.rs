@@ -121,7 +121,8 @@ async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
 }
 
 async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(), Failure> {
-    let (name, scopes) = (&args.user, scopes(args));
+    let name = &args.user;
+    let scopes = scopes(args);
     if !args.workspace.is_empty() && args.role.is_none() {
         let fix = "add --role ROLE, or --role none; --unix and quotas apply in all workspaces";
         return Err(Failure::usage("--workspace needs --role", fix));
@@ -148,7 +149,8 @@ async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(
 
 /// Changes a user's roles and Unix account, and reports the consequences.
 async fn set_access(session: &Session, args: &UserArgs, before: &v1::User) -> Result<(), Failure> {
-    let (name, scopes) = (&args.user, scopes(args));
+    let name = &args.user;
+    let scopes = scopes(args);
     let grants = match args.role {
         Some(role) => with_role(&before.grants, &scopes, role),
         None => before.grants.clone(),
@@ -201,7 +203,8 @@ fn check_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
         Some("") => "cluster-wide role".into(),
         Some(workspace) => format!("role of their own in workspace {workspace}"),
     };
-    let (name, roles) = (&user.name, access::roles_line(&user.name, &user.grants));
+    let name = &user.name;
+    let roles = access::roles_line(&user.name, &user.grants);
     let fix = "name the role's workspace with --workspace, or omit that for the cluster-wide role";
     Err(Failure::new(exit::NOT_FOUND, format!("{name} has no {what} to remove; {roles}"), fix))
 }
@@ -239,7 +242,8 @@ mod tests {
             workspace: workspace.into(),
             role: role.into(),
         };
-        let (everywhere, team) = (grant("", v1::Role::User), grant("team", v1::Role::Admin));
+        let everywhere = grant("", v1::Role::User);
+        let team = grant("team", v1::Role::Admin);
         let present = [everywhere.clone(), team.clone()];
         let changed = |scopes: &[&str], role| {
             with_role(&present, &scopes.iter().map(ToString::to_string).collect::<Vec<_>>(), role)

@@ -50,7 +50,8 @@ pub fn roles_line(user: &str, grants: &[Grant]) -> String {
 /// `changed` has the workspaces whose role was set or removed; an empty name is the cluster.
 pub fn warnings(user: &str, before: &[Grant], after: &[Grant], changed: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
-    let (was, cluster_wide) = (role_in(before, ""), role_in(after, ""));
+    let was = role_in(before, "");
+    let cluster_wide = role_in(after, "");
     let remove = format!("yard user set {user} --role none");
     let role = name_of(cluster_wide);
     if cluster_wide > was {
@@ -74,7 +75,8 @@ pub fn warnings(user: &str, before: &[Grant], after: &[Grant], changed: &[String
         let kept = after.iter().filter(|grant| grant.role() > cluster_wide);
         // Removing the cluster-wide role is the way to restrict a user to their workspaces.
         lines.extend(kept.filter(|_| cluster_wide != Role::Unspecified).map(|grant| {
-            let (role, workspace) = (name_of(grant.role()), &grant.workspace);
+            let role = name_of(grant.role());
+            let workspace = &grant.workspace;
             format!(
                 "{user} is still {role} in workspace {workspace}; to remove that role: {remove} \
                  --workspace {workspace}"
@@ -107,12 +109,13 @@ pub fn shared_account_warning(user: &User, all: &[User]) -> Option<String> {
     let is_separate = |other: &User| {
         let lacks = |one: &User, grant: &Grant| role_in(&one.grants, &grant.workspace) < Role::User;
         let submits = |grant: &&Grant| grant.role() >= Role::User;
-        let (mut own, mut theirs) =
-            (user.grants.iter().filter(submits), other.grants.iter().filter(submits));
+        let mut own = user.grants.iter().filter(submits);
+        let mut theirs = other.grants.iter().filter(submits);
         let both_submit = own.clone().next().is_some() && theirs.clone().next().is_some();
         both_submit && (own.any(|it| lacks(other, it)) || theirs.any(|it| lacks(user, it)))
     };
-    let (name, login) = (&user.name, &user.unix_login);
+    let name = &user.name;
+    let login = &user.unix_login;
     let same = all.iter().filter(|other| other.unix_login == *login && !other.disabled);
     let names = listed(same.filter(|other| is_separate(other)).map(|other| &other.name));
     (!login.is_empty() && !names.is_empty()).then(|| {

@@ -36,9 +36,12 @@ pub fn render(series: &[MetricSeries], size: Size) -> String {
 
 fn chart(name: &str, curves: &Curves, size: Size) -> String {
     let is_system = name.starts_with("system/");
-    let label = |value: f64| match is_system && name.ends_with("_bytes") {
-        true => text::bytes(value as u64),
-        false => number(value),
+    let label = |value: f64| {
+        if is_system && name.ends_with("_bytes") {
+            text::bytes(value as u64)
+        } else {
+            number(value)
+        }
     };
     let mut out = format!("\x1b[1m{}\x1b[0m", harmless(name));
     for ((task, points), color) in curves.iter().zip(COLORS) {
@@ -59,8 +62,8 @@ fn chart(name: &str, curves: &Curves, size: Size) -> String {
     else {
         return out;
     };
-    let (columns, rows) =
-        (size.columns.saturating_sub(LABEL_COLUMNS + 3).clamp(10, 200), size.rows.max(2));
+    let columns = size.columns.saturating_sub(LABEL_COLUMNS + 3).clamp(10, 200);
+    let rows = size.rows.max(2);
     let place = |point: &MetricPoint| {
         let x = (point.step - first) as f64 / (last - first) as f64;
         // Halved, so that the difference of any two values is finite.
@@ -84,9 +87,10 @@ fn chart(name: &str, curves: &Curves, size: Size) -> String {
         let line: String = row.iter().map(Cell::render).collect();
         let _ = writeln!(out, "{text:>LABEL_COLUMNS$} {axis}{}", line.trim_end());
     }
-    let (from, to) = match is_system {
-        true => ("0s".into(), text::duration((last - first).saturating_mul(1_000))),
-        false => (format!("step {first}"), last.to_string()),
+    let (from, to) = if is_system {
+        ("0s".into(), text::duration((last - first).saturating_mul(1_000)))
+    } else {
+        (format!("step {first}"), last.to_string())
     };
     let width = columns.saturating_sub(from.len() + 1);
     let _ = writeln!(out, "{:LABEL_COLUMNS$} └{}", "", "─".repeat(columns));

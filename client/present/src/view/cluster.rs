@@ -40,12 +40,15 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
     let members = members(&status.members, now);
     out.push_str(&members.render(Format::Table));
     for alarm in &status.alarms {
-        let (code, member, message) = (&alarm.code, alarm.member_id, &alarm.message);
+        let code = &alarm.code;
+        let member = alarm.member_id;
+        let message = &alarm.message;
         let member = if member == 0 { String::new() } else { format!("member {member}: ") };
         out.push_str(&format!("alarm[{code}]: {member}{message}\n"));
     }
     let alarms = status.alarms.iter().map(|alarm| {
-        let (code, message) = (&alarm.code, &alarm.message);
+        let code = &alarm.code;
+        let message = &alarm.message;
         json!({ "member": alarm.member_id, "code": code, "message": message })
     });
     let alarms: Vec<Value> = alarms.collect();

@@ -186,7 +186,8 @@ pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> Strin
 fn exceeded_limit(limit: &v1::LimitPassed) -> String {
     let [held, asked, allowed] =
         [limit.held, limit.asked, limit.limit].map(|value| quantity(&limit.what, value));
-    let (what, scope) = (&limit.what, quota_scope(limit));
+    let what = &limit.what;
+    let scope = quota_scope(limit);
     let line =
         format!("limit on {what}{scope}: {held} in use, {asked} requested, {allowed} allowed");
     if limit.asked <= limit.limit {
@@ -199,7 +200,8 @@ fn exceeded_limit(limit: &v1::LimitPassed) -> String {
 /// The message and the fix of the warning about a new job that exceeds a whole quota.
 pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
     let [asked, allowed] = [limit.asked, limit.limit].map(|value| quantity(&limit.what, value));
-    let (what, scope) = (&limit.what, quota_scope(limit));
+    let what = &limit.what;
+    let scope = quota_scope(limit);
     let message = format!(
         "the job can never start: the quota on {what}{scope} is {allowed}, and the job alone \
          needs {asked}"
@@ -293,7 +295,9 @@ fn group(group: &v1::GroupNumbers) -> String {
     if group.lacks_gpus {
         return out + ", and no node has a GPU";
     }
-    let (ever, all, free) = (group.ever, nodes(group.nodes), group.free);
+    let ever = group.ever;
+    let all = nodes(group.nodes);
+    let free = group.free;
     out.push_str(&format!("\n{ever} of {all} could ever run it, {free} can now"));
     if let Some(together) = group.together {
         out.push_str(&format!(", {together} of them together"));

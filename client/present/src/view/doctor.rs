@@ -111,7 +111,8 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     let note = |pool: &v1::Pool| {
         let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
         let lease_ms = configured_ms.filter(|ms| *ms > 0).unwrap_or(LEASE_MS);
-        let (name, recommended) = (&pool.name, text::duration(recommended_ms));
+        let name = &pool.name;
+        let recommended = text::duration(recommended_ms);
         (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
             format!(
                 "note: pool {name} has a lease of {}, which is short for a cluster of {nodes} \
@@ -137,9 +138,10 @@ pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
         let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
         let problem = format!("node {} is cordoned and accepts no new jobs: {reason}", node.name);
         let back = format!("yard node undrain {}", node.name);
-        let fix = match node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty()) {
-            true => format!("{COPY_JOINS_ANEW}; then: {back}"),
-            false => format!("once the node is healthy: {back}"),
+        let fix = if node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty()) {
+            format!("{COPY_JOINS_ANEW}; then: {back}")
+        } else {
+            format!("once the node is healthy: {back}")
         };
         finding(problem, fix)
     });
@@ -164,7 +166,8 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     let now = status.now.as_ref().map_or(0, |now| now.wall_ms);
     for member in &status.members {
-        let (id, address) = (member.id, &member.address);
+        let id = member.id;
+        let address = &member.address;
         if !member.unreachable.is_empty() {
             let problem = format!("coordinator {id} at {address} is unreachable");
             let fix = format!(
@@ -216,7 +219,8 @@ pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Findin
     let leader = status.leader.as_ref().map_or(0, |leader| leader.member_id);
     let around = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
     let describe = |(node, through): (&v1::Node, u64)| {
-        let (name, address) = (&node.name, &node.address);
+        let name = &node.name;
+        let address = &node.address;
         let problem = format!(
             "node {name} is reachable only through coordinator {through}; jobs are not \
              affected"
@@ -243,7 +247,8 @@ pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
             2 => " and 1 other".to_string(),
             count => format!(" and {} others", count - 1),
         };
-        let (first, fix) = (names[0], "shows details; after the repair: yard node check");
+        let first = names[0];
+        let fix = "shows details; after the repair: yard node check";
         let problem = format!("{first}{others}: {kind}: {why}");
         finding(problem, format!("`yard node show {first}` {fix} {first}"))
     };
@@ -312,7 +317,8 @@ mod tests {
 
     #[test]
     fn an_alarm_leads_to_its_page() {
-        let (code, message) = ("Y3009".to_string(), "entry 7 of the log breaks a rule".into());
+        let code = "Y3009".to_string();
+        let message = "entry 7 of the log breaks a rule".into();
         let found = of_alarm(&v1::Alarm { member_id: 2, code, message });
         assert_eq!(found.problem, "coordinator 2: entry 7 of the log breaks a rule");
         assert_eq!(found.fix, "yard explain Y3009");

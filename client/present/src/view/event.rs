@@ -25,12 +25,14 @@ fn parts(event: &Event) -> (&'static str, String) {
             ("tasks", format!("{}{tasks} are {state}{cause}", moved.job_id))
         }
         Some(What::Granted(granted)) => {
-            let (tasks, nodes) = (range(granted.tasks.as_ref()), granted.nodes.join(","));
+            let tasks = range(granted.tasks.as_ref());
+            let nodes = granted.nodes.join(",");
             let attempt = granted.attempt;
             ("granted", format!("{}{tasks} attempt {attempt} on {nodes}", granted.job_id))
         }
         Some(What::AttemptEnded(ended)) => {
-            let (tasks, cause) = (range(ended.tasks.as_ref()), because(ended.cause.as_ref()));
+            let tasks = range(ended.tasks.as_ref());
+            let cause = because(ended.cause.as_ref());
             ("ended", format!("{}{tasks} attempt {}{cause}", ended.job_id, ended.attempt))
         }
         Some(What::Freed(freed)) => ("freed", format!("allocation {}", freed.allocation_id)),
@@ -52,7 +54,9 @@ fn parts(event: &Event) -> (&'static str, String) {
             ("silence", format!("{}{tasks} attempt {} {what}", changed.job_id, changed.attempt))
         }
         Some(What::Checkpoint(new)) => {
-            let (job, tasks, attempt) = (new.job_id, range(new.tasks.as_ref()), new.attempt);
+            let job = new.job_id;
+            let tasks = range(new.tasks.as_ref());
+            let attempt = new.attempt;
             ("saved", format!("{job}{tasks} attempt {attempt}: checkpoint of step {}", new.step))
         }
         Some(What::Budget(change)) => ("budget", super::budget::change(change)),

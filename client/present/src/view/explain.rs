@@ -15,7 +15,8 @@ pub fn render(answer: &v1::ExplainResponse) -> String {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
     let state = text::task_state(explanation.state);
-    let (name, others) = (name(&job, &explanation), other_failures(&job, &explanation));
+    let name = name(&job, &explanation);
+    let others = other_failures(&job, &explanation);
     format!("job {name} ({}) is {state}\n{}{others}", job.name, details(answer))
 }
 
@@ -27,15 +28,17 @@ fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> String {
     if !job.is_array || others == 0 {
         return String::new();
     }
-    let (id, tasks) = (job.id, text::count(u64::from(others), "other task"));
+    let id = job.id;
+    let tasks = text::count(u64::from(others), "other task");
     format!("{tasks} failed; list all: yard results {id}; explain one: yard why '{id}[INDEX]'\n")
 }
 
 /// The job, or the task of it that is explained.
 fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
-    match job.is_array {
-        true => format!("{}[{}]", job.id, explanation.task_index),
-        false => job.id.to_string(),
+    if job.is_array {
+        format!("{}[{}]", job.id, explanation.task_index)
+    } else {
+        job.id.to_string()
     }
 }
 
@@ -169,7 +172,8 @@ fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
 
 /// A step of preparing that takes its time.
 pub fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
-    let (step, node) = (text::harmless(&one.step), &one.node);
+    let step = text::harmless(&one.step);
+    let node = &one.node;
     let span = text::duration(now.wall_ms.saturating_sub(one.since_wall_ms));
     let so_far = match one.total_bytes {
         0 => String::new(),
@@ -181,7 +185,8 @@ pub fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
 /// That its ranks do nothing, or which of them do not.
 fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp) {
     if let Some(silent) = progress.silent_ms {
-        let (span, since) = (text::duration(silent), now.wall_ms.saturating_sub(silent));
+        let span = text::duration(silent);
+        let since = now.wall_ms.saturating_sub(silent);
         let since = text::moment(since);
         let _ =
             writeln!(out, "  no rank wrote, computed or moved anything for {span}, since {since}");
@@ -196,7 +201,8 @@ fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp
     }
     let Some(contrast) = &progress.contrast else { return };
     let ranks: Vec<String> = contrast.ranks.iter().map(silent_rank).collect();
-    let (ranks, known) = (ranks.join(", "), contrast.ranks_known);
+    let ranks = ranks.join(", ");
+    let known = contrast.ranks_known;
     let _ = match v1::RankContrastKind::try_from(contrast.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
             let lead = text::duration(contrast.lead_ms);
@@ -220,9 +226,10 @@ fn silent_rank(one: &v1::SilentRank) -> String {
 fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, name: &str) {
     let cause = failure.cause.unwrap_or_default();
     let never = cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
-    let what = match never {
-        true => "the task never started".to_string(),
-        false => format!("attempt {} ended", failure.attempt),
+    let what = if never {
+        "the task never started".to_string()
+    } else {
+        format!("attempt {} ended", failure.attempt)
     };
     let _ = write!(out, "{what}: {}", text::cause(&cause));
     if let Some(rank) = failure.rank {
@@ -268,7 +275,8 @@ fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, 
     match failure.hint.as_str() {
         "" if never => {}
         "" => {
-            let (name, attempt) = (text::quoted(name), failure.attempt);
+            let name = text::quoted(name);
+            let attempt = failure.attempt;
             let _ = writeln!(out, "  try: yard logs {name} --stderr --attempt {attempt}");
         }
         hint => {

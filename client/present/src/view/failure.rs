@@ -208,16 +208,18 @@ impl Failure {
                 format!("ask an operator to set a Unix login: yard user set {owner} --unix LOGIN")
             }
             (ExitCause::PrepareFailed(PrepareStep::ImageCredentials), _) => {
-                let next = match self.next == Next::Nothing {
-                    true => "then submit the job again",
-                    false => "the job is retried until they work",
+                let next = if self.next == Next::Nothing {
+                    "then submit the job again"
+                } else {
+                    "the job is retried until they work"
                 };
                 format!("renew the credentials: yard secret set, or yard image login; {next}")
             }
             (ExitCause::PrepareFailed(PrepareStep::SecretKey), _) => {
-                let next = match self.next == Next::Nothing {
-                    true => "then submit the job again",
-                    false => "the job is retried until then",
+                let next = if self.next == Next::Nothing {
+                    "then submit the job again"
+                } else {
+                    "the job is retried until then"
                 };
                 format!("ask an admin to restore the key, or to run yard secret set again; {next}")
             }

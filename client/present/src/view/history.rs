@@ -62,10 +62,8 @@ pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listin
     let row = |(row, it): (&v1::UsageReportRow, v1::UsageAmounts)| {
         let lost =
             share(it.lost_gpu_hours, it.gpu_hours).or(share(it.lost_cpu_hours, it.cpu_hours));
-        let (idle, cost) = (
-            share(it.idle_gpu_hours, it.gpu_hours),
-            (it.priced_cpu_hours > 0.0).then_some(it.cost),
-        );
+        let idle = share(it.idle_gpu_hours, it.gpu_hours);
+        let cost = (it.priced_cpu_hours > 0.0).then_some(it.cost);
         let mut cells = vec![
             name(&row.name),
             name(&row.gpu_model),
@@ -101,7 +99,8 @@ pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listin
 /// What the reader of a usage report has to know about it.
 #[must_use]
 pub fn usage_notes(report: &v1::UsageReportResponse) -> Vec<String> {
-    let (since, until) = (text::moment(report.since_wall_ms), text::moment(report.until_wall_ms));
+    let since = text::moment(report.since_wall_ms);
+    let until = text::moment(report.until_wall_ms);
     let mut notes = vec![format!("from {since} to {until}")];
     let is_partial = |it: v1::UsageAmounts| {
         it.priced_cpu_hours > 0.0 && it.priced_cpu_hours < 0.999 * it.cpu_hours

@@ -98,7 +98,8 @@ pub(super) fn value(digests: &[v1::ImageDigest]) -> Value {
 pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
     let filled = (done_bytes.saturating_mul(BAR) / total_bytes.max(1)).min(BAR) as usize;
     let bar = "#".repeat(filled) + &"-".repeat(BAR as usize - filled);
-    let (done, total) = (text::bytes(done_bytes), text::bytes(total_bytes));
+    let done = text::bytes(done_bytes);
+    let total = text::bytes(total_bytes);
     let unit = total.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     format!("[{bar}] {} of {total}", done.strip_suffix(unit).unwrap_or(&done))
 }

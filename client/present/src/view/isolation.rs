@@ -7,7 +7,8 @@ use yard_proto::v1;
 
 /// A class with its bound; none: the cluster does not tell it.
 pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
-    let (name, span) = (text::isolation(class).to_lowercase(), text::duration(cut_off_ms));
+    let name = text::isolation(class).to_lowercase();
+    let span = text::duration(cut_off_ms);
     (cut_off_ms > 0)
         .then(|| format!("{name}; on a partitioned node, ranks are killed within {span}"))
 }
@@ -30,7 +31,8 @@ pub fn unheard(unheard: &v1::UnheardNodes) -> String {
     let names: Vec<String> = unheard.nodes.iter().map(|name| text::harmless(name)).collect();
     let more = (unheard.count as usize).saturating_sub(names.len());
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
-    let (list, why) = (names.join(", "), text::harmless(&unheard.text));
+    let list = names.join(", ");
+    let why = text::harmless(&unheard.text);
     let hint = format!(
         "if you are sure that they are powered off: yard node confirm-dead {}",
         names.join(" ")

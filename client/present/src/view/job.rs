@@ -170,7 +170,8 @@ pub fn on(job: &v1::Job) -> String {
 
 /// The spares that it asks for, and those that it holds.
 pub(super) fn spares(job: &v1::Job) -> String {
-    let (held, wanted) = (job.spares_held_count, job.spares.saturating_mul(job.allocations));
+    let held = job.spares_held_count;
+    let wanted = job.spares.saturating_mul(job.allocations);
     let more = if held as usize > job.spares_held.len() { ",..." } else { "" };
     let names = job.spares_held.join(",") + more;
     match (job.spares, held) {
@@ -312,7 +313,8 @@ fn short(revision: &str) -> String {
 
 /// The files that travel with a job, for people.
 pub fn code(code: &v1::CodeRef) -> String {
-    let (files, bytes) = (text::count(u64::from(code.files), "file"), text::bytes(code.bytes));
+    let files = text::count(u64::from(code.files), "file");
+    let bytes = text::bytes(code.bytes);
     let revision = match code.revision.as_str() {
         "" => String::new(),
         revision => format!(", git {}", short(revision)),
@@ -584,7 +586,8 @@ pub(crate) mod tests {
         let text = describe(&sample(), spec, None, None, "", &now());
         assert!(text.contains("HF_TOKEN: \"***\"") && text.contains("LR: \"3\""), "{text}");
         let by = |reason: &str| {
-            let (cancelled_by, cancel_reason) = ("bob".into(), reason.into());
+            let cancelled_by = "bob".into();
+            let cancel_reason = reason.into();
             describe(
                 &v1::Job { cancelled_by, cancel_reason, ..sample() },
                 "{}",

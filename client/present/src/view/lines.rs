@@ -58,10 +58,7 @@ impl Lines {
     pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut state = self.ranks.remove(&rank).unwrap_or_default();
         self.held -= state.line.len();
-        let filtered = match self.on_terminal() {
-            true => state.escapes.filter(bytes),
-            false => Vec::new(),
-        };
+        let filtered = if self.on_terminal() { state.escapes.filter(bytes) } else { Vec::new() };
         let bytes = if self.on_terminal() { &filtered } else { bytes };
         // Of all lines that begin here.
         let head = self.head(rank, wall_ms);
@@ -71,13 +68,12 @@ impl Lines {
         }
         while let Some(at) = rest.iter().position(|byte| *byte == b'\n') {
             let (line, more) = rest.split_at(at);
-            match state.line.is_empty() {
-                true => self.write(&head, line, out),
-                false => {
-                    state.line.extend_from_slice(line);
-                    self.write(&state.head, &state.line, out);
-                    state.line.clear();
-                }
+            if state.line.is_empty() {
+                self.write(&head, line, out)
+            } else {
+                state.line.extend_from_slice(line);
+                self.write(&state.head, &state.line, out);
+                state.line.clear();
             }
             state.changes = false;
             rest = &more[1..];

@@ -116,9 +116,10 @@ pub fn describe(machine: &v1::NodeFacts) -> String {
     let versions = [("driver", &machine.driver_version), ("CUDA", &machine.cuda_version)];
     let versions = versions.iter().filter(|(_, version)| !version.is_empty());
     let versions: Vec<String> = versions.map(|(what, one)| format!("{what} {one}")).collect();
-    let source = match versions.is_empty() {
-        true => machine.gpu_source.clone(),
-        false => format!("{} ({})", machine.gpu_source, versions.join(", ")),
+    let source = if versions.is_empty() {
+        machine.gpu_source.clone()
+    } else {
+        format!("{} ({})", machine.gpu_source, versions.join(", "))
     };
     let reserved = match machine.memory_reserved_bytes {
         0 => String::new(),
@@ -144,7 +145,8 @@ pub fn describe(machine: &v1::NodeFacts) -> String {
         out.push('\n');
     }
     for one in &machine.disks {
-        let (free, all) = (text::bytes(one.free_bytes), text::bytes(one.bytes));
+        let free = text::bytes(one.free_bytes);
+        let all = text::bytes(one.bytes);
         out.push_str(&harmless(&format!(
             "disk  {}, {}, {free} of {all} free",
             one.mounted_at, one.kind
@@ -227,9 +229,10 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     add(gpu.sm_clock_mhz > 0, format!("{}/{} MHz", gpu.sm_clock_mhz, gpu.sm_clock_max_mhz));
     add(
         gpu.ecc.is_some(),
-        match gpu.ecc() {
-            true => format!("ECC {}/{}", gpu.ecc_corrected, gpu.ecc_uncorrected),
-            false => "ECC off".to_string(),
+        if gpu.ecc() {
+            format!("ECC {}/{}", gpu.ecc_corrected, gpu.ecc_uncorrected)
+        } else {
+            "ECC off".to_string()
         },
     );
     add(!gpu.throttled_by.is_empty(), format!("clocks: {}", gpu.throttled_by));

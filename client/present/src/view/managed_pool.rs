@@ -29,7 +29,8 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
         (Some(_), None) if !pool.backoffs.is_empty() => "; backing off",
         (Some(_), None) => "",
     };
-    let (min, max) = (settings.min.to_string(), settings.max.to_string());
+    let min = settings.min.to_string();
+    let max = settings.max.to_string();
     [settings.provider.clone(), min, max, machines(pool) + problem]
 }
 
@@ -50,13 +51,14 @@ pub fn machines(pool: &v1::ManagedPool) -> String {
 /// How a pool's size is determined.
 pub fn size(settings: &v1::Provisioning) -> String {
     let most = text::count(settings.max.into(), "machine");
-    match settings.min == settings.max {
-        true => format!("fixed at {most}"),
-        false => format!(
+    if settings.min == settings.max {
+        format!("fixed at {most}")
+    } else {
+        format!(
             "autoscaling from {} to {most}; idle machines are removed after {}",
             settings.min,
             text::duration(settings.idle_ms)
-        ),
+        )
     }
 }
 
@@ -73,7 +75,8 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
         };
         let price = choice.price_micros.map(|price| format!("; {}/h", text::price(price)));
         let error = status.error.as_ref().map(|error| format!("; {}", vm::provider_error(error)));
-        let (price, error) = (price.unwrap_or_default(), error.unwrap_or_default());
+        let price = price.unwrap_or_default();
+        let error = error.unwrap_or_default();
         let fallback =
             choice.fallback_price_micros.map(|it| format!("; {}/h on demand", text::price(it)));
         let price = price + &fallback.unwrap_or_default();
@@ -180,7 +183,8 @@ fn cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
     if time.total_ms == time.unpriced_ms && hourly_micros == 0 {
         return String::new();
     }
-    let (spent, rate) = (text::cost(time.cost_micros), text::price(hourly_micros));
+    let spent = text::cost(time.cost_micros);
+    let rate = text::price(hourly_micros);
     match time.unpriced_ms {
         0 => format!("{spent} so far, now {rate}/h"),
         ms => format!("{spent} so far, now {rate}/h; {} machine-hours had no price", hours(ms)),

@@ -146,11 +146,13 @@ pub fn add_columns(
     tasks: &[Option<&TaskMetrics>],
     format: Format,
 ) {
-    let title =
-        |name: &str| match listing.columns.iter().any(|it| it.title.eq_ignore_ascii_case(name)) {
-            true => format!("metrics.{name}"),
-            false => name.into(),
-        };
+    let title = |name: &str| {
+        if listing.columns.iter().any(|it| it.title.eq_ignore_ascii_case(name)) {
+            format!("metrics.{name}")
+        } else {
+            name.into()
+        }
+    };
     let columns: Vec<_> = names.iter().map(|name| column(title(name)).right()).collect();
     listing.columns.splice(at..at, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
@@ -176,7 +178,8 @@ pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, d
 
 /// The first few distinct warnings of tasks.
 pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<String> {
-    let (mut all, mut count) = (BTreeMap::<&String, Vec<_>>::new(), 0);
+    let mut all = BTreeMap::<&String, Vec<_>>::new();
+    let mut count = 0;
     for task in tasks {
         task.warnings.iter().for_each(|text| all.entry(text).or_default().push(task));
         count += 1;

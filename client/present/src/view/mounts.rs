@@ -50,7 +50,8 @@ pub(super) fn away(mounts: &[v1::MountFacts], now_ms: u64) -> String {
     let mut out = String::new();
     for one in mounts {
         let paths: Vec<&str> = one.uses.iter().map(|one| one.path.as_str()).collect();
-        let (paths, span) = (paths.join(", "), span(one, now_ms));
+        let paths = paths.join(", ");
+        let span = span(one, now_ms);
         let line = format!("{paths}: {} {} on {}, for {span}", one.source, one.problem, one.node);
         let _ = writeln!(out, "  {}", harmless(&line));
     }

@@ -252,7 +252,8 @@ pub fn describe(node: &v1::Node) -> String {
             "" => String::new(),
             profile => format!(" {profile}"),
         };
-        let (memory, used) = (text::bytes(gpu.memory_bytes), text::gpus(gpu.parts_used.into()));
+        let memory = text::bytes(gpu.memory_bytes);
+        let used = text::gpus(gpu.parts_used.into());
         out.push_str(&format!(
             "gpu  {}{mig}, {memory}, {used} used{health}  {}\n",
             gpu.model, gpu.uuid
@@ -263,7 +264,8 @@ pub fn describe(node: &v1::Node) -> String {
     }
     out.push_str(&health_lines(node));
     for spare in &node.spares {
-        let (job, held) = (spare.job_id, amount(&spare.amounts));
+        let job = spare.job_id;
+        let held = amount(&spare.amounts);
         out.push_str(&format!(
             "hot spare of job {job}, which reserves {held} and runs nothing here\n"
         ));
@@ -322,7 +324,8 @@ fn wrap(text: &str) -> Vec<String> {
 
 /// What a machine has less of than its jobs hold, since a disk shrank or memory was taken from it.
 pub fn shortage(node: &v1::Node) -> Option<String> {
-    let (has, held) = (node.amounts.as_ref()?, node.used.as_ref()?);
+    let has = node.amounts.as_ref()?;
+    let held = node.used.as_ref()?;
     let parts = [
         ("CPUs", has.cpu_milli, held.cpu_milli, text::cpus as fn(u64) -> String),
         ("memory", has.memory_bytes, held.memory_bytes, text::bytes),
@@ -347,7 +350,8 @@ fn health_lines(node: &v1::Node) -> String {
             Ok(v1::Bars::Nothing | v1::Bars::Unspecified) | Err(_) => "",
         };
         let boot = if one.until_boot { ", until the node reboots" } else { "" };
-        let (kind, why) = (text::condition_kind(one.kind), text::harmless(&one.why));
+        let kind = text::condition_kind(one.kind);
+        let why = text::harmless(&one.why);
         let since = match one.since_wall_ms {
             0 => String::new(),
             since_ms => format!(" since {}", text::moment(since_ms)),

@@ -28,7 +28,8 @@ pub fn render(job: &v1::Job, spec: &JobSpec, found: &v1::ListOutputsResponse) ->
             if row.evacuated {
                 return format!("warning: output {name}: {}", line(row, true));
             }
-            let (node, until) = (&row.node, day(row.node_until_wall_ms));
+            let node = &row.node;
+            let until = day(row.node_until_wall_ms);
             format!("note: output {name} is only on node {node}{until}: {}", no_copy_reason(row))
         }));
     }
@@ -47,9 +48,12 @@ pub(super) fn problems(
     rows: &[&v1::JobOutput],
     all: &[v1::JobOutput],
 ) -> Vec<String> {
-    let note = |row: &&v1::JobOutput| match job.is_array {
-        true => format!("task {} on {}: {}", row.task, row.node, row.note),
-        false => format!("on {}: {}", row.node, row.note),
+    let note = |row: &&v1::JobOutput| {
+        if job.is_array {
+            format!("task {} on {}: {}", row.task, row.node, row.note)
+        } else {
+            format!("on {}: {}", row.node, row.note)
+        }
     };
     let (noted, plain): (Vec<_>, Vec<_>) =
         rows.iter().copied().partition(|row| !row.note.is_empty());
@@ -132,9 +136,12 @@ fn paragraph(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
     if job.attempt > 1 {
         command.push_str(&format!(" --attempt {attempt}"));
     }
-    let place = |row: &&v1::JobOutput| match row.evacuated {
-        true => format!("the coordinators (moved from {})", row.node),
-        false => row.node.clone(),
+    let place = |row: &&v1::JobOutput| {
+        if row.evacuated {
+            format!("the coordinators (moved from {})", row.node)
+        } else {
+            row.node.clone()
+        }
     };
     let nodes = listed(rows.iter().map(place).collect(), 0);
     let (written, largest) = written(rows);
@@ -183,9 +190,10 @@ fn written(rows: &[&v1::JobOutput]) -> (String, String) {
     let mut parts: Vec<String> = sizes.iter().map(part).collect();
     parts.extend((rest > 0).then(|| format!("{} in other files", text::bytes(rest))));
     let last = parts.pop().unwrap_or_else(|| "files".into());
-    let text = match parts.is_empty() {
-        true => format!("{last}, which is not an output"),
-        false => format!("{} and {last}, which are not outputs", parts.join(", ")),
+    let text = if parts.is_empty() {
+        format!("{last}, which is not an output")
+    } else {
+        format!("{} and {last}, which are not outputs", parts.join(", "))
     };
     (text, sizes.first().map_or("out", |((name, _), _)| name).into())
 }
@@ -206,7 +214,9 @@ mod tests {
     use super::*;
 
     fn row(name: &str, node: &str, size_bytes: u64) -> v1::JobOutput {
-        let (name, node, files) = (name.into(), node.into(), u32::from(size_bytes > 0));
+        let name = name.into();
+        let node = node.into();
+        let files = u32::from(size_bytes > 0);
         let node_until_wall_ms = Some(1_800_000_000_000);
         let row = v1::JobOutput { attempt: 1, copies: files, ..Default::default() };
         v1::JobOutput { name, node, size_bytes, files, node_until_wall_ms, ..row }
@@ -215,7 +225,8 @@ mod tests {
     fn warnings(attempt: u32, outputs: &[v1::JobOutput], undeclared: &[v1::JobOutput]) -> String {
         let job = v1::Job { id: 812, attempt, nodes: 2, ..v1::Job::default() };
         let spec = JobSpec::from_yaml("command: x\noutputs: {model: {path: out}}").unwrap();
-        let (outputs, undeclared) = (outputs.to_vec(), undeclared.to_vec());
+        let outputs = outputs.to_vec();
+        let undeclared = undeclared.to_vec();
         render(&job, &spec, &v1::ListOutputsResponse { outputs, undeclared, busy_nodes: vec![] })
     }
 

@@ -50,7 +50,8 @@ pub fn render(
 /// The lines for an output that the cluster keeps.
 fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -> Vec<String> {
     let rows: Vec<_> = all.iter().filter(|row| row.name == name).collect();
-    let (id, has_ended) = (job.id, has_ended(job));
+    let id = job.id;
+    let has_ended = has_ended(job);
     if job.is_array {
         let command = format!("of all tasks: yard files get {id}:{name}");
         let mut unanswered = all.iter().filter(|row| row.name.is_empty());
@@ -121,8 +122,11 @@ pub(super) fn line(one: &v1::JobOutput, has_ended: bool) -> String {
         1 => "1 coordinator".into(),
         count => format!("{count} coordinators"),
     };
-    let (node, on_node, copied) = (&one.node, one.node_until_wall_ms, one.copies_until_wall_ms);
-    let (until, copied_until) = (day(on_node), day(copied));
+    let node = &one.node;
+    let on_node = one.node_until_wall_ms;
+    let copied = one.copies_until_wall_ms;
+    let until = day(on_node);
+    let copied_until = day(copied);
     let place = match (on_node, one.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
         (Some(_), 0) => format!("only on {node}{until}: {}", no_copy_reason(one)),
@@ -196,7 +200,8 @@ mod tests {
     const DAY: Option<u64> = Some(1_800_000_000_000);
 
     fn output(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
-        let (name, node) = (name.into(), "n3".into());
+        let name = name.into();
+        let node = "n3".into();
         let copies_until_wall_ms = DAY.filter(|_| copies > 0);
         let node_until_wall_ms = DAY;
         v1::JobOutput {
@@ -226,9 +231,11 @@ mod tests {
     fn each_output_says_where_it_is_and_how_to_get_it() {
         let yaml = "command: x\noutputs: {big: , gone: , model: , runs: {under: /data/runs}}";
         let spec = JobSpec::from_yaml(yaml).unwrap();
-        let (workspace, name) = ("default".into(), "train".into());
+        let workspace = "default".into();
+        let name = "train".into();
         let running = v1::Job { id: 812, attempt: 1, name, workspace, ..v1::Job::default() };
-        let (state, ended) = (v1::JobState::Succeeded.into(), Some(v1::Stamp::default()));
+        let state = v1::JobState::Succeeded.into();
+        let ended = Some(v1::Stamp::default());
         let job = v1::Job { state, ended, ..running.clone() };
         let show = |job, outputs: &[v1::JobOutput], now_wall_ms| {
             let found = v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
@@ -254,8 +261,9 @@ coordinators
 ";
         assert_eq!(show(&job, &found, 0), expected);
         let moved = |copies, copy_problem: &str| {
-            let (evacuated, copy_problem, row) =
-                (true, copy_problem.into(), output("big", 9, copies));
+            let evacuated = true;
+            let copy_problem = copy_problem.into();
+            let row = output("big", 9, copies);
             line(&v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row }, true)
         };
         assert!(moved(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3"));

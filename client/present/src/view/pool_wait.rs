@@ -190,7 +190,8 @@ fn fix(wait: &v1::PoolWait) -> Option<String> {
 
 /// The request of a job, compared with one machine.
 fn misfit(misfit: &v1::ShapeMisfit) -> String {
-    let (wanted, has) = (misfit.requested.unwrap_or_default(), misfit.offers.unwrap_or_default());
+    let wanted = misfit.requested.unwrap_or_default();
+    let has = misfit.offers.unwrap_or_default();
     let verb = if misfit.measured { "offers" } else { "has" };
     let compare =
         |wanted: String, has: String| format!("it needs {wanted} per node, and a VM {verb} {has}");
@@ -218,14 +219,16 @@ mod tests {
     use super::*;
 
     fn wait(kind: Kind) -> v1::PoolWait {
-        let (pool, shape) = ("gpu".into(), "p5".into());
+        let pool = "gpu".into();
+        let shape = "p5".into();
         v1::PoolWait { pool, shape, kind: kind.into(), machines: 2, max: 2, ..Default::default() }
     }
 
     #[test]
     fn waits_name_the_pool_and_the_time() {
         let machines = v1::PoolWait { requested_cluster_ms: Some(5_000), ..wait(Kind::Machines) };
-        let (zone, error) = ("a".into(), "no capacity".into());
+        let zone = "a".into();
+        let error = "no capacity".into();
         let backoff =
             v1::PoolWait { zone, error, retry_cluster_ms: Some(75_000), ..wait(Kind::Backoff) };
         assert_eq!(

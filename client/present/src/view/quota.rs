@@ -14,8 +14,10 @@ struct Resource {
 }
 
 fn resources(limit: Option<&HolderLimit>, held: Option<&Holding>) -> [Resource; 7] {
-    let (limit, held) = (limit.copied().unwrap_or_default(), held.copied().unwrap_or_default());
-    let (allowed, used) = (limit.amounts.unwrap_or_default(), held.amounts.unwrap_or_default());
+    let limit = limit.copied().unwrap_or_default();
+    let held = held.copied().unwrap_or_default();
+    let allowed = limit.amounts.unwrap_or_default();
+    let used = held.amounts.unwrap_or_default();
     // An amount of 0 means no quota; for the other fields, 0 is a quota.
     let set = |amount: u64| (amount > 0).then_some(amount);
     let number: fn(u64) -> String = |number| number.to_string();

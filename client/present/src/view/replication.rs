@@ -56,7 +56,8 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
             [("lost", &kind.lost, repair), ("unavailable", &kind.unavailable, start)]
         {
             if let Some(affected) = affected.as_ref().filter(|affected| affected.items > 0) {
-                let (items, of) = (count(affected.items, &kind.noun), affected_text(affected));
+                let items = count(affected.items, &kind.noun);
+                let of = affected_text(affected);
                 findings.push(finding(harmless(&format!("{state}: {items} ({of})")), fix));
             }
         }
@@ -83,9 +84,12 @@ pub fn only_on_node(node: &str, status: &v1::ReplicationStatusResponse) -> Optio
         Some(format!("{kind} of {}", affected_text(jobs)))
     });
     let files = named.collect::<Vec<String>>().join(" and ");
-    (!files.is_empty()).then(|| match status.is_confirmed_by_node {
-        true => format!("{node} has the only copy of {files}"),
-        false => format!("{node} cannot be queried, and may have the only copy of {files}"),
+    (!files.is_empty()).then(|| {
+        if status.is_confirmed_by_node {
+            format!("{node} has the only copy of {files}")
+        } else {
+            format!("{node} cannot be queried, and may have the only copy of {files}")
+        }
     })
 }
 
@@ -95,7 +99,8 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
     for kind in &status.kinds {
         for (state, affected) in states(kind) {
             if let Some(affected) = affected.filter(|affected| affected.items > 0) {
-                let (items, of) = (count(affected.items, &kind.noun), affected_text(affected));
+                let items = count(affected.items, &kind.noun);
+                let of = affected_text(affected);
                 lines.push(format!("{}: {items} ({of})", state.replace('_', "-")));
             }
         }

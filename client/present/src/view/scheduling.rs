@@ -39,7 +39,8 @@ pub fn policy_lines(queue: &v1::Queue) -> String {
     let on = |is_on| if is_on { "on" } else { "off" };
     let is_default = queue.settings.as_ref().is_some_and(|settings| settings.preemptible);
     let which = if is_default { "by default" } else { "on request" };
-    let (warn, stop) = (after(policy.idle_gpu_warn_ms()), after(policy.idle_gpu_stop_ms()));
+    let warn = after(policy.idle_gpu_warn_ms());
+    let stop = after(policy.idle_gpu_stop_ms());
     [
         format!("backfill: {}, depth {}\n", backfill(policy), policy.backfill_depth()),
         format!("fair share: {}; aging: {}\n", on(policy.fair_share()), after(policy.aging_ms())),
@@ -57,8 +58,8 @@ pub fn settings(answer: &v1::GetSchedulingResponse) -> Item {
     let mut levels = Vec::new();
     for v1::TopologyLevel { label, domains, nodes } in &answer.topology {
         levels.push(json!({ "label": label, "domains": domains, "nodes": nodes }));
-        let (nodes, domains) =
-            (text::count((*nodes).into(), "node"), text::count((*domains).into(), "domain"));
+        let nodes = text::count((*nodes).into(), "node");
+        let domains = text::count((*domains).into(), "domain");
         out += &format!("topology level {}: {nodes} in {domains}\n", text::harmless(label));
     }
     Item::new(
@@ -86,8 +87,8 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
     let most = shares.iter().filter_map(usage).max().unwrap_or(0).max(1);
     let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
     let row = |it: &v1::FairShare| {
-        let (gpus, cpus) =
-            (text::gpus(it.guaranteed_gpu_parts), text::cpus(it.guaranteed_cpu_milli));
+        let gpus = text::gpus(it.guaranteed_gpu_parts);
+        let cpus = text::cpus(it.guaranteed_cpu_milli);
         let parts = [
             (it.guaranteed_gpu_parts, format!("{gpus} GPUs")),
             (it.guaranteed_cpu_milli, format!("{cpus} CPUs")),
@@ -155,7 +156,9 @@ pub fn reservations(all: &[v1::Reservation], time: impl Fn(u64) -> String) -> Li
 
 /// Missing nodes, and jobs that a reservation will stop.
 pub fn reservation_warnings(one: &v1::Reservation) -> impl Iterator<Item = String> {
-    let (name, nodes, wanted) = (&one.name, one.nodes.len(), one.nodes_requested as usize);
+    let name = &one.name;
+    let nodes = one.nodes.len();
+    let wanted = one.nodes_requested as usize;
     let name = if name.is_empty() { "of another workspace" } else { name };
     let jobs = some_of(&one.conflicting_job_ids);
     let short = format!("reservation {name} has only {nodes} of {wanted} nodes");

@@ -112,7 +112,8 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
     let trial = best(search)?;
     let values: Vec<_> =
         parameters(search, trial).iter().map(|(name, it)| format!("{name}={it}")).collect();
-    let (metric, value) = (&search.metric, number(trial.value?));
+    let metric = &search.metric;
+    let value = number(trial.value?);
     Some(format!(
         "best: {}[{}] has {metric}={value} with {}",
         trial.job_id,
@@ -136,7 +137,9 @@ pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
     let Some(trial) = search.trials.iter().find(|it| it.task == task) else {
         return Some("the trial has no parameters: they are sampled when it can start".into());
     };
-    let (metric, value, step) = (&search.metric, number(trial.value?), trial.step);
+    let metric = &search.metric;
+    let value = number(trial.value?);
+    let step = trial.step;
     let outcome = match trial.state() {
         TrialState::Stopped => "stopped early",
         TrialState::Paused => "paused, until enough worse trials have reported,",
@@ -149,7 +152,8 @@ pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
 }
 
 pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
-    let (metric, mut warnings) = (&search.metric, Vec::new());
+    let metric = &search.metric;
+    let mut warnings = Vec::new();
     let mut warn = |applies: fn(&Trial) -> bool, problem: &str, fix: &str| {
         let tasks =
             search.trials.iter().filter(|it| it.job_id == job.id && applies(it)).map(|it| it.task);

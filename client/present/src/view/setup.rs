@@ -37,7 +37,9 @@ pub fn value(pool: &v1::Pool) -> Value {
 /// The setup of a pool for people, below the rest; nothing if it has none.
 pub fn describe(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return String::new() };
-    let (done, failed, due) = (setup.nodes_done, setup.nodes_failed, setup.nodes_due);
+    let done = setup.nodes_done;
+    let failed = setup.nodes_failed;
+    let due = setup.nodes_due;
     let mut lines = vec![
         ("setup", format!("revision {}", setup.revision)),
         ("nodes", format!("{done} done, {failed} failed, {due} pending")),

@@ -36,7 +36,8 @@ fn moments(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<Moment> {
     };
     add(submitted, "submitted", "submitted".into(), None);
     for attempt in latest(attempts) {
-        let (name, of) = (name(job, attempt), Some(attempt));
+        let name = name(job, attempt);
+        let of = Some(attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
             // Coordinators of before tell only the cluster's time of it.
             let since_ms = cluster_ms.saturating_sub(submitted.cluster_ms);
@@ -116,7 +117,8 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
     let width = moments.iter().map(|moment| since(moment).len()).max().unwrap_or(0);
     let mut out = String::from("\ntimeline\n");
     for moment in &moments {
-        let (since, at) = (since(moment), text::moment(moment.at.wall_ms));
+        let since = since(moment);
+        let at = text::moment(moment.at.wall_ms);
         out.push_str(&format!("  {since:>width$}  {at}  {}\n", text::harmless(&moment.text)));
     }
     if attempts.is_empty() && job.attempt > 0 {
@@ -197,7 +199,8 @@ timeline
         // All coordinators were off for an hour between the submission and the placement.
         let later = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_003_600_000 + ms };
         let granted = Some(later(40));
-        let (started, ended) = (Some(later(290)), None);
+        let started = Some(later(290));
+        let ended = None;
         let present = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
         let text = render(&sample(), &[present], false);
         let expected = "

@@ -96,7 +96,8 @@ impl Sum {
         add(&mut self.log_bytes_per_s, sample.log_bytes_per_s);
         add(&mut self.net_bytes_per_s, sample.net_bytes_per_s);
         add(&mut self.gpu_memory_bytes, sample.gpu_memory_bytes);
-        let (gpus, busy) = (u64::from(sample.gpus), sample.gpu_busy_percent);
+        let gpus = u64::from(sample.gpus);
+        let busy = sample.gpu_busy_percent;
         add(&mut self.gpu_busy_percent, busy.map(|percent| u64::from(percent) * gpus));
         self.gpus = self.gpus.saturating_add(sample.gpus);
         self.silent_ms = self.silent_ms.min(sample.silent_ms);

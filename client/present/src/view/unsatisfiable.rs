@@ -20,7 +20,8 @@ pub fn too_few_nodes(
                 format!("its agent ({version}) does not offer that")
             }
         };
-        let (node, name) = (missing.nodes.join(", "), missing.name);
+        let node = missing.nodes.join(", ");
+        let name = missing.name;
         format!("node {node} is large enough, but lacks {name}: {why}")
     });
     v1::Warning {

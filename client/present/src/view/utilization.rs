@@ -16,11 +16,12 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
     };
     let mean =
         |all: Vec<f64>| (!all.is_empty()).then(|| all.iter().sum::<f64>() / all.len() as f64);
-    let (cpus, gpu_percent) = (mean(values("system/cpus")), mean(values("system/gpu_percent")));
+    let cpus = mean(values("system/cpus"));
+    let gpu_percent = mean(values("system/gpu_percent"));
     let memory = values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
     // The GPUs of a finished attempt are not known, nor are the amounts on a removed node.
-    let (amounts, gpus) =
-        (share.amounts, Some(share.gpu_uuids.len() as u64).filter(|gpus| *gpus > 0));
+    let amounts = share.amounts;
+    let gpus = Some(share.gpu_uuids.len() as u64).filter(|gpus| *gpus > 0);
     let of =
         |requested: Option<String>| requested.map_or_else(String::new, |it| format!(" of {it}"));
     let of_gpus = gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));

@@ -152,7 +152,8 @@ pub fn unsaved(data: &v1::UnsavedData) -> String {
 /// Why a machine is kept, and the fix; none if it is not kept.
 pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
     let data = machine.unsaved.as_ref().filter(|_| is_kept(machine))?;
-    let (name, why) = (&machine.name, one_line(&data.why));
+    let name = &machine.name;
+    let why = one_line(&data.why);
     let problem =
         format!("machine {name} is kept, because it has the only copy of {}: {why}", unsaved(data));
     let remedy = if data.bytes == 0 {
@@ -190,10 +191,12 @@ pub fn details(answer: v1::GetMachineResponse) -> Item {
     value["errors"] = answer.errors.iter().map(with_log).collect();
     let mut text = describe(&machine) + &problem_lines(&machine);
     for error in &answer.errors {
-        let (when, why) = (text::moment(error.wall_ms), reason(error.reason, error.error.as_ref()));
-        let of = match error.machine == machine.name {
-            true => String::new(),
-            false => format!(" of machine {}, the latest to fail in this way", error.machine),
+        let when = text::moment(error.wall_ms);
+        let why = reason(error.reason, error.error.as_ref());
+        let of = if error.machine == machine.name {
+            String::new()
+        } else {
+            format!(" of machine {}, the latest to fail in this way", error.machine)
         };
         text += &format!("error at {when}{of}: {why}\n");
         if !error.boot_log.is_empty() {
@@ -217,9 +220,8 @@ pub fn details(answer: v1::GetMachineResponse) -> Item {
 
 /// A line of console output with its control characters as escapes, such as `\x1b`.
 fn escaped(line: &str) -> String {
-    let escape = |c: char| match c.is_control() && c != '\t' {
-        true => format!("\\x{:02x}", u32::from(c)),
-        false => c.to_string(),
+    let escape = |c: char| {
+        if c.is_control() && c != '\t' { format!("\\x{:02x}", u32::from(c)) } else { c.to_string() }
     };
     line.trim_end_matches('\r').chars().map(escape).collect()
 }
@@ -263,7 +265,8 @@ fn describe(machine: &v1::Machine) -> String {
 /// The lines of `yard node show` about the node's VM.
 pub(super) fn of_node(machine: &v1::Machine) -> String {
     let capacity = text::capacity(machine.capacity).to_lowercase();
-    let (shape, name) = (offering(&machine.shape, &machine.zone), &machine.name);
+    let shape = offering(&machine.shape, &machine.zone);
+    let name = &machine.name;
     let provider = &machine.provider;
     format!("{capacity} VM of provider {provider}, shape {shape}: yard machine show {name}\n")
         + &problem_lines(machine)

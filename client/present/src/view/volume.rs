@@ -91,9 +91,10 @@ fn on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
         let jobs = node.job_ids.iter().filter(|id| listed.contains(id));
         let jobs: Vec<String> = jobs.map(|id| format!("job {id}")).collect();
         let may_have_more = has_unlisted || volume.pools.contains(&node.pool);
-        match may_have_more && jobs.len() < node.job_ids.len() {
-            true => Some(format!("any job on {}", node.name)),
-            false => (!jobs.is_empty()).then(|| format!("{} on {}", jobs.join(", "), node.name)),
+        if may_have_more && jobs.len() < node.job_ids.len() {
+            Some(format!("any job on {}", node.name))
+        } else {
+            (!jobs.is_empty()).then(|| format!("{} on {}", jobs.join(", "), node.name))
         }
     };
     let mut found: Vec<String> = nodes.iter().filter_map(describe).collect();

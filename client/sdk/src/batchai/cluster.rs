@@ -80,10 +80,12 @@ pub(super) fn translate(
 }
 
 fn scale(settings: &Field<'_>, out: &mut Import) -> Result<String, String> {
-    let (auto, manual) = (settings.get("autoScale"), settings.get("manual"));
+    let auto = settings.get("autoScale");
+    let manual = settings.get("manual");
     if auto.exists() {
         let count = |key| auto.get(key).count(0, 0);
-        let (min, max) = (count("minimumNodeCount")?, count("maximumNodeCount")?);
+        let min = count("minimumNodeCount")?;
+        let max = count("maximumNodeCount")?;
         return Ok(format!("--min {min} --max {max} --initial {}", count("initialNodeCount")?));
     }
     let count = manual.get("targetNodeCount").count(0, 0)?;

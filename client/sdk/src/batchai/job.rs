@@ -111,7 +111,8 @@ fn directories(
     ] {
         let mut all = Map::new();
         for entry in job.get(list).items() {
-            let (id, text) = (entry.get("id").required()?, entry.get(key).required()?);
+            let id = entry.get("id").required()?;
+            let text = entry.get(key).required()?;
             let variable = format!("AZ_BATCHAI_{kind}_{id}");
             let value = match (path(&text, facts, mounts), kind) {
                 (Some(path), "INPUT") => json!({"path": path}),
@@ -173,10 +174,12 @@ fn path(text: &str, facts: &Facts, mounts: &[volumes::Mount]) -> Option<String> 
 
 /// Sets `env` and `secrets`, and returns the lines for values that refer to other variables.
 fn variables(job: &Field<'_>, out: &mut Import) -> Result<String, String> {
-    let (mut expanded, mut env, mut secrets) = (Vec::new(), Map::new(), Map::new());
+    let mut expanded = Vec::new();
+    let mut env = Map::new();
+    let mut secrets = Map::new();
     for entry in job.get("environmentVariables").items() {
-        let (name, value) =
-            (entry.get("name").required()?, entry.get("value").text().unwrap_or_default());
+        let name = entry.get("name").required()?;
+        let value = entry.get("value").text().unwrap_or_default();
         let is_variable =
             |rest: &str| rest.starts_with(|c: char| c.is_ascii_uppercase() || c == '{');
         if is_confidential(&name) {

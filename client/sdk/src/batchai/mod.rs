@@ -41,8 +41,11 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     if !cluster.iter().chain([&job]).all(Value::is_object) {
         return Err("each file must be one JSON object; for a list, use `jq '.[0]'`".into());
     }
-    let (job, cluster, mut out) = (Source::new(job), cluster.map(Source::new), Import::default());
-    let (job, cluster) = (job.root(), cluster.as_ref().map(Source::root));
+    let job = Source::new(job);
+    let cluster = cluster.map(Source::new);
+    let mut out = Import::default();
+    let job = job.root();
+    let cluster = cluster.as_ref().map(Source::root);
     if job.get("vmSize").exists() {
         return Err("the first file describes a cluster; name the job file first".into());
     }

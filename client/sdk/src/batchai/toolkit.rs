@@ -28,7 +28,8 @@ pub(super) fn translate(
     let (Some(&(key, launch)), None) = (found.next(), found.next()) else {
         return Err(format!("the job needs exactly one of {}", TOOLKITS.map(|it| it.0).join(", ")));
     };
-    let (toolkit, nodes) = (job.get(key), job.get("nodeCount").count(1, 1)?);
+    let toolkit = job.get(key);
+    let nodes = job.get("nodeCount").count(1, 1)?;
     let program = program(&toolkit, launch)?;
     let command = |args: &[&str]| {
         let args = args.iter().find_map(|key| toolkit.get(key).text()).unwrap_or_default();

@@ -74,8 +74,8 @@ fn storage(
     let options = format!("{options}{}", access(&entry.get("mountOptions"), out));
     let stem = account.replace(PLACEHOLDER, "account");
     let secret = out.secret(&format!("{stem}-key"), "the key of the storage account");
-    let (volume, source) =
-        (name(&format!("{stem}-{kind}-{share}")), with_account(&format!("{account}/{share}")));
+    let volume = name(&format!("{stem}-{kind}-{share}"));
+    let source = with_account(&format!("{account}/{share}"));
     out.command(format!(
         "yard mount create {volume} azure-{kind} {source}{options} --secret {secret}"
     ));
@@ -89,10 +89,8 @@ fn file_server(entry: &Field<'_>, out: &mut Import) -> Result<String, String> {
         .text()
         .map(|it| format!("/{}", it.trim_matches('/')))
         .unwrap_or_default();
-    let (volume, variable) = (
-        name(&format!("{server}{below}")),
-        format!("NFS_{}", server.replace('-', "_").to_uppercase()),
-    );
+    let volume = name(&format!("{server}{below}"));
+    let variable = format!("NFS_{}", server.replace('-', "_").to_uppercase());
     let flag = access(&entry.get("mountOptions"), out);
     out.command(format!(
         "yard mount create {volume} nfs {}{flag}",
@@ -107,7 +105,8 @@ fn file_server(entry: &Field<'_>, out: &mut Import) -> Result<String, String> {
 
 /// A mount command may contain a password, so only an NFS export is taken from it.
 fn unmanaged(field: &Field<'_>, path: &str, out: &mut Import) -> Result<String, String> {
-    let (line, volume) = (field.required()?, name(path));
+    let line = field.required()?;
+    let volume = name(path);
     let words: Vec<&str> = line.split_whitespace().collect();
     let is_nfs = words.windows(2).any(|it| it[0] == "-t" && it[1].starts_with("nfs"));
     match words.iter().find(|word| is_nfs && word.contains(":/")) {

@@ -76,7 +76,8 @@ impl Query {
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
         git.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = git.spawn().ok()?;
-        let (mut from, (to, output)) = (process.stdout.take()?, mpsc::channel());
+        let mut from = process.stdout.take()?;
+        let (to, output) = mpsc::channel();
         std::thread::spawn(move || {
             let mut bytes = Vec::new();
             if from.read_to_end(&mut bytes).is_ok() {
@@ -125,7 +126,9 @@ impl Revision {
         let deadline = Instant::now() + timeout;
         let queries = [self.name, self.changes, self.tracked];
         let [name, changes, tracked] = queries.map(|query| query.output(deadline));
-        let (name, changes, tracked) = (String::from_utf8(name?).ok()?, changes?, tracked?);
+        let name = String::from_utf8(name?).ok()?;
+        let changes = changes?;
+        let tracked = tracked?;
         let name = name.trim();
         let tracked: HashSet<&[u8]> = tracked.split(|byte| *byte == 0).collect();
         let mut files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);

@@ -137,16 +137,15 @@ impl IgnoreFile {
 /// The text of an ignore file, with `\n` or `\r\n` after each line.
 fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
-    let text = match is_utf16 {
-        true => input::text(bytes, name)?,
+    let text = if is_utf16 {
+        input::text(bytes, name)?
+    } else {
         // Comments may be in any encoding, as they may for git.
-        false => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-            let lines = bytes.split(|byte| *byte == separator);
-            let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
-            input::text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
-        }
+        let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+        let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
+        let lines = bytes.split(|byte| *byte == separator);
+        let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
+        input::text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
     };
     // PowerShell's `>>` appends UTF-16 to any file, and that of other shells appends UTF-8.
     let ends_as_utf8 = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
@@ -190,7 +189,8 @@ fn for_glob_library(line: &str) -> String {
         line = line.replace(name, ranges);
     }
     let mut pattern = String::new();
-    let (mut is_escaped, mut in_class) = (false, false);
+    let mut is_escaped = false;
+    let mut in_class = false;
     for c in line.chars() {
         match c {
             _ if is_escaped => {}

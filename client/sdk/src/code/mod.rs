@@ -82,7 +82,8 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let bytes = wanted.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
     cluster.notify(Notice::Uploading { bytes, root: bundle.root.clone() });
     let wanted: HashSet<Hash> = wanted.map(|content| content.sha256).collect();
-    let (inputs, bundle) = (upload.inputs(), Arc::clone(bundle));
+    let inputs = upload.inputs();
+    let bundle = Arc::clone(bundle);
     let write = move || {
         let is_wanted = |content: &archive::Content| wanted.contains(&content.sha256);
         let CodeBundle { root, manifest, generated, .. } = &*bundle;
@@ -111,9 +112,10 @@ struct Pieces(UploadInputs);
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
-        match self.0.send(bytes.to_vec().into()) {
-            true => Ok(bytes.len()),
-            false => Err(io::ErrorKind::BrokenPipe.into()),
+        if self.0.send(bytes.to_vec().into()) {
+            Ok(bytes.len())
+        } else {
+            Err(io::ErrorKind::BrokenPipe.into())
         }
     }
 

@@ -38,10 +38,13 @@ impl UploadRecord {
 
     /// The exclusion that covers a path below the root.
     pub(crate) fn exclusion_of(&self, path: &Path) -> Option<&Excluded> {
-        self.excluded.iter().find(|one| match one.partial {
-            // The directory itself was uploaded.
-            true => path.parent().is_some_and(|parent| parent.starts_with(&one.path)),
-            false => path.starts_with(&one.path),
+        self.excluded.iter().find(|one| {
+            if one.partial {
+                // The directory itself was uploaded.
+                path.parent().is_some_and(|parent| parent.starts_with(&one.path))
+            } else {
+                path.starts_with(&one.path)
+            }
         })
     }
 }

@@ -41,7 +41,8 @@ impl CodeBundle {
 
     /// Every uploaded file and every exclusion, as YAML comments.
     pub fn listing(&self) -> String {
-        let (root, bytes) = (self.root.display(), text::bytes(self.code.bytes));
+        let root = self.root.display();
+        let bytes = text::bytes(self.code.bytes);
         let count = self.uploaded().count();
         let noun = if count == 1 { "file" } else { "files" };
         let mut lines = vec![format!("uploaded from {root}: {count} {noun}, {bytes}")];

@@ -102,7 +102,9 @@ pub(crate) fn build_bundle(
         files: u32::try_from(manifest.entries().len()).unwrap_or(u32::MAX),
         revision: String::new(),
     };
-    let (generated, excluded, warnings) = (generated.clone(), Vec::new(), Vec::new());
+    let generated = generated.clone();
+    let excluded = Vec::new();
+    let warnings = Vec::new();
     Ok(CodeBundle { root, manifest, list: list.into(), code, generated, excluded, warnings })
 }
 
@@ -110,7 +112,8 @@ fn entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error>
     let mut cache = HashCache::load(hash_cache::path_for(root));
     let mut entries = Vec::new();
     for SelectedEntry { path, metadata, .. } in selected {
-        let (at, name) = (root.join(path), path.as_os_str().as_bytes());
+        let at = root.join(path);
+        let name = path.as_os_str().as_bytes();
         let failed = |error| unreadable(&at, &error);
         let kind = if metadata.is_dir() {
             Kind::Directory
@@ -156,9 +159,12 @@ fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     }
     let mut sizes: Vec<(PathBuf, u64)> = sizes.into_iter().collect();
     sizes.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
-    let line = |(path, size): &(PathBuf, u64)| match by_bytes {
-        true => format!("\n  {} {}", text::bytes(*size), path.display()),
-        false => format!("\n  {size} files {}", path.display()),
+    let line = |(path, size): &(PathBuf, u64)| {
+        if by_bytes {
+            format!("\n  {} {}", text::bytes(*size), path.display())
+        } else {
+            format!("\n  {size} files {}", path.display())
+        }
     };
     let largest: String = sizes.iter().take(NAMED).map(line).collect();
     let message = format!(

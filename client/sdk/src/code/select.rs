@@ -226,9 +226,10 @@ impl Walk<'_> {
         }
         self.add(entry, rule.as_ref().is_some_and(|rule| rule.is_literal))?;
         self.effective.extend(rule.map(|rule| rule.source));
-        match is_dir {
-            true => self.directory(&path, Scope { inherited: None, ..scope.clone() }),
-            false => Ok(()),
+        if is_dir {
+            self.directory(&path, Scope { inherited: None, ..scope.clone() })
+        } else {
+            Ok(())
         }
     }
 
@@ -242,7 +243,8 @@ impl Walk<'_> {
     ) -> Result<(), Error> {
         let path = entry.path();
         let has_tracked = scope.tracked.contains(&path) || is_dir && scope.tracked.any_below(&path);
-        let (before, listed) = (self.selection.selected.len(), self.selection.excluded.len());
+        let before = self.selection.selected.len();
+        let listed = self.selection.excluded.len();
         let is_always = exclusion.reason == ALWAYS;
         let may_include = |file: &Rc<IgnoreFile>| !is_always && file.may_include_below(&path);
         if is_dir && (has_tracked && !exclusion.overrides_git || scope.yard.iter().any(may_include))
@@ -314,7 +316,8 @@ impl Walk<'_> {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
             for entry in entries.take(budget) {
                 budget -= 1;
-                let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|it| it.is_dir()));
+                let path = entry.path();
+                let is_dir = entry.file_type().is_ok_and(|it| it.is_dir());
                 let rule = files.iter().rev().find_map(|file| file.rule(&path, is_dir, false));
                 match rule.filter(|rule| rule.includes) {
                     Some(Rule { source, .. }) if !self.effective.contains(&source) => {

@@ -59,16 +59,17 @@ fn not_replaced(words: &[&str]) -> Option<String> {
         |by: &Interpreter| matches!(by.name(), "env" | "su" | "runuser" | "script" | "flock");
     let by = open.find(|code| !code.by.is_shell() && !has_shell(code.by))?.by;
     let name = by.name();
-    Some(match by.has_environment() {
-        true => format!(
+    Some(if by.has_environment() {
+        format!(
             "${{YARD_...}} is not replaced in {name} code; read the variables from the \
              environment"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "${{YARD_...}} is not replaced in a command that {name} runs, and the variables \
              are not set there; write the command as one string, and quote the values for \
              the other shell"
-        ),
+        )
     })
 }
 

@@ -57,7 +57,8 @@ pub(super) fn inherited(asked: &InheritEnv, shell: &[(String, String)]) -> Inher
         InheritEnv::Names(names) => names.iter().map(EnvPattern::as_str).collect(),
         InheritEnv::All => vec!["*"],
     };
-    let (mut variables, mut secrets) = (Vec::new(), Vec::new());
+    let mut variables = Vec::new();
+    let mut secrets = Vec::new();
     for variable @ (name, value) in shell {
         let is_matched = patterns.iter().any(|pattern| matches(pattern, name));
         if patterns.contains(&name.as_str()) {

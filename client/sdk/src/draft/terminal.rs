@@ -90,9 +90,10 @@ fn of_text(spec: &JobSpec, text: &str) -> Vec<String> {
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
     let line = format!("{FROM_FILE}{modules}exec {} \"$f\" \"$@\"", runner.join(" "));
     let name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
-    let text = match is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
-        true => format!("{} \"$@\"", text.trim()),
-        false => text.to_string(),
+    let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
+        format!("{} \"$@\"", text.trim())
+    } else {
+        text.to_string()
     };
     vec!["/bin/sh".into(), "-c".into(), line, name, text]
 }

@@ -66,12 +66,11 @@ impl Place {
             return Ok((Place::Job { job: whose.into(), path: path.into() }, rest));
         }
         let (name, path) = path.split_once('/').unwrap_or((path, ""));
-        match is_name(name) {
-            true => Ok((Place::Volume { name: name.into(), path: path.into() }, rest)),
-            false => {
-                let message = format!("invalid volume name {name:?}");
-                Err(Error::invalid(message, "list the volumes: yard mount ls"))
-            }
+        if is_name(name) {
+            Ok((Place::Volume { name: name.into(), path: path.into() }, rest))
+        } else {
+            let message = format!("invalid volume name {name:?}");
+            Err(Error::invalid(message, "list the volumes: yard mount ls"))
         }
     }
 
@@ -157,15 +156,18 @@ impl Place {
         };
         let (root, path) = split(path)?;
         let chosen = resolve_one(cluster, job).await?;
-        let (job_id, node) = (chosen.job, scope.node.clone().unwrap_or_default());
-        let (root, path) = (root.into(), path.into());
+        let job_id = chosen.job;
+        let node = scope.node.clone().unwrap_or_default();
+        let root = root.into();
+        let path = path.into();
         let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
         let mut is_declared = true;
         if place.root() == v1::FileRoot::Output {
             let (name, below) = place.path.split_once('/').unwrap_or((&place.path, ""));
             is_declared = declares(cluster, job_id, name).await?;
             if name == CODE && !is_declared {
-                let (root, path) = (v1::FileRoot::Code.into(), below.into());
+                let root = v1::FileRoot::Code.into();
+                let path = below.into();
                 return single(v1::FilePlace { root, path, ..place.clone() });
             }
         }
@@ -176,7 +178,8 @@ impl Place {
 
 /// The tasks that have undeclared files; if none has any, the first, which reports that.
 async fn with_undeclared_files(all: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
-    let (mut kept, mut first) = (Vec::new(), None);
+    let mut kept = Vec::new();
+    let mut first = None;
     for mut task in all {
         let has_files = match &mut task.files {
             Ok(files) => files.keep_nodes_with_root().await,
@@ -198,9 +201,12 @@ async fn files_of<'a>(
     attempt: Option<u32>,
     all_by_default: bool,
 ) -> Result<Vec<TaskFiles<'a>>, Error> {
-    let (job, mut tasks) = (chosen.job, tasks::selected(cluster, chosen).await?);
+    let job = chosen.job;
+    let mut tasks = tasks::selected(cluster, chosen).await?;
     if chosen.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
-        let (first, last, count) = (tasks[0].index, tasks[tasks.len() - 1].index, tasks.len());
+        let first = tasks[0].index;
+        let last = tasks[tasks.len() - 1].index;
+        let count = tasks.len();
         cluster.note(format!(
             "this is the first of {count} tasks; '{job}[{first}-{last}]' selects all"
         ));
@@ -213,7 +219,8 @@ async fn files_of<'a>(
     }
     let mut nodes = tasks::nodes(cluster, job, &tasks).await?;
     let files = |task: &tasks::Task| {
-        let (index, attempt) = (task.index, attempt.filter(|n| *n > 0).unwrap_or(task.attempt));
+        let index = task.index;
+        let attempt = attempt.filter(|n| *n > 0).unwrap_or(task.attempt);
         let nodes = nodes.remove(&(index, attempt)).filter(|_| place.node.is_empty());
         let place =
             v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
@@ -322,7 +329,8 @@ mod tests {
 
     #[test]
     fn paths_begin_with_a_directory_of_the_job() {
-        let (logs, scratch) = (v1::FileRoot::Logs, v1::FileRoot::Temp);
+        let logs = v1::FileRoot::Logs;
+        let scratch = v1::FileRoot::Temp;
         let output = v1::FileRoot::Output;
         for (path, expected) in [
             ("logs", (logs, "")),

@@ -44,7 +44,8 @@ impl<'a> RemoteFiles<'a> {
             v1::FileRoot::Output => place.path.split_once('/').unwrap_or((&place.path, "")),
             _ => ("", place.path.as_str()),
         };
-        let (root, path) = (root.to_string(), path.trim_matches('/').to_string());
+        let root = root.to_string();
+        let path = path.trim_matches('/').to_string();
         let nodes = if nodes.is_empty() { vec![place.node.clone()] } else { nodes };
         RemoteFiles { cluster, root: v1::FilePlace { path: root, ..place }, nodes, path }
     }
@@ -76,19 +77,19 @@ impl<'a> RemoteFiles<'a> {
             return Ok(locate(self, &self.path).await?);
         }
         // The node follows the links of a volume, and its directories need not be readable.
-        let kind = match is_directory(self.cluster, &self.place(0, &self.path)).await? {
-            true => Kind::Directory,
-            false => {
-                let listed = locate(self, &self.path).await.map(|found| found.kind);
-                listed.unwrap_or(Kind::File { len: 0, executable: None })
-            }
+        let kind = if is_directory(self.cluster, &self.place(0, &self.path)).await? {
+            Kind::Directory
+        } else {
+            let listed = locate(self, &self.path).await.map(|found| found.kind);
+            listed.unwrap_or(Kind::File { len: 0, executable: None })
         };
         Ok(Located { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
     }
 
     /// A path on a node, as the API names it.
     pub fn place(&self, node: usize, path: &str) -> v1::FilePlace {
-        let (node, path) = (self.nodes[node].clone(), join(&self.root.path, path));
+        let node = self.nodes[node].clone();
+        let path = join(&self.root.path, path);
         v1::FilePlace { node, path, ..self.root.clone() }
     }
 
@@ -98,7 +99,8 @@ impl<'a> RemoteFiles<'a> {
         if let [first, others @ ..] = names.as_slice()
             && !others.is_empty()
         {
-            let (path, others) = (text::harmless(&file.path), others.join(", "));
+            let path = text::harmless(&file.path);
+            let others = others.join(", ");
             self.cluster
                 .note(format!("this is {path} of {first}; also on {others}: choose with --node"));
         }

@@ -91,7 +91,8 @@ fn assignment_as_program(program: &str) -> Option<Finding> {
 /// Warns about variables that will hold the path of a secret, although programs expect its value.
 fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
     for (variable, secret) in &job.secrets {
-        let (name, upper) = (variable.as_str(), variable.as_str().to_ascii_uppercase());
+        let name = variable.as_str();
+        let upper = variable.as_str().to_ascii_uppercase();
         let Some(node) = root.get("secrets").and_then(|all| all.get(name)) else { continue };
         let is_value = is_confidential(name)
             || upper == "KEY"

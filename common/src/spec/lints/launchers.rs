@@ -70,10 +70,10 @@ pub(super) fn check(job: &JobFields, root: &Node, read: ReadScript<'_>, walk: &m
         // The client sets `custom` for a script that names no launcher.
         let is_implied = |node: &Node| node.at.origin == Origin::Flag("script".into());
         let commands = job_commands(job, read);
-        let found = match job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied)
-        {
-            true => of_script(nodes, &commands.concat()),
-            false => of_commands(job.launch, nodes, &commands),
+        let found = if job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied) {
+            of_script(nodes, &commands.concat())
+        } else {
+            of_commands(job.launch, nodes, &commands)
         };
         if let Some((message, fix)) = found {
             walk.within("command", |walk| walk.warn(&node.at, message, fix));
@@ -102,7 +102,8 @@ fn of_script(nodes: u32, words: &[String]) -> Option<Finding> {
 fn of_commands(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<Finding> {
     let launcher = LAUNCHERS.iter().find(|one| one.launch == launch)?;
     let call = launcher.call;
-    let (mut is_called, mut is_activated) = (false, false);
+    let mut is_called = false;
+    let mut is_activated = false;
     for words in commands {
         if let Some(at) = launcher.position(words) {
             is_called = true;
@@ -129,7 +130,8 @@ impl Launcher {
     /// Which word of a command starts this launcher.
     fn position(&self, words: &[String]) -> Option<usize> {
         (0..words.len()).find(|at| {
-            let (before, name) = (&words[..*at], base_name(&words[*at]));
+            let before = &words[..*at];
+            let name = base_name(&words[*at]);
             let next = words.get(at + 1).map_or("", String::as_str);
             let is_call = name == self.call || format!("{name} {next}") == self.call;
             let is_program = before.iter().all(|word| is_prefix(word)) || has_runner(before);
@@ -145,7 +147,8 @@ impl Launcher {
         is_activated: bool,
         nodes: u32,
     ) -> Option<Finding> {
-        let (call, flags) = (self.call, flags(&words[at + 1..]));
+        let call = self.call;
+        let flags = flags(&words[at + 1..]);
         let is_set = |flag: &&&str| flags.iter().any(|set| set == **flag);
         if let Some(flag) = self.single_node.iter().find(is_set) {
             let message = format!(

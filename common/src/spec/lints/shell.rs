@@ -66,7 +66,8 @@ pub(super) enum Statement {
 
 /// The tokens of a script, without comments and here-documents; none: a quote is not closed.
 pub(super) fn tokens(script: &str) -> Option<Vec<Token>> {
-    let (mut rest, mut tokens) = (script, Vec::<Token>::new());
+    let mut rest = script;
+    let mut tokens = Vec::<Token>::new();
     let mut delimiters: Vec<String> = Vec::new();
     loop {
         rest = rest.trim_start_matches([' ', '\t', '\r']);
@@ -112,7 +113,9 @@ fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
 
 /// The word at the start of a text. It is never empty.
 fn word(source: &str) -> Option<Token> {
-    let (mut at, mut text, mut in_quotes) = (0, String::new(), false);
+    let mut at = 0;
+    let mut text = String::new();
+    let mut in_quotes = false;
     while let Some(c) = source[at..].chars().next() {
         let rest = &source[at + c.len_utf8()..];
         let takes_parenthesis = match c {
@@ -153,7 +156,9 @@ fn word(source: &str) -> Option<Token> {
 
 /// The length of a text up to and including the bracket that closes its first one.
 fn enclosed(text: &str, open: char, close: char) -> Option<usize> {
-    let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut is_escaped = false;
     for (at, c) in text.char_indices() {
         match quote {
             _ if std::mem::take(&mut is_escaped) => {}
@@ -272,7 +277,8 @@ impl<'a> Parser<'a> {
     }
 
     fn simple(&mut self) -> Option<Statement> {
-        let (before, mut words) = (self.rest.len(), Vec::new());
+        let before = self.rest.len();
+        let mut words = Vec::new();
         while let Some(token) = self.rest.first() {
             match token.is_operator {
                 true if token.is_redirection() => self.rest = self.rest.get(2..)?,
@@ -293,7 +299,8 @@ impl<'a> Parser<'a> {
     }
 
     fn case(&mut self) -> Option<Statement> {
-        let (subject, mut bodies) = (self.through("in")?, Vec::new());
+        let subject = self.through("in")?;
+        let mut bodies = Vec::new();
         loop {
             self.skip_newlines();
             if self.eat(&["esac"]) {

@@ -169,7 +169,9 @@ impl Search<'_> {
             options.pipefail.get_or_insert(false);
         }
         let has_pipefail = !matches!(program.rsplit('/').next(), Some("sh" | "dash"));
-        let (functions, background, calls) = (BTreeMap::new(), None, 0);
+        let functions = BTreeMap::new();
+        let background = None;
+        let calls = 0;
         Shell { search: self, file, has_pipefail, options, functions, background, calls }
             .list(&list);
     }
@@ -183,17 +185,19 @@ impl Search<'_> {
         if let Some(code) = code {
             return self.script(&shell, texts[code.at], file);
         }
-        let path = match shell.is_empty() {
-            true => texts.first().copied(),
-            false => texts.iter().copied().skip_while(|word| !is_posix(word)).find(is_script_name),
+        let path = if shell.is_empty() {
+            texts.first().copied()
+        } else {
+            texts.iter().copied().skip_while(|word| !is_posix(word)).find(is_script_name)
         };
         let Some(path) = path.filter(|path| is_script_name(path) && self.nested_left > 0) else {
             return;
         };
         let Some(text) = (self.read)(path) else { return };
-        let shell = match shell.is_empty() {
-            true => effective_shell(&["/bin/bash", "-c"], &plain_text(&text)),
-            false => shell,
+        let shell = if shell.is_empty() {
+            effective_shell(&["/bin/bash", "-c"], &plain_text(&text))
+        } else {
+            shell
         };
         self.script(&shell, &text, Some(&shown(path)));
     }
@@ -218,7 +222,8 @@ struct Shell<'a, 'r> {
 
 impl Shell<'_, '_> {
     fn report(&mut self, step: Step, by: Cause) {
-        let (file, has_pipefail) = (self.file.map(String::from), self.has_pipefail);
+        let file = self.file.map(String::from);
+        let has_pipefail = self.has_pipefail;
         self.search.found.get_or_insert(Hidden { step: step.text, by, file, has_pipefail });
     }
 
@@ -276,7 +281,8 @@ impl Shell<'_, '_> {
             Statement::Simple(words) => return self.simple(command_of(words)),
             Statement::Group(list) => return self.list(list),
             Statement::Subshell(list) => {
-                let (outer, step) = (self.options, self.list(list));
+                let outer = self.options;
+                let step = self.list(list);
                 self.options = outer;
                 let is_before_and = false;
                 return step.map(|step| Step { errexit: outer.errexit, is_before_and, ..step });

@@ -143,15 +143,16 @@ fn unset(job: &JobFields, declared: &[String], used: &Reference<'_>) -> Option<F
 pub(super) fn of_argument(word: &str, replaces: bool) -> Option<Finding> {
     let used = references(word).find(|used| !replaces || !used.has_braces)?;
     let name = shown(used.name);
-    Some(match replaces {
-        true => (
+    Some(if replaces {
+        (
             format!("${name} is passed literally: in an argument list, only ${{...}} is replaced"),
             format!("write ${{{name}}}, in single quotes if you type it in a shell"),
-        ),
-        false => (
+        )
+    } else {
+        (
             format!("${name} is passed literally: the args of a script or line are not expanded"),
             format!("read the variable in the script, or run it as: -- PROGRAM '${{{name}}}'"),
-        ),
+        )
     })
 }
 

@@ -134,7 +134,8 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
         return;
     }
-    let (is_grid, count) = (search.sampling() == Method::Grid, search.count());
+    let is_grid = search.sampling() == Method::Grid;
+    let count = search.count();
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
     } else if is_grid && search.samples.is_some() {
@@ -215,7 +216,8 @@ fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
 impl Part for Search {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Search> {
         let settings: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
-        let (mut entries, mut params) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut params = Vec::new();
         for (key, value) in walk.entries(node)? {
             if let Some(issue) = mistake(&key.text, value, &settings) {
                 walk.within(&key.text, |walk| walk.refuse(value, issue));

@@ -109,7 +109,8 @@ impl Distribution {
             "int" | "integer" if are_integers => (false, true),
             _ => return Err(unknown()),
         };
-        let (low, high) = (Real::parse(ends.0)?, Real::parse(ends.1)?);
+        let low = Real::parse(ends.0)?;
+        let high = Real::parse(ends.1)?;
         if low.get() >= high.get() {
             let fix = "write the lower end first, or a single value as a list";
             return Err(invalid("the range does not end above its start", fix));
@@ -138,7 +139,8 @@ impl Part for Distribution {
         match self {
             Distribution::Choice(values) => values.write(detail),
             Distribution::Range { low, high, is_log, is_integer } => {
-                let (low, high) = (low.get(), high.get());
+                let low = low.get();
+                let high = high.get();
                 Json::Text(match (is_log, is_integer) {
                     (true, true) => format!("log {low}..{high}"),
                     (true, false) => format!("log {low:?}..{high:?}"),

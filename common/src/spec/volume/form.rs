@@ -20,12 +20,11 @@ pub(super) struct Form {
 impl Form {
     /// Checks the value of an option.
     pub(super) fn check(&self, name: &str, value: &str) -> Result<(), Issue> {
-        match (self.fits)(value) {
-            true => Ok(()),
-            false => {
-                let fix = format!("write {}", self.shown);
-                Err(Issue::new(ErrorCode::UnknownValue, format!("this is not a valid {name}"), fix))
-            }
+        if (self.fits)(value) {
+            Ok(())
+        } else {
+            let fix = format!("write {}", self.shown);
+            Err(Issue::new(ErrorCode::UnknownValue, format!("this is not a valid {name}"), fix))
         }
     }
 }

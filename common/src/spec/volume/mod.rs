@@ -176,7 +176,8 @@ impl Volume {
     /// The options as those who mount it read them.
     pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
         self.options.iter().map(|(name, value)| {
-            let (name, value) = (name.as_str(), value.as_str());
+            let name = name.as_str();
+            let value = value.as_str();
             // The kernel knows no GiB. The state has a hash of the result, so this must not accept
             // further notations, as job files do.
             let bytes = value.parse::<Bytes>().ok().filter(|_| name == "size");
@@ -189,7 +190,8 @@ impl Volume {
 pub const PROGRAM: &str = "program";
 
 fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let (kind, rules) = (volume.kind, volume.kind.rules());
+    let kind = volume.kind;
+    let rules = volume.kind.rules();
     let source = volume.source.as_ref().map_or("", VolumeText::as_str);
     if !(rules.source.fits)(source) {
         let issue = Issue::new(

@@ -90,8 +90,10 @@ fn rank(vote: &Option<Vote>) -> Option<(yard_common::id::LeaderId, bool)> {
 
 impl ConsistencyChecker {
     pub(crate) fn new(parts: Parts) -> ConsistencyChecker {
-        let (scans, heard) = (Scans::default(), Mutex::default());
-        let (equal, unequal) = (AtomicU64::new(0), AtomicU64::new(0));
+        let scans = Scans::default();
+        let heard = Mutex::default();
+        let equal = AtomicU64::new(0);
+        let unequal = AtomicU64::new(0);
         let difference = Mutex::default();
         let told_schema = AtomicBool::new(false);
         ConsistencyChecker(Arc::new(Inner {
@@ -125,7 +127,8 @@ impl ConsistencyChecker {
     /// What this member says of itself.
     pub(crate) fn own(&self) -> MemberStatus {
         let Parts { log, disk_space, shared, env, .. } = &self.0.parts;
-        let (vote, last) = (log.kept_vote(), log.last());
+        let vote = log.kept_vote();
+        let last = log.last();
         let cluster_ms = Some(shared.cluster_ms(env.boot_ms()));
         MemberStatus {
             vote,
@@ -205,7 +208,8 @@ impl ConsistencyChecker {
         ask: CompareRpc,
     ) -> Option<(MemberId, CompareReply)> {
         let body = minicbor::to_vec(&ask).expect("writing to memory does not fail").into();
-        let (question, lane) = (Question::Compare, Lane::Control);
+        let question = Question::Compare;
+        let lane = Lane::Control;
         let letter = Letter { to, peer, lane, question, body, deadline: WAIT };
         let answer = timeout(WAIT, self.0.parts.transport.ask(letter)).await.ok()?;
         let answer = answer
@@ -264,7 +268,8 @@ impl ConsistencyChecker {
         leader: Option<MemberId>,
         said: &BTreeMap<MemberId, CompareReply>,
     ) -> Verdict {
-        let (mut groups, mut difference) = (Vec::new(), None);
+        let mut groups = Vec::new();
+        let mut difference = None;
         let held = said.iter().filter_map(|(member, say)| {
             let theirs = say.opinion?;
             let ours = self.0.parts.shared.opinion(theirs.index)?;
@@ -274,12 +279,11 @@ impl ConsistencyChecker {
             }
             Some((
                 *member,
-                match ours == theirs {
-                    true => Held::Same,
-                    false => {
-                        difference.get_or_insert((ours, theirs, *member));
-                        group_of(&mut groups, theirs)
-                    }
+                if ours == theirs {
+                    Held::Same
+                } else {
+                    difference.get_or_insert((ours, theirs, *member));
+                    group_of(&mut groups, theirs)
                 },
             ))
         });
@@ -296,7 +300,8 @@ impl ConsistencyChecker {
 
     /// Says once that members hash in different ways: then nobody looks after them.
     fn tell_schema(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
-        let (ours, theirs) = (ours.schema, theirs.schema);
+        let ours = ours.schema;
+        let theirs = theirs.schema;
         if ours != theirs && !self.0.told_schema.swap(true, Ordering::Relaxed) {
             tracing::warn!(%member, ours, theirs, "these coordinator versions cannot be compared");
         }
@@ -308,20 +313,18 @@ impl ConsistencyChecker {
         said: &BTreeMap<MemberId, CompareReply>,
         ours: &ScanResult,
     ) -> Verdict {
-        let (mut groups, mut difference) = (Vec::new(), None);
+        let mut groups = Vec::new();
+        let mut difference = None;
         let held = said.iter().filter_map(|(member, say)| {
             let theirs = say.scanned.iter().find(|theirs| theirs.order == ours.order)?;
             Some((
                 *member,
-                match ours == theirs {
-                    true => {
-                        self.0.equal.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
-                        Held::Same
-                    }
-                    false => {
-                        difference.get_or_insert((theirs, *member));
-                        group_of(&mut groups, theirs.clone())
-                    }
+                if ours == theirs {
+                    self.0.equal.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
+                    Held::Same
+                } else {
+                    difference.get_or_insert((theirs, *member));
+                    group_of(&mut groups, theirs.clone())
                 },
             ))
         });
@@ -375,7 +378,8 @@ fn group_of<T: PartialEq>(groups: &mut Vec<T>, value: T) -> Held {
 pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut rounds, mut undecided) = (Rounds::default(), 0);
+    let mut rounds = Rounds::default();
+    let mut undecided = 0;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -412,7 +416,9 @@ mod tests {
             Vote { leader, committed }
         };
         let of = |own: Vote, other: Vote| elected([own, other].into_iter());
-        let (before, asks, won) = (vote(4, 1, true), vote(5, 2, false), vote(5, 2, true));
+        let before = vote(4, 1, true);
+        let asks = vote(5, 2, false);
+        let won = vote(5, 2, true);
         for (one, two, leader) in [
             (before, before, Some(1)),
             // Nobody has answered the candidate yet, or only one of them knows of it.

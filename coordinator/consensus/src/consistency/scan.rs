@@ -96,8 +96,10 @@ mod tests {
 
     #[test]
     fn all_slices_come_in_turn_and_none_is_left_out() {
-        let (mut rounds, schema) = (Rounds::default(), Schema { number: 1, slices: 99 });
-        let (mut seen, mut scans) = (Vec::new(), Vec::new());
+        let mut rounds = Rounds::default();
+        let schema = Schema { number: 1, slices: 99 };
+        let mut seen = Vec::new();
+        let mut scans = Vec::new();
         while seen.last() != Some(&98) {
             let order = rounds.next(LogIndex(5), schema, &scans);
             assert!(order.fits(schema) && order.at == LogIndex(5), "{order:?}");
@@ -112,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_busy_log_is_looked_at_where_nobody_is_yet() {
-        let (mut rounds, schema) = (Rounds::default(), Schema { number: 1, slices: 99 });
+        let mut rounds = Rounds::default();
+        let schema = Schema { number: 1, slices: 99 };
         let mut next = |index, scans: &[ScanResult]| rounds.next(LogIndex(index), schema, scans);
         assert_eq!(next(100, &[]).at, LogIndex(100));
         assert_eq!(next(1_100, &[]).at, LogIndex(1_350));

@@ -36,8 +36,10 @@ impl StateHashes {
 
     /// What a state stands for.
     pub(crate) fn of(index: LogIndex, state: &State) -> StateHashes {
-        let (level, history) = (state.feature_level, state.history_hash);
-        let (digest, schema) = (state.digest.value, state.schema().number);
+        let level = state.feature_level;
+        let history = state.history_hash;
+        let digest = state.digest.value;
+        let schema = state.schema().number;
         StateHashes { index, level, history, digest, schema }
     }
 }

@@ -138,21 +138,22 @@ impl Running {
                 }
             };
             tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                more = self.roles.changed() => match more {
-                    true => self.follow_role().await,
-                    false => return,
-                },
-                _ = looks.tick(), if self.lead.is_some() || !self.in_flight.is_empty() => {
-                    self.refuse_if_cut_off(takes);
-                }
-                Some(landed) = self.in_flight.next() => self.land(landed).await,
-                proposal = next, if takes => match proposal {
-                    Some(proposal) => self.take(proposal).await,
-                    None => return,
-                },
-            }
+                            biased;
+                            () = stop.cancelled() => return,
+                            more = self.roles.changed() => if more {
+            self.follow_role().await
+            } else {
+            return;
+            },
+                            _ = looks.tick(), if self.lead.is_some() || !self.in_flight.is_empty() => {
+                                self.refuse_if_cut_off(takes);
+                            }
+                            Some(landed) = self.in_flight.next() => self.land(landed).await,
+                            proposal = next, if takes => match proposal {
+                                Some(proposal) => self.take(proposal).await,
+                                None => return,
+                            },
+                        }
         }
     }
 
@@ -243,11 +244,13 @@ impl Running {
         let Some(Lead { id, .. }) = &self.lead else {
             return first.refuse(ProposeError::NotLeader { hint: self.known });
         };
-        let (leader, stamp) = (*id, self.stamp());
+        let leader = *id;
+        let stamp = self.stamp();
         // On a disk that is almost full one that does not fit must not take others with it.
-        let batch = match self.proposer.disk_space.is_low() {
-            true => vec![first],
-            false => gather(first, &mut self.proposer.queue, &mut self.left_over),
+        let batch = if self.proposer.disk_space.is_low() {
+            vec![first]
+        } else {
+            gather(first, &mut self.proposer.queue, &mut self.left_over)
         };
         let (bytes, waiters) = encode(batch, leader, stamp);
         let len = bytes.len() as u64;

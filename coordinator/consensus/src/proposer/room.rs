@@ -44,7 +44,8 @@ impl Janitor {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            let (space, snapshot) = (self.disk_space.clone(), self.consensus.snapshot());
+            let space = self.disk_space.clone();
+            let snapshot = self.consensus.snapshot();
             let snapshot_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
             let look = run_blocking(&*self.env, move || space.look(snapshot_bytes));
             let free_bytes = || self.disk_space.free_bytes();
@@ -64,9 +65,10 @@ impl Janitor {
                 }
                 Err(error) => return self.fault.set(FatalError::Storage(error)),
             }
-            wait = match self.disk_space.is_low() && wait == 0 {
-                true => self.hand_over().await,
-                false => wait.saturating_sub(1),
+            wait = if self.disk_space.is_low() && wait == 0 {
+                self.hand_over().await
+            } else {
+                wait.saturating_sub(1)
             };
         }
     }
@@ -76,7 +78,8 @@ impl Janitor {
         if !matches!(self.consensus.roles().current(), Role::Leads(_)) {
             return 0;
         }
-        let (others, voters) = (self.checker.others(), self.consensus.voters());
+        let others = self.checker.others();
+        let voters = self.consensus.voters();
         let has_room = |member: &MemberId| {
             others.get(member).is_some_and(|(own, ms)| !own.is_full && *ms < HEARD_MS_MAX)
         };

@@ -116,7 +116,8 @@ impl Service {
         let Options { identity, folder, disk, round_trip_ms, build } = options;
         let Store { log, snapshots, promises, reserve, writer, guard } =
             Store::open(&env, &folder, identity).await?;
-        let (fault, stop) = (Fault::new(), CancellationToken::new());
+        let fault = Fault::new();
+        let stop = CancellationToken::new();
         let disk_space = DiskSpace::new(log.gauge(), reserve, disk.floor_bytes, disk.reserve_bytes);
         let acks = Acks::default();
         let parts = raft::Parts {

@@ -39,10 +39,7 @@ impl Looks {
         }
         let seen_ms = self.0 * PERIOD_MS;
         self.0 += 1;
-        match flushing_ms > 2 * stuck_ms && seen_ms >= stuck_ms {
-            true => Seen::Hopeless,
-            false => Seen::Stuck,
-        }
+        if flushing_ms > 2 * stuck_ms && seen_ms >= stuck_ms { Seen::Hopeless } else { Seen::Stuck }
     }
 }
 
@@ -68,7 +65,8 @@ impl Watchdog {
         // What the log had when it was opened must be applied first: a snapshot of less is no help.
         let begun = self.log.ends().1.map_or(LogIndex(0), |last| last.index);
         let applied = self.shared.index();
-        let (mut handed_over, mut looks) = (false, Looks::default());
+        let mut handed_over = false;
+        let mut looks = Looks::default();
         let mut held_since = None;
         let roles = self.consensus.roles();
         loop {

@@ -63,7 +63,8 @@ mod tests {
         let leader = |term| LeaderId { term, member: MemberId(1) };
         let vote = |term| Vote { leader: leader(term), committed: true };
         let at = |term, index| Position { leader: leader(term), index: LogIndex(index) };
-        let (acks, member) = (Acks::default(), MemberId(2));
+        let acks = Acks::default();
+        let member = MemberId(2);
         assert!(acks.of(member).is_none());
         acks.note(member, vote(1), at(1, 9));
         acks.note(member, vote(1), at(1, 7));

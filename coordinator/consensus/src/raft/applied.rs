@@ -235,7 +235,8 @@ impl Shared {
 
     /// Replaces the state by that of a snapshot.
     pub(super) fn install(&self, state: State, meta: SnapshotMeta) {
-        let (mut inner, index) = (self.lock(), meta.last.index);
+        let mut inner = self.lock();
+        let index = meta.last.index;
         inner.replace(state, meta);
         self.publish(&inner, |_| Some(Update::Replaced(index)));
     }

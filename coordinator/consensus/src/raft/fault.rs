@@ -112,9 +112,10 @@ impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Missing { own, version } = self;
         write!(f, "this is version {own}: install ")?;
-        match version.is_empty() || version == own {
-            true => write!(f, "the version that the others have"),
-            false => write!(f, "version {version} or a later one"),
+        if version.is_empty() || version == own {
+            write!(f, "the version that the others have")
+        } else {
+            write!(f, "version {version} or a later one")
         }
     }
 }

@@ -28,7 +28,8 @@ fn ends() -> impl Iterator<Item = u64> {
 
 impl FsyncLatency {
     pub(crate) fn new() -> FsyncLatency {
-        let (current, before) = ([0; BUCKETS], [0; BUCKETS]);
+        let current = [0; BUCKETS];
+        let before = [0; BUCKETS];
         FsyncLatency(Arc::new(Mutex::new(Halves { current, before, turned: Instant::now() })))
     }
 

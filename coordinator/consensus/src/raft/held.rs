@@ -28,13 +28,15 @@ pub struct Held {
 /// # Errors
 /// If the snapshot or an entry cannot be read or applied.
 pub async fn held(log: &Log, snapshots: Snapshots, build: Build) -> Result<Held, FatalError> {
-    let (shared, found) = (Shared::new(), snapshots.found().cloned());
+    let shared = Shared::new();
+    let found = snapshots.found().cloned();
     if let Some(snapshot) = found {
         let meta = snapshot.meta().clone();
         let state = run_blocking(&**snapshots.env(), move || load(&snapshot, &build)).await?;
         shared.install(state, meta);
     }
-    let (current, fault) = (Arc::default(), Fault::new());
+    let current = Arc::default();
+    let fault = Fault::new();
     let machine = StateMachine { shared: shared.clone(), snapshots, current, build, fault };
     let end = log.ends().1.map_or(0, |last| last.index.0 + 1);
     loop {

@@ -137,10 +137,7 @@ async fn vote(raft: &RaftNode, ask: VoteRpc, would: bool) -> Result<Bytes, Answe
     let last = ask.last.map(position_to_raft);
     let mut request = VoteRequest::<Config>::new(vote_to_raft(ask.vote), last);
     request.leadership_transfer = ask.transfer;
-    let response = match would {
-        true => raft.pre_vote(request).await,
-        false => raft.vote(request).await,
-    };
+    let response = if would { raft.pre_vote(request).await } else { raft.vote(request).await };
     let response = response.map_err(stopped)?;
     let say = VoteReply {
         vote: vote_to_ours(&response.vote),
@@ -179,7 +176,9 @@ impl Incoming {
         if !members_are_sound(&ask.meta.members) {
             return Err(unknown("coordinators without an address"));
         }
-        let (vote, last, snapshots) = (ask.vote, ask.last, self.snapshots.clone());
+        let vote = ask.vote;
+        let last = ask.last;
+        let snapshots = self.snapshots.clone();
         let mut slot = self.receiving.lock().await;
         let fits = |r: &Receiving| r.vote == vote && r.meta == ask.meta && r.next == ask.chunk;
         let receiving = slot.take().filter(fits);

@@ -34,9 +34,12 @@ impl Consensus {
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
         let last = metrics.last_log_index.unwrap_or(0);
-        let index = |id: &u64| match *id == self.own.0 {
-            true => last,
-            false => replication.get(id).and_then(Option::as_ref).map_or(0, |at| at.index),
+        let index = |id: &u64| {
+            if *id == self.own.0 {
+                last
+            } else {
+                replication.get(id).and_then(Option::as_ref).map_or(0, |at| at.index)
+            }
         };
         let all: Vec<u64> = replication.keys().copied().chain([self.own.0]).collect();
         let matched: BTreeMap<MemberId, LogIndex> =

@@ -35,7 +35,8 @@ impl LogStore {
     }
 
     async fn read(&self, from: u64, to: u64, max: usize) -> Result<Vec<RaftEntry>, io::Error> {
-        let (from, to) = (index_to_ours(from), LogIndex(to.saturating_add(1)));
+        let from = index_to_ours(from);
+        let to = LogIndex(to.saturating_add(1));
         let entries = self.log.read(from, to, max).await.map_err(|error| self.fail(error))?;
         Ok(entries.into_iter().map(entry_to_raft).collect())
     }
@@ -132,7 +133,8 @@ impl RaftLogStorage<Config> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(entry_to_ours).collect();
-        let (store, begun) = (self.clone(), Instant::now());
+        let store = self.clone();
+        let begun = Instant::now();
         let done = move |outcome: Result<(), StorageError>| {
             store.flushes.record(begun.elapsed());
             callback.io_completed(outcome.map_err(|error| store.fail(error)));

@@ -97,7 +97,9 @@ impl Link {
             }
             Question::Append | Question::Snapshot => self.lane,
         };
-        let (to, peer, body) = (self.to, self.peer.clone(), pack(ask));
+        let to = self.to;
+        let peer = self.peer.clone();
+        let body = pack(ask);
         let letter = Letter { to, peer, lane, question, body, deadline };
         let answer = self.network.transport.ask(letter);
         let answer = match tokio::time::timeout(deadline, answer).await {
@@ -114,7 +116,8 @@ impl Link {
             Question::Snapshot => RPCTypes::InstallSnapshot,
             Question::Transfer | Question::Compare => RPCTypes::TransferLeader,
         };
-        let (id, target) = (self.network.own.0, self.to.0);
+        let id = self.network.own.0;
+        let target = self.to.0;
         RPCError::Timeout(Timeout { action, id, target, timeout })
     }
 
@@ -161,7 +164,8 @@ impl Link {
             let bytes = read.map_err(|error: StorageError| {
                 StreamingError::Network(NetworkError::new(&error))
             })?;
-            let (vote, meta) = (vote_to_ours(&vote), snapshot.meta().clone());
+            let vote = vote_to_ours(&vote);
+            let meta = snapshot.meta().clone();
             let ask = SnapshotRpc { vote, meta, chunk, last, bytes };
             let deadline = if last { last_timeout } else { CHUNK_TIMEOUT };
             match self.ask(Question::Snapshot, &ask, deadline).await? {
@@ -229,7 +233,9 @@ impl RaftNetworkV2<Config> for Link {
     where
         S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
     {
-        let (transport, to, lane) = (Arc::clone(&self.network.transport), self.to, self.lane);
+        let transport = Arc::clone(&self.network.transport);
+        let to = self.to;
+        let lane = self.lane;
         let is_urgent = move || !matches!(lane, Lane::Log) || transport.awaits_commits(to);
         stream_append_sequential(self, piggyback(input, is_urgent).boxed(), option)
     }

@@ -163,7 +163,8 @@ mod tests {
     fn bytes_come_from_it_too() {
         use rand::TryRng;
         let env = || Some(Arc::new(TestEnv::new(MemoryDisk::default(), 3, 0)) as Arc<dyn Env>);
-        let (mut some, mut more) = ([0; 11], [0; 16]);
+        let mut some = [0; 11];
+        let mut more = [0; 16];
         EnvRng(env()).try_fill_bytes(&mut some).unwrap();
         EnvRng(env()).try_fill_bytes(&mut more).unwrap();
         assert_eq!(some, more[..11]);

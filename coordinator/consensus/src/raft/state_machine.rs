@@ -83,13 +83,15 @@ fn members_command(state: &State, position: Position, members: &Members) -> (Env
     let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
     let leader = position.leader;
     let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
-    let (voters, joint) = (members.voters.clone(), members.joint.clone());
+    let voters = members.voters.clone();
+    let joint = members.joint.clone();
     (envelope, Command::Cluster(Cluster::Members { voters, joint }))
 }
 
 /// Whether a program understands all that may be in a state, and in the log after it.
 fn understood(build: &Build, state: &State) -> Result<(), FatalError> {
-    let (level, max) = (state.feature_level, build.feature_level_max);
+    let level = state.feature_level;
+    let max = build.feature_level_max;
     if level <= max {
         return Ok(());
     }
@@ -150,7 +152,8 @@ impl StateMachine {
             Ok::<_, FatalError>(state)
         };
         inner.state = inner.rollback.state(again)?;
-        let (index, read) = (entry.position.index, read_commands(&self.build, entry));
+        let index = entry.position.index;
+        let read = read_commands(&self.build, entry);
         let commands = commands_of(&self.build, &inner.state, entry, read)?;
         let done = apply_all(commands, watched, |envelope, command| {
             let (applied, broken) = inner.state.apply_or_refuse(index, envelope, command);
@@ -168,7 +171,8 @@ impl StateMachine {
     /// Applies one entry; none of it is seen before all of it is applied.
     pub(super) fn apply_entry(&self, entry: RaftEntry) -> Result<Outcomes, FatalError> {
         let entry = entry_to_ours(entry);
-        let (position, index) = (entry.position, entry.position.index);
+        let position = entry.position;
+        let index = entry.position.index;
         // Nobody waits for the lock meanwhile.
         let read = read_commands(&self.build, &entry);
         let watched = self.shared.is_watched();
@@ -217,7 +221,8 @@ async fn keep(
     current: &Mutex<Option<Snapshot>>,
     snapshot: Snapshot,
 ) -> Result<(), StorageError> {
-    let (keeping, kept) = (snapshots.clone(), snapshot.clone());
+    let keeping = snapshots.clone();
+    let kept = snapshot.clone();
     run_blocking(&**snapshots.env(), move || keeping.keep(&kept)).await?;
     let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
     let overtakes = |known: &Snapshot| known.meta().last.index <= snapshot.meta().last.index;

@@ -19,12 +19,15 @@ struct Kept(#[allow(dead_code)] Box<dyn crate::env::Guard>);
 impl StoreBuilder<Config, LogStore, StateMachine, Kept> for Builder {
     async fn build(&self) -> Result<(Kept, LogStore, StateMachine), StorageError<Config>> {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
-        let (cluster, incarnation) = (ClusterId::from_u128(7), Incarnation(1));
+        let cluster = ClusterId::from_u128(7);
+        let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(0) };
         let store = Store::open(&env, Path::new("data"), identity).await.unwrap();
-        let (shared, fault) = (Shared::new(), Fault::new());
+        let shared = Shared::new();
+        let fault = Fault::new();
         let current = Arc::new(Mutex::new(None));
-        let (snapshots, log) = (store.snapshots, store.log);
+        let snapshots = store.snapshots;
+        let log = store.log;
         let build = crate::version::Build::CURRENT;
         let machine = StateMachine { shared, snapshots, current, build, fault: fault.clone() };
         Ok((Kept(store.guard), LogStore { log, fault, flushes: FsyncLatency::new() }, machine))
@@ -100,7 +103,8 @@ fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
 #[tokio::test]
 async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
     let (_kept, _, machine) = Builder.build().await.unwrap();
-    let (cluster, admin) = (ClusterId::from_u128(7), "ann".to_string());
+    let cluster = ClusterId::from_u128(7);
+    let admin = "ann".to_string();
     let user = Actor::User(PrincipalId(0));
     let add = |name: &str| (user, Command::Holder(Holder::AddWorkspace(name.into())));
     let own = |command| (Actor::Leader, Command::Cluster(command));

@@ -89,7 +89,8 @@ pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
         let ids: BTreeSet<MemberId> = half.iter().copied().map(MemberId).collect();
         ids
     });
-    let (voters, joint) = (halves.next().unwrap_or_default(), halves.next());
+    let voters = halves.next().unwrap_or_default();
+    let joint = halves.next();
     assert!(halves.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
     Members { voters, joint, peers }

@@ -157,9 +157,10 @@ fn anew_at(len: u64) -> u64 {
 }
 
 fn has_room(folder: &dyn Folder) -> io::Result<()> {
-    match folder.free_bytes()? < ATTEMPTS_SPARED_BYTES {
-        true => Err(io::ErrorKind::StorageFull.into()),
-        false => Ok(()),
+    if folder.free_bytes()? < ATTEMPTS_SPARED_BYTES {
+        Err(io::ErrorKind::StorageFull.into())
+    } else {
+        Ok(())
     }
 }
 

@@ -113,7 +113,8 @@ impl Attempts {
     /// What is remembered, from an allocation on.
     pub fn page(&self, from: AllocationId) -> Page {
         let books = self.lock();
-        let (mut noted, mut bytes) = (Vec::new(), 0);
+        let mut noted = Vec::new();
+        let mut bytes = 0;
         for (id, kept) in books.kept.range(from..) {
             if bytes >= ATTEMPTS_PAGE_BYTES {
                 return Page { noted, has_more: true };
@@ -457,7 +458,8 @@ mod tests {
         let placement = Placement { job: JOB, tasks: vec![tasks], shares: vec![share] };
         let other = Placement { job: JobId(9), tasks: vec![tasks], shares: Vec::new() };
         let plan = Plan { placements: vec![other, placement], ..Plan::default() };
-        let (allocation, attempt) = (AllocationId(id), AttemptNumber(attempt));
+        let allocation = AllocationId(id);
+        let attempt = AttemptNumber(attempt);
         let refused = Err(Rejection::DoesNotFit(Detail::from_key("full")));
         let reply = Reply::Planned { placements: vec![refused, Ok(allocation)] };
         let granted = Event::Granted { allocation, job: JOB, tasks, attempt };
@@ -523,7 +525,8 @@ mod tests {
             assignment: AssignmentId { allocation, group: 0 },
             what: ReportKind::Exited(vec![exit]),
         };
-        let (attempt, cause) = (AttemptNumber(1), ExitCause::NodeLost);
+        let attempt = AttemptNumber(1);
+        let cause = ExitCause::NodeLost;
         let ended = Event::AttemptEnded { job: JOB, tasks, attempt, cause, allocation };
         let reports = NodeReport { node: NODE, reports: vec![report] };
         learn(&books, Command::Report(reports), Reply::Reported(Sequence(1)), vec![ended]);
@@ -629,7 +632,8 @@ mod tests {
         let books = Attempts::default();
         books.remember((1..=500).map(|id| (AllocationId(id), kept(2_000))).collect());
         let anew = Attempts::default();
-        let (mut from, mut pages) = (AllocationId(0), 0);
+        let mut from = AllocationId(0);
+        let mut pages = 0;
         loop {
             let bytes = books.page(from).to_payload().unwrap();
             assert!(bytes.len() < 2 * ATTEMPTS_PAGE_BYTES);

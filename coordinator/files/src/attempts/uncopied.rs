@@ -114,7 +114,8 @@ fn uncopied(
         let nodes: BTreeSet<NodeId> = kept.shares.iter().map(|(node, _)| *node).collect();
         let ends = kept.ends.iter().map(|end| (end, wall_ms.saturating_sub(end.at.wall_ms)));
         for (end, age_ms) in ends.filter(|(_, age_ms)| *age_ms <= spec.keep_ms) {
-            let (attempt, is_successful) = (end.attempt, end.cause.is_success());
+            let attempt = end.attempt;
+            let is_successful = end.cause.is_success();
             let checks_logs = search.with_logs && (is_restored || age_ms >= LOG_ARRIVAL_MS);
             for task in end.tasks.indices() {
                 let lacks_logs = checks_logs && !copies.logs.contains(&(job, task, attempt));

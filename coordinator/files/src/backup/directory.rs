@@ -81,7 +81,8 @@ impl Directory {
                 continue;
             }
             let contents = pack.places.iter().map(|(content, _)| *content).collect();
-            let (label, pin) = (Some(label.clone()), pack.pin.clone());
+            let label = Some(label.clone());
+            let pin = pack.pin.clone();
             receiver.begin(PackHead { owner: pack.owner, contents, label, pin });
             let ranges = pack.places.iter().map(|(content, at)| (&**path, *at, content.len));
             if let Err(error) = send_ranges(receiver, ranges.collect()).await {
@@ -158,9 +159,11 @@ async fn send_ranges(receiver: &mut Receiver, ranges: Vec<(&Path, u64, u64)>) ->
     let mut batch = Vec::new();
     for (path, mut at, len) in ranges {
         let failed = |error| cannot_read(path, &error);
-        let (file, end) = (fs::File::open(path).map_err(failed)?, at.saturating_add(len));
+        let file = fs::File::open(path).map_err(failed)?;
+        let end = at.saturating_add(len);
         while at < end && receiver.is_receiving() {
-            let (begun, len) = (batch.len(), (end - at).min(LOG_READ_BYTES_MAX as u64));
+            let begun = batch.len();
+            let len = (end - at).min(LOG_READ_BYTES_MAX as u64);
             batch.resize(begun + len as usize, 0);
             file.read_exact_at(&mut batch[begun..], at).map_err(failed)?;
             at += len;
@@ -179,9 +182,10 @@ pub(super) fn read_list(path: &Path, at: u64, content: Content) -> io::Result<Ve
     let mut list = vec![0; len.ok_or_else(|| io::Error::other(DAMAGED))?];
     let read = fs::File::open(path).and_then(|file| file.read_exact_at(&mut list, at));
     read.map_err(|error| cannot_read(path, &error))?;
-    match Manifest::hash_of(&list) == content.sha256 {
-        true => Ok(list),
-        false => Err(io::Error::other(DAMAGED)),
+    if Manifest::hash_of(&list) == content.sha256 {
+        Ok(list)
+    } else {
+        Err(io::Error::other(DAMAGED))
     }
 }
 

@@ -81,11 +81,12 @@ fn extract_copy(path: &Path, pack: &PackTable, to: &Path) -> Result<(), Box<dyn 
 
 fn extract_log(path: &Path, stream: StreamId, target: &Path) -> io::Result<()> {
     let StreamId { job, task, attempt, rank, is_err } = stream;
-    let (pieces, directory) =
-        (replica(path)?.pieces, target.join(format!("{}/{task}.{}", job.0, attempt.0)));
+    let pieces = replica(path)?.pieces;
+    let directory = target.join(format!("{}/{task}.{}", job.0, attempt.0));
     fs::create_dir_all(&directory)?;
     let name = format!("{rank}.{}", if is_err { "err" } else { "out" });
-    let (mut file, mut next) = (fs::File::create_new(directory.join(name))?, 0);
+    let mut file = fs::File::create_new(directory.join(name))?;
+    let mut next = 0;
     for (at, data) in pieces {
         if at > next {
             write!(file, "\n[{} bytes are not in the replica]\n", at - next)?;

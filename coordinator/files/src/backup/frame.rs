@@ -109,7 +109,8 @@ impl<'a> Writer<'a> {
         format: u8,
         sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> io::Result<Writer<'a>> {
-        let (sha, piece) = (Sha256::default(), Vec::new());
+        let sha = Sha256::default();
+        let piece = Vec::new();
         let mut writer = Writer { sink, format, offset: 0, sha, crc: 0, state_bytes: 0, piece };
         writer.put([&MAGIC[..], &[format]].concat())?;
         Ok(writer)

@@ -106,9 +106,10 @@ impl Losses {
 
 impl fmt::Display for Loss<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.jobs.is_empty() {
-            true => write!(f, "{}: {}", self.data.text(), self.why),
-            false => write!(f, "{} of {}: {}", self.data.text(), job_list(self.jobs), self.why),
+        if self.jobs.is_empty() {
+            write!(f, "{}: {}", self.data.text(), self.why)
+        } else {
+            write!(f, "{} of {}: {}", self.data.text(), job_list(self.jobs), self.why)
         }
     }
 }
@@ -123,9 +124,8 @@ pub fn job_list(jobs: &BTreeSet<JobId>) -> String {
             Some(_) | None => runs.push((*job, *job)),
         }
     }
-    let text = |(first, last): (u64, u64)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
+    let text = |(first, last): (u64, u64)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
     };
     let runs: Vec<String> = runs.into_iter().map(text).collect();
     format!("{} {}", if jobs.len() == 1 { "job" } else { "jobs" }, runs.join(", "))

@@ -138,9 +138,10 @@ impl Receiver {
 
     pub(super) async fn data(&mut self, data: Bytes) {
         let Some(mut item) = self.current.take() else { return };
-        let outcome = match item.checker.take(&data) {
-            true => item.write(data, self.stores.as_ref()).await.map_err(|error| refusal(&error)),
-            false => Err(DAMAGED.into()),
+        let outcome = if item.checker.take(&data) {
+            item.write(data, self.stores.as_ref()).await.map_err(|error| refusal(&error))
+        } else {
+            Err(DAMAGED.into())
         };
         match outcome {
             Err(why) => drop(self.found.failed.insert(item.key, why)),

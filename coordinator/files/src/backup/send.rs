@@ -96,7 +96,8 @@ impl<'a> Sender<'a> {
         if failures.iter().any(|(_, why)| *why == Unread::Cancelled) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let (data, jobs) = (item.key.data(), item.jobs.iter().copied());
+        let data = item.key.data();
+        let jobs = item.jobs.iter().copied();
         if !item.is_required && failures.iter().all(|(_, why)| *why == Unread::Absent) {
             self.summary.omitted.add(data, "evicted or found damaged during the backup", jobs);
         } else {
@@ -145,7 +146,8 @@ impl<'a> Sender<'a> {
             Ok(found) => found,
             Err(why) => return Ok(Err(why)),
         };
-        let (owner, is_code) = (item.owner, matches!(item.key, Key::Code(..)));
+        let owner = item.owner;
+        let is_code = matches!(item.key, Key::Code(..));
         let is_new = |one: &Content| !is_code || !self.written.contains(&(owner, one.sha256));
         let first = Content { sha256: Manifest::hash_of(&list), len: list.len() as u64 };
         let contents: Vec<_> =
@@ -196,7 +198,8 @@ impl<'a> Sender<'a> {
         item: &Wanted,
         stream: &str,
     ) -> io::Result<Option<Vec<(MemberId, Unread)>>> {
-        let (mut failures, mut replicas) = (Vec::new(), Vec::new());
+        let mut failures = Vec::new();
+        let mut replicas = Vec::new();
         for holder in &item.holders {
             match self.read_log(&item.key, *holder) {
                 Ok(replica) => replicas.push(replica),
@@ -216,7 +219,9 @@ impl<'a> Sender<'a> {
     }
 
     fn read_log(&mut self, key: &Key, from: MemberId) -> Result<Replica, Unread> {
-        let (mut replica, mut next, mut bytes) = (Replica::default(), 0, 0);
+        let mut replica = Replica::default();
+        let mut next = 0;
+        let mut bytes = 0;
         while bytes < LOG_BYTES_MAX {
             let Fetched { offset: at, data, end } = (self.fetch)(key, from, next)?;
             if data.is_empty() {
@@ -240,9 +245,10 @@ fn explain(failures: &[(MemberId, Unread)]) -> String {
         }
     };
     let causes: Vec<String> = failures.iter().filter_map(one).collect();
-    match causes.is_empty() {
-        true => "no reachable coordinator has an intact copy".into(),
-        false => causes.join(", "),
+    if causes.is_empty() {
+        "no reachable coordinator has an intact copy".into()
+    } else {
+        causes.join(", ")
     }
 }
 

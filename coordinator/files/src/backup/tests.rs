@@ -98,8 +98,11 @@ impl Cluster {
         let mut writer = Writer::new(format, &mut sink).unwrap();
         let mut sender = Sender::new(&mut fetch, Summary::default());
         for (job, key) in (0..).zip(&self.keys[..items]) {
-            let (jobs, holders) = (vec![JobId(job)], HOLDERS.into());
-            let (key, pin, is_required) = (key.clone(), (job == 2).then(pin), job < 3);
+            let jobs = vec![JobId(job)];
+            let holders = HOLDERS.into();
+            let key = key.clone();
+            let pin = (job == 2).then(pin);
+            let is_required = job < 3;
             let item = Wanted { key, owner: OWNER, pin, jobs, holders, is_required };
             sender.send(&mut writer, &item).unwrap();
         }
@@ -114,7 +117,8 @@ impl Cluster {
 
 /// What was found, and whether the file had damage.
 async fn read(bytes: &[u8], mut receiver: Receiver) -> (Found, bool) {
-    let (mut reader, mut is_damaged) = (Reader::open(bytes).unwrap(), false);
+    let mut reader = Reader::open(bytes).unwrap();
+    let mut is_damaged = false;
     loop {
         match reader.next_part().unwrap() {
             Next::Part(kind, body) => receiver.part(kind, body).await,
@@ -220,8 +224,10 @@ async fn one_damaged_byte_of_the_file_costs_one_item_and_those_that_share_its_fi
 
 #[tokio::test]
 async fn a_directory_is_restored_and_extracted_past_a_damaged_file() {
-    let (root, cluster) = (tempfile::tempdir().unwrap(), Cluster::new());
-    let (old, new) = (root.path().join("old"), root.path().join("new"));
+    let root = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new();
+    let old = root.path().join("old");
+    let new = root.path().join("new");
     let (found, _) = read(&cluster.save(FORMAT, 4).0, Receiver::storing(stores(&old))).await;
     assert_eq!(found.items.len(), 4, "{found:?}");
     let tail = Piece { stream: log(3), offset: 10 << 20, data: "end\n".into() };
@@ -235,7 +241,8 @@ async fn a_directory_is_restored_and_extracted_past_a_damaged_file() {
 
     let trees = [["aa", "shared"], ["bb", "shared"]];
     let trees = trees.map(|names| (OWNER, Manifest::hash_of(&tree(&names).0)));
-    let (directory, mut receiver) = (scan(&old), Receiver::storing(stores(&new)));
+    let directory = scan(&old);
+    let mut receiver = Receiver::storing(stores(&new));
     directory.send_code(&mut receiver, &trees).await;
     directory.send_copies(&mut receiver, |_| true).await;
     let Found { items, failed, unreadable, .. } = receiver.found;
@@ -259,7 +266,8 @@ async fn a_directory_is_restored_and_extracted_past_a_damaged_file() {
 #[tokio::test]
 async fn a_complete_log_is_still_complete_after_a_restore_from_a_file_or_a_directory() {
     let root = tempfile::tempdir().unwrap();
-    let (old, new) = (root.path().join("old"), root.path().join("new"));
+    let old = root.path().join("old");
+    let new = root.path().join("new");
     read(&Cluster::new().save(FORMAT, 4).0, Receiver::storing(stores(&old))).await;
     assert_eq!(stores(&old).logs.end(log(3)).await, Some(END));
     scan(&old).send_copies(&mut Receiver::storing(stores(&new)), |_| true).await;
@@ -274,7 +282,8 @@ fn a_backup_that_an_earlier_version_has_limited_is_intact_but_not_complete() {
         Report::of(None, &evidence, &Found { summary, ..Found::default() })
     };
     assert!(report(FORMAT, false).is_complete());
-    let (mixed, earlier) = (report(FORMAT, true), report(FORMAT_WITH_CODE, false));
+    let mixed = report(FORMAT, true);
+    let earlier = report(FORMAT_WITH_CODE, false);
     assert!([&mixed, &earlier].iter().all(|it| it.is_intact() && !it.is_complete()));
     assert!(lines(&earlier.omitted)[0].contains("no outputs, logs or attempt history"));
 }

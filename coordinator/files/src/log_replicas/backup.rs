@@ -18,7 +18,8 @@ pub(crate) struct Replica {
 /// None: the file is damaged.
 pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
     let Some(extent) = Extent::read(file)? else { return Ok(None) };
-    let (mut pieces, mut next) = (Vec::new(), 0);
+    let mut pieces = Vec::new();
+    let mut next = 0;
     loop {
         let (at, data) = extent.piece(file, next, LOG_READ_BYTES_MAX)?;
         if data.is_empty() {

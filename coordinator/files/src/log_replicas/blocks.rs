@@ -52,7 +52,8 @@ fn load(file: &dyn File, at: u64, len: usize) -> io::Result<Blocks> {
     let first = (at - TEXT_AT) / BLOCK_BYTES as u64;
     let start = ((at - TEXT_AT) % BLOCK_BYTES as u64) as usize;
     let count = (start + len).div_ceil(BLOCK_BYTES);
-    let (mut bytes, mut sums) = (vec![0; count * BLOCK_BYTES], vec![0; count * SUM_BYTES]);
+    let mut bytes = vec![0; count * BLOCK_BYTES];
+    let mut sums = vec![0; count * SUM_BYTES];
     let sums_at = SUMS_AT + first * SUM_BYTES as u64;
     file.read_at(at - start as u64, &mut bytes)?;
     file.read_at(sums_at, &mut sums)?;

@@ -176,7 +176,8 @@ impl LogReplicas {
         &self,
         work: impl FnOnce(&mut ReplicaIndex, &Arc<dyn Folder>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (book, env) = (Arc::clone(&self.book), Arc::clone(&self.env));
+        let book = Arc::clone(&self.book);
+        let env = Arc::clone(&self.env);
         let work = move || {
             let mut book = book.lock().unwrap_or_else(PoisonError::into_inner);
             let folder = book.open(&*env)?;
@@ -210,7 +211,8 @@ impl LogReplicas {
         written_ms: u64,
         assign: impl Fn(&mut ReplicaIndex) + Send + 'static,
     ) -> Vec<bool> {
-        let (wall_ms, len) = (self.env.wall_ms(), pieces.len());
+        let wall_ms = self.env.wall_ms();
+        let len = pieces.len();
         let stored = self.with(move |book, folder| {
             assign(book);
             book.make_room(&**folder, wall_ms)?;
@@ -252,7 +254,8 @@ impl LogReplicas {
 
     /// Reads a replica, discards it if it is damaged, and returns whether it is intact.
     pub async fn verify(&self, stream: StreamId) -> bool {
-        let (mut at, mut bytes) = (0, 0);
+        let mut at = 0;
+        let mut bytes = 0;
         while let Some((offset, data)) = self.read(stream, at).await {
             // The replica of a running rank may grow as fast as it is read.
             if data.is_empty() || bytes > LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES {
@@ -424,7 +427,8 @@ impl ReplicaIndex {
     /// Checks that the disk has free space for the Raft log. Evicts only if that can restore it.
     fn make_room(&mut self, folder: &dyn Folder, wall_ms: u64) -> io::Result<()> {
         self.shrink(folder, wall_ms);
-        let (mut free, spared) = (folder.free_bytes()?, self.bounds.spared_bytes);
+        let mut free = folder.free_bytes()?;
+        let spared = self.bounds.spared_bytes;
         let reachable = free.saturating_add(self.bytes);
         let goals = [spared, spared.min(PACKS_URGENT_BYTES)];
         let goal = goals.into_iter().find(|goal| *goal <= reachable).unwrap_or(0);

@@ -222,7 +222,8 @@ mod tests {
 
     /// Everything that there is, as parts without a gap.
     fn all(extent: Extent, file: &dyn File) -> Vec<(u64, u64)> {
-        let (mut at, mut parts) = (0, Vec::<(u64, u64)>::new());
+        let mut at = 0;
+        let mut parts = Vec::<(u64, u64)>::new();
         loop {
             let (offset, bytes) = extent.piece(file, at, 100_000).unwrap();
             if bytes.is_empty() {

@@ -2,7 +2,8 @@ use super::*;
 use crate::env::{MemoryDisk, TestEnv};
 
 fn stream(job: u64, rank: u32) -> StreamId {
-    let (task, attempt) = (3, AttemptNumber(1));
+    let task = 3;
+    let attempt = AttemptNumber(1);
     StreamId { job: JobId(job), task, attempt, rank, is_err: rank % 2 == 1 }
 }
 
@@ -122,7 +123,9 @@ async fn the_user_with_the_most_replicas_is_evicted_first_even_after_a_restart()
 #[tokio::test]
 async fn a_replica_is_complete_only_at_the_final_size_of_its_stream() {
     let env = env(&MemoryDisk::default());
-    let (first, id, end) = (replicas(&env), stream(8, 0), End { size: 5, other_is_empty: true });
+    let first = replicas(&env);
+    let id = stream(8, 0);
+    let end = End { size: 5, other_is_empty: true };
     first.take(vec![piece(8, 0, "abc")]).await;
     assert_eq!((first.finish(vec![(id, end)]).await, first.end(id).await), (vec![false], None));
     first.take(vec![piece(8, 3, "de")]).await;

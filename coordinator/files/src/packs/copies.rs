@@ -71,7 +71,8 @@ impl Index {
     /// The copies of the outputs that an attempt wrote on a node.
     fn outputs_of(&self, of: &Label) -> impl Iterator<Item = (&Pack, &OutputPack)> {
         let key = |label: &Label| (label.job, label.task, label.attempt, label.node);
-        let (own, all) = (key(of), self.copies_from(Bound::Included(of.clone())));
+        let own = key(of);
+        let all = self.copies_from(Bound::Included(of.clone()));
         let all = all.take_while(move |(_, copy)| key(&copy.label) == own);
         all.filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS)
     }
@@ -92,8 +93,8 @@ impl Packs {
                 Some(layout) => layout,
                 None => {
                     let Some(bytes) = packs.read_list(&pack, list)? else { return Ok(None) };
-                    let (mut layout, at) =
-                        (Layout::new(Manifest::head_of(&bytes)), DATA_AT + list.len);
+                    let mut layout = Layout::new(Manifest::head_of(&bytes));
+                    let at = DATA_AT + list.len;
                     layout.push(&pack, Place { at, len: pack.data_end - at });
                     let layout = Arc::new(layout);
                     packs.locked(|index, _| index.cache(tree, [pack.number].into(), &layout))?;
@@ -175,7 +176,8 @@ impl Packs {
     /// One page of the intact evacuated copies, in order; empty: there are no more.
     pub async fn evacuated(&self, after: Option<Label>) -> Result<Vec<Evacuated>, PacksError> {
         let page = move |index: &Index| {
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             for (pack, copy) in index.copies_from(after.map_or(Bound::Unbounded, Bound::Excluded)) {
                 let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
                 // The other fields take less than this.

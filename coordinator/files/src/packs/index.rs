@@ -154,7 +154,8 @@ impl Index {
         if let Some(folder) = &self.folder {
             return Ok(Arc::clone(folder));
         }
-        let (folder, prefix) = (env.folder(&self.path)?, format!("{}-", self.bounds.prefix));
+        let folder = env.folder(&self.path)?;
+        let prefix = format!("{}-", self.bounds.prefix);
         self.opened_ms = env.wall_ms();
         for name in folder.list()? {
             // Files of other programs stay.
@@ -235,7 +236,9 @@ impl Index {
         table: Table,
         used_ms: u64,
     ) -> Result<(u64, Writer), PacksError> {
-        let (owner, is_pinned, usage) = (table.owner, table.pin.is_some(), Usage::of(&table));
+        let owner = table.owner;
+        let is_pinned = table.pin.is_some();
+        let usage = Usage::of(&table);
         let number = self.next;
         self.next += 1;
         let [_, name] = self.file_names(number);
@@ -266,8 +269,9 @@ impl Index {
 
     fn insert(&mut self, folder: &Arc<dyn Folder>, number: u64, found: Metadata) {
         let Metadata { table, used_ms, has_checksums, is_marked } = found;
-        let (owner, usage, used_ms) =
-            (table.owner, Usage::of(&table), used_ms.unwrap_or(self.opened_ms));
+        let owner = table.owner;
+        let usage = Usage::of(&table);
+        let used_ms = used_ms.unwrap_or(self.opened_ms);
         let [name, _] = self.file_names(number);
         let file =
             PackFile::new(Arc::clone(folder), (number, name), table.data_bytes(), has_checksums);
@@ -393,8 +397,8 @@ impl Index {
                 used.insert(*number);
             }
         }
-        let (by_age, same_ms) =
-            (&mut self.accounts.entry(owner).or_default().by_age, self.bounds.same_ms);
+        let by_age = &mut self.accounts.entry(owner).or_default().by_age;
+        let same_ms = self.bounds.same_ms;
         for number in used {
             let Some(pack) = self.packs.get_mut(&number) else { continue };
             by_age.remove(&(pack.used_ms / same_ms, Reverse(number)));

@@ -316,7 +316,8 @@ impl Writer {
             self.end_block();
         }
         let table = minicbor::to_vec(&self.table).map_err(io::Error::other)?;
-        let (len, sum) = (table.len() as u32, crc32fast::hash(&table));
+        let len = table.len() as u32;
+        let sum = crc32fast::hash(&table);
         let mut bytes = self.checksums;
         bytes.extend_from_slice(&table);
         bytes.extend_from_slice(&len.to_le_bytes());

@@ -27,9 +27,10 @@ pub(super) enum Fault {
 
 impl From<io::Error> for Fault {
     fn from(error: io::Error) -> Fault {
-        match error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(EIO) {
-            true => Fault::Damaged(error.to_string()),
-            false => Fault::Transient(error),
+        if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(EIO) {
+            Fault::Damaged(error.to_string())
+        } else {
+            Fault::Transient(error)
         }
     }
 }
@@ -65,7 +66,8 @@ impl PackFile {
         data_bytes: u64,
         has_checksums: bool,
     ) -> PackFile {
-        let (data_end, unverified) = (DATA_AT.saturating_add(data_bytes), Mutex::new(None));
+        let data_end = DATA_AT.saturating_add(data_bytes);
+        let unverified = Mutex::new(None);
         PackFile {
             number,
             name,
@@ -200,9 +202,10 @@ impl Scan {
     /// Verifies the next bytes, and returns whether they were the last.
     pub(super) fn step(&mut self, bytes: u64) -> Result<bool, Fault> {
         let place = Place { at: self.at, len: bytes.min(self.pack.data_end - self.at) };
-        let data = match self.pack.has_checksums && place.len > 0 {
-            true => self.pack.read_blocks(&*self.file, place)?,
-            false => read_exact(&*self.file, place)?,
+        let data = if self.pack.has_checksums && place.len > 0 {
+            self.pack.read_blocks(&*self.file, place)?
+        } else {
+            read_exact(&*self.file, place)?
         };
         self.at += place.len;
         let fault = |error| match error {

@@ -77,13 +77,14 @@ impl Packs {
 
     /// Makes space for a pack, and begins it. Blocks.
     pub(super) fn evict_and_begin(&self, table: Table) -> Result<(u64, Writer), PacksError> {
-        let (owner, need) = (table.owner, Usage::of(&table));
+        let owner = table.owner;
+        let need = Usage::of(&table);
         let mut waiting = Some(table);
         for _ in 0..COMPACTIONS_MAX {
             let wall_ms = self.env.wall_ms();
             let (begun, compact, since_ms) = self.locked(|index, folder| {
-                let (request, since_ms) =
-                    (index.request(&**folder, owner, need)?, index.protected_since(wall_ms));
+                let request = index.request(&**folder, owner, need)?;
+                let since_ms = index.protected_since(wall_ms);
                 let plan = index.plan(request, since_ms).map_err(PacksError::Full)?;
                 plan.remove.iter().for_each(|number| index.detach(*number));
                 // Under the same lock, so that no other upload takes the space.
@@ -96,7 +97,8 @@ impl Packs {
             }
             self.compact(&compact, since_ms)?;
         }
-        let (table, wall_ms) = (waiting.ok_or(PacksError::Length)?, self.env.wall_ms());
+        let table = waiting.ok_or(PacksError::Length)?;
+        let wall_ms = self.env.wall_ms();
         self.locked(|index, folder| index.begin(&**folder, table, wall_ms))?
     }
 
@@ -186,7 +188,9 @@ impl Packs {
 
     /// Discards the damaged files of code, or marks a copy. False: the pack was removed before.
     fn discard(&self, file: &PackFile, cause: &str) -> io::Result<bool> {
-        let (_turn, number, name) = (lock(&self.rewriting), file.number, &file.name);
+        let _turn = lock(&self.rewriting);
+        let number = file.number;
+        let name = &file.name;
         if !self.locked(|index, _| index.bounds.is_code)? {
             return self.mark_copy(file, cause);
         }
@@ -204,13 +208,15 @@ impl Packs {
 
     /// Marks a copy as damaged, in the index and on the disk. False: it was removed before.
     fn mark_copy(&self, file: &PackFile, cause: &str) -> io::Result<bool> {
-        let (number, name) = (file.number, &file.name);
+        let number = file.number;
+        let name = &file.name;
         let found = self.locked(|index, folder| {
             let copy = index.packs.get_mut(&number)?.copy.as_mut()?;
             if std::mem::replace(&mut copy.is_damaged, true) {
                 return Some(None);
             }
-            let (job, output) = (copy.label.job, &copy.label.name);
+            let job = copy.label.job;
+            let output = &copy.label.name;
             tracing::error!(name, %job, output, cause, "an output copy is damaged");
             let pack = index.packs.get(&number)?;
             let record = damage_record::encode(pack, pack.copy.as_ref()?);
@@ -237,7 +243,8 @@ impl Packs {
 
 fn source(index: &Index, number: u64, since_ms: u64) -> Option<(PrincipalId, Source)> {
     let pack = index.packs.get(&number)?;
-    let (file, kept) = (Arc::clone(&pack.file), index.in_use(pack, since_ms).collect());
+    let file = Arc::clone(&pack.file);
+    let kept = index.in_use(pack, since_ms).collect();
     Some((pack.owner, Source { file, used_ms: pack.used_ms, kept }))
 }
 

@@ -191,7 +191,8 @@ impl Sources {
 impl Reading {
     /// Whether this member has time to send the content itself by now.
     pub fn is_taken_over(&self) -> bool {
-        let (mut contents, now_ms) = (self.sources.lock(), self.env.boot_ms());
+        let mut contents = self.sources.lock();
+        let now_ms = self.env.boot_ms();
         let readers = contents.readers.get_mut(&self.content);
         readers.is_some_and(|readers| readers.take_over(self.call, now_ms))
     }

@@ -161,7 +161,8 @@ impl Index {
         owner: PrincipalId,
         need: Usage,
     ) -> io::Result<Request> {
-        let (free_bytes, spared_bytes) = (self.free_bytes(folder)?, self.bounds.spared_bytes);
+        let free_bytes = self.free_bytes(folder)?;
+        let spared_bytes = self.bounds.spared_bytes;
         Ok(Request { owner, need, free_bytes, spared_bytes })
     }
 
@@ -187,7 +188,8 @@ impl Index {
     ) -> Result<(), PacksError> {
         let used = self.accounts.values().fold(Usage::default(), |sum, one| sum + one.pinned);
         let own = self.accounts.get(&owner).map(|account| account.pinned).unwrap_or_default();
-        let (contents, bytes) = (self.bounds.all.contents, self.bounds.evacuated_bytes);
+        let contents = self.bounds.all.contents;
+        let bytes = self.bounds.evacuated_bytes;
         let max = Usage { packs: EVACUATED_PACKS_MAX, contents, bytes };
         let half = Usage { packs: max.packs / 2, contents: contents / 2, bytes: bytes / 2 };
         let beyond_share = (own + need).exceeds(half).filter(|_| share == Share::Half);
@@ -218,8 +220,9 @@ impl Index {
     /// Chooses packs until the request fits. Fails, and so evicts nothing, if it cannot fit.
     pub(super) fn plan(&self, mut request: Request, since_ms: u64) -> Result<Plan, Shortage> {
         let mut usage = self.usage_with(&request);
-        let (mut plan, mut queues, mut compacting) =
-            (Plan::default(), BTreeMap::new(), BTreeSet::new());
+        let mut plan = Plan::default();
+        let mut queues = BTreeMap::new();
+        let mut compacting = BTreeSet::new();
         while let Some(shortage) = shortage(&self.bounds, &usage, &request) {
             let merges = matches!(
                 shortage,

@@ -216,7 +216,8 @@ fn label(job: u64) -> Label {
 
 /// Stores a job's output with one file; with a time, as an evacuated copy that expires then.
 async fn copy(packs: &Packs, job: u64, name: &str, until: Option<u64>) -> Result<(), PacksError> {
-    let (list, contents) = (list(&[name]).to_bytes().into(), vec![content(name)]);
+    let list = list(&[name]).to_bytes().into();
+    let contents = vec![content(name)];
     let version = content(name).sha256;
     let pin = until.map(|until_wall_ms| Pin { until_wall_ms, version, listing: Vec::new() });
     let mut upload = match pin {
@@ -294,7 +295,8 @@ fn list_of(texts: &[&str]) -> Manifest {
 
 /// Uploads the missing ones of files that may be large. Returns the tree, and their number.
 async fn upload_texts(packs: &Packs, texts: &[&str]) -> Result<(TreeId, usize), PacksError> {
-    let (list, contents) = (list_of(texts).to_bytes(), list_of(texts).contents());
+    let list = list_of(texts).to_bytes();
+    let contents = list_of(texts).contents();
     let tree = (ANN, Manifest::hash_of(&list));
     let missing = packs.missing(ANN, contents.clone()).await?;
     let wanted = missing.iter().map(|at| contents[*at as usize]).collect();

@@ -87,7 +87,8 @@ impl Packs {
                 Admission::New(_) => None,
                 Admission::Replica(used_ms) => Some(used_ms),
             };
-            let (number, writer) = (Some(number), Some(writer));
+            let number = Some(number);
+            let writer = Some(writer);
             Ok(Upload { packs: packs.clone(), number, is_pinned, used_ms, writer })
         };
         let mut upload = self.blocking(begin).await?;

@@ -46,13 +46,16 @@ impl Reader<'_> {
         first: u32,
         tasks_max: usize,
     ) -> Result<(v1::ReadMetricsResponse, Option<u32>)> {
-        let (job, head) = (request.job_id, self.head()?);
+        let job = request.job_id;
+        let head = self.head()?;
         let after = self.resolve(parse_cursor(&request.cursor).unwrap_or_default())?;
         let range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
         let mut tasks = self.tasks(TaskKey { job, task: first.max(range.first) }, tasks_max + 1)?;
         tasks.retain(|task| task - range.first < range.len);
-        let (mut series, mut warnings, mut points, mut next) =
-            (Vec::new(), BTreeSet::new(), 0, None);
+        let mut series = Vec::new();
+        let mut warnings = BTreeSet::new();
+        let mut points = 0;
+        let mut next = None;
         for (count, task) in tasks.into_iter().enumerate() {
             if count == tasks_max || points >= PAGE_POINTS_MAX {
                 next = Some(task);
@@ -79,7 +82,9 @@ impl Reader<'_> {
         first: TaskKey,
         tasks_max: usize,
     ) -> Result<(v1::LatestMetricsResponse, Option<TaskKey>)> {
-        let (mut response, mut values, mut count) = (v1::LatestMetricsResponse::default(), 0, 0);
+        let mut response = v1::LatestMetricsResponse::default();
+        let mut values = 0;
+        let mut count = 0;
         for &job in jobs.range(first.job..) {
             response.warnings.extend(self.loss_warnings(job)?);
             let from = if job == first.job { first } else { TaskKey { job, task: 0 } };
@@ -130,13 +135,16 @@ impl Reader<'_> {
             sql,
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
-                let (latest, recording, attempt) = (self.latest_in(row)?, row.get(1)?, row.get(2)?);
+                let latest = self.latest_in(row)?;
+                let recording = row.get(1)?;
+                let attempt = row.get(2)?;
                 for (key, series) in latest.series {
                     let Some(&last) = series.points.last().filter(|_| is_wanted(request, &key))
                     else {
                         continue;
                     };
-                    let (rank, key) = (key.rank, (key.name, attempt));
+                    let rank = key.rank;
+                    let key = (key.name, attempt);
                     if overview.sources.get(&key).is_none_or(|known| rank < known.rank) {
                         overview.sources.insert(key, Source { rank, recording, last });
                     }
@@ -196,8 +204,8 @@ impl Reader<'_> {
             }
             overview.warnings.extend(stored.warnings);
         }
-        let (steps, mut all) =
-            (request.first_step..=request.last_step.unwrap_or(u64::MAX), Vec::new());
+        let steps = request.first_step..=request.last_step.unwrap_or(u64::MAX);
+        let mut all = Vec::new();
         for (name, mut attempts) in by_name {
             drop_superseded(attempts.values_mut());
             for ((attempt, rank), mut series) in attempts {
@@ -211,8 +219,8 @@ impl Reader<'_> {
                     wall_ms,
                     value,
                 };
-                let (downsampled, points) =
-                    (series.is_downsampled, series.points.into_iter().map(convert).collect());
+                let downsampled = series.is_downsampled;
+                let points = series.points.into_iter().map(convert).collect();
                 all.push(v1::MetricSeries {
                     task: 0,
                     attempt,
@@ -244,7 +252,8 @@ impl Overview {
                  {newest} has not reached"
             )
         }));
-        let (warnings, packages) = (self.warnings.into_iter().collect(), self.packages);
+        let warnings = self.warnings.into_iter().collect();
+        let packages = self.packages;
         v1::TaskMetrics {
             job_id: job,
             task,

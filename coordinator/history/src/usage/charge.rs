@@ -29,7 +29,9 @@ impl Lost {
     /// Judges an allocation by its job, as that is right after the allocation was freed.
     #[must_use]
     pub fn of(allocation: &Allocation, job: &Job) -> Lost {
-        let (mut failed, mut tasks, mut since_ms) = (0u32, 0u32, 0);
+        let mut failed = 0u32;
+        let mut tasks = 0u32;
+        let mut since_ms = 0;
         for (task, attempt) in allocation.chain.slice(0, allocation.len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());
@@ -80,14 +82,14 @@ pub fn held(state: &State, id: AllocationId, end: Stamp, lost: Lost) -> Option<H
         let device = node
             .zip(held.gpus.devices.positions().next())
             .and_then(|(node, at)| node.facts.devices.get(at));
-        let (cpus, gpus) =
-            (held.cpu_milli as f64 / 1e3, held.gpus.total_parts() as f64 / f64::from(GPU_PARTS));
+        let cpus = held.cpu_milli as f64 / 1e3;
+        let gpus = held.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
         let model = device.map_or(if gpus > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price = node.and_then(|node| hourly_price(state, node, cpus, gpus));
         for (day, part) in split_days(wall_ms(held.since_ms)..end.wall_ms) {
             let hours_from = |ms: u64| part.end.saturating_sub(ms.max(part.start)) as f64 / HOUR_MS;
-            let (hours, lost_hours) =
-                (hours_from(0), hours_from(wall_ms(lost.since_ms)) * lost.share);
+            let hours = hours_from(0);
+            let lost_hours = hours_from(wall_ms(lost.since_ms)) * lost.share;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
             sum.gpu_hours += gpus * hours;
             sum.cpu_hours += cpus * hours;
@@ -156,9 +158,10 @@ fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
 
 /// A job pays for its share of a machine's GPUs or, if it has none, of its CPUs.
 fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
-    let share = match gpus > 0.0 {
-        true => gpus / node.facts.devices.len().max(1) as f64,
-        false => cpus * 1e3 / node.facts.amounts.cpu_milli.max(1) as f64,
+    let share = if gpus > 0.0 {
+        gpus / node.facts.devices.len().max(1) as f64
+    } else {
+        cpus * 1e3 / node.facts.amounts.cpu_milli.max(1) as f64
     };
     Some(state.machine_of(node)?.price_micros? as f64 / 1e6 * share.min(1.0))
 }

@@ -55,7 +55,8 @@ impl Api {
         request: ListInputRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
         let (view, place) = self.input_place(node, &request.place.unwrap_or_default())?;
-        let (size, after_key) = (request.entries_max, request.after_name);
+        let size = request.entries_max;
+        let after_key = request.after_name;
         self.list_place(&view, place, Some(v1::Page { size, after_key, ..v1::Page::default() }))
             .await
     }
@@ -66,7 +67,8 @@ impl Api {
         request: ReadInputRequest,
     ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
         let (view, place) = self.input_place(node, &request.place.unwrap_or_default())?;
-        let (place, offset) = (Some(place), request.offset);
+        let place = Some(place);
+        let offset = request.offset;
         self.read_place(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
     }
 

@@ -52,7 +52,8 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::RenewRequest>>,
     ) -> Result<Response<Self::RenewStreamStream>, Status> {
-        let (who, api) = (ApiCaller::of(&request), self.clone());
+        let who = ApiCaller::of(&request);
+        let api = self.clone();
         let renewals = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Ok(Response::new(Box::pin(renewals.map(move |renewal| {
             // The certificate may have expired or been revoked since the stream was opened.
@@ -66,7 +67,8 @@ impl AgentService for Api {
         request: Request<Streaming<internal::AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let who = ApiCaller::of(&request);
-        let (node, peer) = (who.node()?, who.peer()?);
+        let node = who.node()?;
+        let peer = who.peer()?;
         Ok(Response::new(control(Arc::clone(self), node, peer, request.into_inner())))
     }
 

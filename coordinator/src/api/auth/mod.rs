@@ -133,7 +133,8 @@ impl<S> Layer<S> for AuthLayer {
     type Service = AuthService<S>;
 
     fn layer(&self, inner: S) -> AuthService<S> {
-        let (member, limits) = (Arc::clone(&self.member), self.limits.clone());
+        let member = Arc::clone(&self.member);
+        let limits = self.limits.clone();
         AuthService { member, limits, inner }
     }
 }
@@ -217,7 +218,8 @@ impl<S> AuthService<S> {
         request: &http::Request<Body>,
         caller: Option<Caller>,
     ) -> BoxFuture<'static, http::Response<Body>> {
-        let (member, path) = (Arc::clone(&self.member), request.uri().path().to_string());
+        let member = Arc::clone(&self.member);
+        let path = request.uri().path().to_string();
         let format = metrics::Format::of(request);
         let is_http2 = request.version() == http::Version::HTTP_2;
         let is_download =
@@ -435,11 +437,10 @@ fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal
     }
     // One that is behind does not know whoever joined since, and its leader may be one of them:
     // numbers only rise.
-    match peers.last_key_value().is_none_or(|(last, _)| id > *last) {
-        true => Ok(()),
-        false => Err(Refusal::unavailable(format!(
-            "coordinator {id} is not known to this coordinator yet"
-        ))),
+    if peers.last_key_value().is_none_or(|(last, _)| id > *last) {
+        Ok(())
+    } else {
+        Err(Refusal::unavailable(format!("coordinator {id} is not known to this coordinator yet")))
     }
 }
 

@@ -97,7 +97,8 @@ impl Api {
         let head = BackupHead { has_secret_keys: sealed.is_some(), ..head };
         tracing::info!(user = %who.user()?, %index, "sending a cluster backup");
         let (pieces, mut queue) = mpsc::channel(BACKUP_PIECES_MAX);
-        let (api, admitted) = (self.clone(), Admitted { head, sealed, state, scope, turn });
+        let api = self.clone();
+        let admitted = Admitted { head, sealed, state, scope, turn };
         // A task of its own, so that a slow client cannot make a call to a peer time out.
         tokio::spawn(async move {
             tokio::select! {
@@ -126,7 +127,8 @@ impl Api {
         let api = self.clone();
         let write = move || {
             let _turn = turn;
-            let (items_total, done) = ((plan.code.len() + plan.copies.len()) as u64, Cell::new(0));
+            let items_total = (plan.code.len() + plan.copies.len()) as u64;
+            let done = Cell::new(0);
             let mut sink = |bytes: Vec<u8>| -> io::Result<()> {
                 let mut bytes = Bytes::from(bytes);
                 while !bytes.is_empty() {
@@ -142,7 +144,9 @@ impl Api {
                 sent.ok().and_then(|()| answer.blocking_recv().ok()).ok_or(Unread::Cancelled)?
             };
             let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
-            let (head, sealed, state) = (&head, sealed.as_ref(), &state);
+            let head = &head;
+            let sealed = sealed.as_ref();
+            let state = &state;
             let backup = Backup { head, authority, sealed, state, plan };
             backup.write(&mut fetch, &mut sink, &|| done.set(done.get() + 1))
         };

@@ -44,7 +44,8 @@ impl Api {
         let missing: Vec<String> =
             wanted.iter().filter_map(|id| upgrade_blocker(level, *id, &told)).collect();
         if !missing.is_empty() {
-            let (current, missing) = (state.feature_level, missing.join("; "));
+            let current = state.feature_level;
+            let missing = missing.join("; ");
             let is_highest = wanted.iter().all(|id| match told.get(id) {
                 Some(Ok(about)) => about.feature_level_max <= current.0,
                 Some(Err(_)) | None => false,
@@ -96,7 +97,8 @@ fn upgrade_blocker(level: FeatureLevel, id: MemberId, told: &MemberStatuses) -> 
     match told.get(&id) {
         Some(Ok(about)) if about.feature_level_max >= level.0 => None,
         Some(Ok(about)) => {
-            let (version, max) = (&about.version, about.feature_level_max);
+            let version = &about.version;
+            let max = about.feature_level_max;
             Some(format!("coordinator {id} (version {version}) supports levels up to {max}"))
         }
         Some(Err(why)) => Some(format!("coordinator {id} does not answer: {why}")),

@@ -115,7 +115,8 @@ impl Api {
         who: &ApiCaller,
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::MembersResponse, Refusal> {
-        let (member_id, until) = (request.member_id, Instant::now() + CHANGE);
+        let member_id = request.member_id;
+        let until = Instant::now() + CHANGE;
         let request = v1::DecommissionMemberRequest { member_id, force: false };
         while !self.decommission(who, request).await?.is_removed {
             if Instant::now() >= until {

@@ -86,6 +86,8 @@ fn may_see_usage(view: &View, key: &UsageKey) -> bool {
 fn usage_key(text: &str) -> Option<UsageKey> {
     let mut parts = text.splitn(4, '/');
     let mut number = || parts.next()?.parse::<u32>().ok();
-    let (day, owner, queue) = (number()?, PrincipalId(number()?), QueueId(number()?));
+    let day = number()?;
+    let owner = PrincipalId(number()?);
+    let queue = QueueId(number()?);
     Some(UsageKey { day, owner, queue, model: parts.next()?.into() })
 }

@@ -141,7 +141,8 @@ impl Api {
         let read = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
         let manifest = run_blocking(&*self.env, read).await.map_err(PacksError::from)?;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
-        let (files, bytes) = (manifest.entries().len(), manifest.bytes());
+        let files = manifest.entries().len();
+        let bytes = manifest.bytes();
         if files > CODE_FILES_MAX || bytes > CODE_BYTES_MAX {
             let problem = format!(
                 "the upload has {files} files and {bytes} bytes; the limits are \
@@ -225,12 +226,11 @@ impl Api {
         if self.packs.list(tree).await?.is_some() {
             return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
         }
-        let missing = match request.list.is_empty() {
-            true => Vec::new(),
-            false => {
-                let contents = self.manifest(request.list).await?.contents();
-                self.packs.missing(tree.0, contents).await?
-            }
+        let missing = if request.list.is_empty() {
+            Vec::new()
+        } else {
+            let contents = self.manifest(request.list).await?.contents();
+            self.packs.missing(tree.0, contents).await?
         };
         Ok(internal::HoldTreeResponse { is_whole: false, missing })
     }
@@ -324,7 +324,8 @@ impl Api {
     /// Sends an agent to another node, and says later that this member has time for it.
     fn send_to(&self, source: TreeSource, reading: Reading) -> Answers<TreePiece> {
         let first = TreePiece { source: Some(source), ..TreePiece::default() };
-        let (turns, stop) = (self.packs.readers(), self.stop.clone());
+        let turns = self.packs.readers();
+        let stop = self.stop.clone();
         let sent = PeerTransfer { turns, turn: None, stop, reading };
         let later = stream::unfold(sent, |mut sent| async move {
             let piece = sent.next().await?;

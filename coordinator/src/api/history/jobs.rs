@@ -75,12 +75,13 @@ impl Api {
         mut request: v1::ListJobsRequest,
         response: &mut v1::ListJobsResponse,
     ) -> Result<(), Refusal> {
-        let (newest_first, rows_max) =
-            (request.newest_first, page::rows_max(request.page.as_ref()));
+        let newest_first = request.newest_first;
+        let rows_max = page::rows_max(request.page.as_ref());
         let after = page::after_number::<u64>(request.page.as_ref())?;
-        let ids = match newest_first {
-            true => 0..after.unwrap_or(u64::MAX),
-            false => after.map_or(0, |id| id.saturating_add(1))..u64::MAX,
+        let ids = if newest_first {
+            0..after.unwrap_or(u64::MAX)
+        } else {
+            after.map_or(0, |id| id.saturating_add(1))..u64::MAX
         };
         if request.mine {
             request.owner = view.user_name();

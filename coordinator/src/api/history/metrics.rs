@@ -42,7 +42,8 @@ impl Api {
         };
         // The time of the state may be older than an eviction, which would then cover the batch.
         let cluster_ms = self.now(&state).cluster_ms;
-        let (mut records, mut refused) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut refused = Vec::new();
         for (position, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
                 && ran_there(batch.job_id, batch.task, batch.attempt, batch.rank);
@@ -89,7 +90,8 @@ impl Api {
         let view = self.view(who, request.page.as_ref()).await?;
         let first = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
         let first = TaskKey { job: (first >> 32) as u64, task: first as u32 };
-        let (tasks_max, scopes) = (page::rows_max(request.page.as_ref()), view.scopes("")?);
+        let tasks_max = page::rows_max(request.page.as_ref());
+        let scopes = view.scopes("")?;
         let (mut jobs, others): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let found = self.history.read(move |db| {
@@ -109,8 +111,9 @@ impl Api {
 }
 
 fn check_count(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
-    match count <= max {
-        true => Ok(()),
-        false => Err(Refusal::invalid(field, &format!("{count} values exceed the limit of {max}"))),
+    if count <= max {
+        Ok(())
+    } else {
+        Err(Refusal::invalid(field, &format!("{count} values exceed the limit of {max}")))
     }
 }

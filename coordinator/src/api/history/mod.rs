@@ -113,14 +113,13 @@ impl Api {
         request: v1::UsageReportRequest,
     ) -> Result<v1::UsageReportResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let (scopes, now) = (view.scopes(&request.workspace)?, self.now(&view.state));
+        let scopes = view.scopes(&request.workspace)?;
+        let now = self.now(&view.state);
         let group = v1::UsageGroup::try_from(request.group)
             .map_err(|_| Refusal::invalid("group", "unknown value"))?;
         let day = |day: u64| u32::try_from(day).unwrap_or(u32::MAX);
-        let (first, end) = (
-            request.since_wall_ms / DAY_MS,
-            request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS),
-        );
+        let first = request.since_wall_ms / DAY_MS;
+        let end = request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS);
         let days = day(first)..day(end);
         let backlog = history::flush(self).await;
         let report = self.history.read(move |db| {
@@ -150,7 +149,8 @@ impl Api {
         request: v1::ExperimentsRequest,
     ) -> Result<v1::ExperimentsResponse, Refusal> {
         let view = self.view(who, request.page.as_ref()).await?;
-        let (scopes, state) = (view.scopes(&request.workspace)?, view.state.clone());
+        let scopes = view.scopes(&request.workspace)?;
+        let state = view.state.clone();
         let rows_max = page::rows_max(request.page.as_ref());
         let after = request.page.unwrap_or_default().after_key;
         let backlog = history::flush(self).await;

@@ -55,7 +55,8 @@ impl Api {
 
     /// A managed pool with the fields that lists omit; none for any other pool.
     pub(super) async fn managed_pool(&self, view: &View, id: PoolId) -> Option<v1::ManagedPool> {
-        let (state, pool) = (&view.state, view.state.managed_pools.get(&id)?);
+        let state = &view.state;
+        let pool = view.state.managed_pools.get(&id)?;
         let machines = state.machines_of(id).map(|(_, machine)| machine);
         let stuck = machines.filter(|it| it.unsaved.is_some() || it.retrying.is_some());
         let stuck = stuck.take(STUCK_MACHINES_MAX).map(|it| view.machine(it)).collect();
@@ -75,7 +76,8 @@ impl Api {
             unknown_vms: unknown.map(ToString::to_string).collect(),
             ..yard_convert::managed_pool(state, id, view.now_ms())?
         };
-        let (min, max) = (pool.settings.min, pool.settings.max);
+        let min = pool.settings.min;
+        let max = pool.settings.max;
         let target = if min == max { Some(max) } else { self.pool_target(view, id).await };
         Some(v1::ManagedPool { target: target.map(|it| it.clamp(min, max)), ..details })
     }
@@ -83,7 +85,8 @@ impl Api {
     /// The machines that stay, and those that the autoscaler would order now. None if too many dry
     /// runs are in progress: the rest of the status is still useful.
     async fn pool_target(&self, view: &View, id: PoolId) -> Option<u32> {
-        let (state, now_ms) = (view.state.clone(), view.now_ms());
+        let state = view.state.clone();
+        let now_ms = view.now_ms();
         let permit = self.dry_runs.enter().await.ok()?;
         let work = move || -> std::io::Result<u32> {
             let _permit = permit;

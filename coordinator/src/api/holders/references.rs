@@ -27,7 +27,8 @@ impl Api {
         let missing = || Refusal::invalid("target", "required; name a secret or a volume");
         let target = request.target.ok_or_else(missing)?;
         // Parsing the specs of many jobs takes as long as a dry run.
-        let (state, permit) = (view.state, self.dry_runs.enter().await?);
+        let state = view.state;
+        let permit = self.dry_runs.enter().await?;
         let work = move || -> io::Result<v1::GetReferencesResponse> {
             let _permit = permit;
             Ok(find(&state, workspace, &target))
@@ -49,7 +50,8 @@ fn find(state: &State, workspace: WorkspaceId, target: &Target) -> v1::GetRefere
             named.any(|volume| volume.as_str() == name)
         }
     };
-    let (mut waiting, mut running) = (v1::JobSample::default(), v1::JobSample::default());
+    let mut waiting = v1::JobSample::default();
+    let mut running = v1::JobSample::default();
     for (id, job) in state.jobs.iter() {
         let is_mentioned = |name: &String| job.spec.contains(name.as_str());
         let is_used = job.workspace == workspace

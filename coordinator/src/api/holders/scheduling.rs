@@ -27,7 +27,8 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
-        let (set, new) = (&view.state.queues[id].set, request.policy.unwrap_or_default());
+        let set = &view.state.queues[id].set;
+        let new = request.policy.unwrap_or_default();
         let old = set.policy();
         let policy = Some(QueuePolicy {
             backfill: match v1::Backfill::try_from(new.backfill) {
@@ -58,7 +59,8 @@ impl Api {
         _: v1::GetSchedulingRequest,
     ) -> Result<v1::GetSchedulingResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let (state, sharing) = (&view.state, &view.state.sharing);
+        let state = &view.state;
+        let sharing = &view.state.sharing;
         let level = |label: &str| {
             let values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
             let domains = values().collect::<BTreeSet<_>>().len() as u32;
@@ -195,9 +197,10 @@ fn reserved_pool(state: &State, name: &str) -> Result<PoolId, Refusal> {
 }
 
 fn share(view: &View, key @ (workspace, user): AccountKey) -> v1::FairShare {
-    let (state, sharing) = (&view.state, &view.state.sharing);
-    let (account, own) =
-        (sharing.account(key), user.is_none().then(|| sharing.entitlement(workspace)));
+    let state = &view.state;
+    let sharing = &view.state.sharing;
+    let account = sharing.account(key);
+    let own = user.is_none().then(|| sharing.entitlement(workspace));
     let user = user.and_then(|id| state.principals.get(id));
     let milli = |cost: u64| cost / (GPU_COST / 1_000);
     v1::FairShare {
@@ -238,7 +241,8 @@ fn reservation(
 fn warnings(state: &State) -> Vec<String> {
     let all = || state.sharing.entitlements.iter().map(|(_, one)| one);
     let sum = |of: fn(&Entitlement) -> u64| all().map(of).fold(0, u64::saturating_add);
-    let (gpu_parts, cpu_milli) = (sum(|one| one.gpu_parts), sum(|one| one.cpu_milli));
+    let gpu_parts = sum(|one| one.gpu_parts);
+    let cpu_milli = sum(|one| one.cpu_milli);
     let no_queue = |has: fn(&QueueChange) -> bool| !state.queues.iter().any(|(_, it)| has(&it.set));
     let gpus: u64 = state.nodes.iter().map(|(_, node)| node.healthy().count() as u64).sum();
     let cpus: u64 = state.nodes.iter().map(|(_, node)| node.facts.amounts.cpu_milli).sum();

@@ -51,7 +51,8 @@ impl Api {
             return Err(Refusal::no_such("assignment", id));
         }
         let found = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
-        let (mut pinned, mut is_awaited) = (state.image_of(id), false);
+        let mut pinned = state.image_of(id);
+        let mut is_awaited = false;
         if let (None, Some(digest)) = (pinned, found) {
             let pin = Command::Node(NodeCommand::PinImage { node, allocation: id, digest });
             self.write(Actor::Node(node), &self.any_request_id(), pin).await?;
@@ -67,7 +68,8 @@ impl Api {
 
     /// None: it takes long, or the one that was to ask has ended and it is this node's turn.
     async fn await_pin(&self, id: AllocationId, node: NodeId) -> Option<Digest> {
-        let (until, mut pause) = (Instant::now() + RESOLVER, LOOK.0);
+        let until = Instant::now() + RESOLVER;
+        let mut pause = LOOK.0;
         while Instant::now() < until {
             sleep(pause).await;
             pause = (pause * 2).min(LOOK.1);
@@ -116,7 +118,8 @@ impl Api {
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {
-        let (state, key) = (self.fresh(LogIndex(0)).await?, SecretName::of_registry(&request.host));
+        let state = self.fresh(LogIndex(0)).await?;
+        let key = SecretName::of_registry(&request.host);
         let login = match state.secrets.get(&key) {
             Some(secret) => Some(secrets::open(self, &key, secret).await?),
             None => None,

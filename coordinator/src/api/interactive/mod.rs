@@ -96,7 +96,8 @@ impl Api {
         let more = inputs.scan((), |(), input| ready(more_of_exec_input(input)));
         let question = member_data::What::Exec(want);
         let answer = self.open_session(who, &target, question, more).await?;
-        let (name, job) = (target.node_name, target.job);
+        let name = target.node_name;
+        let job = target.job;
         let parts = response_stream(answer, None, move |what| match what {
             What::Exec(mut output) => {
                 if let Some(v1::exec_output::What::Started(started)) = &mut output.what {
@@ -131,7 +132,8 @@ impl Api {
         let more = inputs.scan((), |(), input| ready(more_of_forward_input(input)));
         let question = member_data::What::Forward(want);
         let answer = self.open_session(who, &target, question, more).await?;
-        let (name, job) = (target.node_name, target.job);
+        let name = target.node_name;
+        let job = target.job;
         let parts = response_stream(answer, None, move |what| match what {
             What::Forward(mut output) => {
                 if let Some(v1::forward_output::What::Opened(opened)) = &mut output.what {

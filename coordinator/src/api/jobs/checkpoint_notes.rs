@@ -123,7 +123,8 @@ pub(crate) fn outside_image_workdir(
     let is_moved = has_image && uses_workdir.unwrap_or(!names_workdir);
     // A program that publishes its checkpoints has to read the variable.
     let own = spec.checkpoint.as_ref().filter(|own| own.mode == CheckpointMode::Simple)?;
-    let (dir, command) = (own.dir.as_str(), command_text(spec));
+    let dir = own.dir.as_str();
+    let command = command_text(spec);
     let relative = Path::new(dir).strip_prefix(spec.workdir.as_ref()?.as_str()).ok()?;
     let is_found = command.contains("YARD_CHECKPOINT_DIR") || command.contains(dir);
     (is_moved && !is_found).then(|| {

@@ -112,9 +112,10 @@ impl Api {
         let first = JobId(after.map_or(0, |after| after.saturating_add(1)));
         let end = JobId(after.unwrap_or(end).min(end));
         // A page costs what it looks at, which is bounded.
-        let found: Box<dyn Iterator<Item = (JobId, &Job)>> = match request.newest_first {
-            true => Box::new(state.jobs.iter_before(end)),
-            false => Box::new(state.jobs.iter_from(first)),
+        let found: Box<dyn Iterator<Item = (JobId, &Job)>> = if request.newest_first {
+            Box::new(state.jobs.iter_before(end))
+        } else {
+            Box::new(state.jobs.iter_from(first))
         };
         let rows_max = page::rows_max(request.page.as_ref());
         let mut jobs = Vec::new();
@@ -151,7 +152,8 @@ impl Api {
         let wanted = positions(job, request.tasks.as_ref())?.unwrap_or(all);
         // The key is the position that the page begins at.
         let from = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
-        let (first, end) = (wanted.first.max(from).max(all.first), wanted.end().min(all.end()));
+        let first = wanted.first.max(from).max(all.first);
+        let end = wanted.end().min(all.end());
         if first >= end {
             let page = Some(view.page_info(None));
             return Ok(v1::ListTasksResponse { runs: Vec::new(), page });
@@ -203,7 +205,9 @@ impl Api {
         };
         // The attempts of one allocation stay on one page, whose key is its id.
         let rows_max = page::rows_max(request.page.as_ref());
-        let (mut attempts, mut last, mut next_key) = (Vec::new(), None, None);
+        let mut attempts = Vec::new();
+        let mut last = None;
+        let mut next_key = None;
         for (id, group) in found.into_iter().rev() {
             if after.is_some_and(|after| id.0 >= after) {
                 continue;
@@ -370,7 +374,8 @@ pub(crate) fn position(
     named: Option<u32>,
     task_index: u32,
 ) -> Result<TaskIndex, Refusal> {
-    let (shown, tasks) = (named.unwrap_or(task_index), job.tasks.range());
+    let shown = named.unwrap_or(task_index);
+    let tasks = job.tasks.range();
     let found = TaskIndices::of(&job.plan).positions(TaskRange::one(shown));
     match found.filter(|found| tasks.contains(found.first)) {
         Some(found) => Ok(found.first),

@@ -163,11 +163,11 @@ impl Watch {
                 let applied_index = self.next - 1;
                 self.push_event(What::Progress(v1::Progress { applied_index }));
             } else if self.next == before {
-                match std::mem::replace(&mut self.is_level, true) {
-                    true => self.wait().await,
+                if std::mem::replace(&mut self.is_level, true) {
+                    self.wait().await
+                } else {
                     // Who wants what has happened so far need not wait to know that this is all.
-                    false => self
-                        .push_event(What::Progress(v1::Progress { applied_index: self.next - 1 })),
+                    self.push_event(What::Progress(v1::Progress { applied_index: self.next - 1 }))
                 }
             }
         }

@@ -19,7 +19,8 @@ impl Api {
         who: &ApiCaller,
         request: v1::CheckPoolRequest,
     ) -> Result<v1::CheckPoolResponse, Refusal> {
-        let (state, name) = (self.view(who, None).await?.state, request.pool);
+        let state = self.view(who, None).await?.state;
+        let name = request.pool;
         let refused = |message: String| Refusal::plain(Code::FailedPrecondition, message);
         let id = state.pools.find(&name).ok_or_else(|| Refusal::no_such("pool", &name))?;
         let (Some(pool), Some(cluster)) = (state.managed_pools.get(&id), state.cluster) else {
@@ -32,8 +33,8 @@ impl Api {
                 "only the leader can check a pool; ask another coordinator",
             ));
         }
-        let (service, provider) =
-            (pool.settings.provider, &state.principals[pool.settings.provider].name);
+        let service = pool.settings.provider;
+        let provider = &state.principals[pool.settings.provider].name;
         let absent =
             || refused(format!("provider {provider} is not connected; see `yard service ls`"));
         let version = self.instances.first(service).ok_or_else(absent)?.instance.version;

@@ -105,7 +105,8 @@ impl Api {
             },
             (Err(refusal), None) => return Err(refusal),
         };
-        let (applied_index, now) = (view.applied_index(), view.now());
+        let applied_index = view.applied_index();
+        let now = view.now();
         Ok(v1::GetMachineResponse { machine: Some(machine), errors, applied_index, now })
     }
 
@@ -123,7 +124,8 @@ impl Api {
         }
         let (machine, record) = view.machine_named(&request.machine)?;
         let running = RunningJobs::from_number_or_default("running", request.running)?;
-        let (reason, force) = (Reason::Operator, request.force);
+        let reason = Reason::Operator;
+        let force = request.force;
         let command = match record.phase {
             _ if request.forget => ProvisionCommand::Forget(machine),
             // Also the answer to a retry, which would otherwise become another command.

@@ -246,10 +246,12 @@ impl Api {
         request: Request<Streaming<Q>>,
         method: fn(&Api, Request<Q>) -> Reply<'_, A>,
     ) -> Response<Answers<A>> {
-        let (who, api) = (ApiCaller::of(&request), self.clone());
+        let who = ApiCaller::of(&request);
+        let api = self.clone();
         let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Response::new(Box::pin(requests.then(move |request| {
-            let (who, api) = (who.clone(), api.clone());
+            let who = who.clone();
+            let api = api.clone();
             async move {
                 // The caller may have been removed since it opened the stream.
                 who.admitted(&api)?;

@@ -101,7 +101,8 @@ impl Api {
         if let Some(facts) = &mut facts {
             view.redact_facts(facts);
         }
-        let (applied_index, now) = (view.applied_index(), view.now());
+        let applied_index = view.applied_index();
+        let now = view.now();
         let kept_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
         let leaving = drains::of_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
@@ -162,9 +163,10 @@ impl Api {
         request: v1::UndrainRequest,
     ) -> Result<v1::Changed, Refusal> {
         let node = self.node_named(who, &request.node).await?;
-        let command = match request.gpu.is_empty() {
-            true => NodeCommand::Undrain(node),
-            false => NodeCommand::UndrainGpu { node, gpu: request.gpu },
+        let command = if request.gpu.is_empty() {
+            NodeCommand::Undrain(node)
+        } else {
+            NodeCommand::UndrainGpu { node, gpu: request.gpu }
         };
         self.changed(who, &request.request_id, Command::Node(command)).await
     }
@@ -211,10 +213,11 @@ impl Api {
         let command = match (request.back, request.for_ms) {
             (false, for_ms) if request.goes_down => {
                 let command = NodeCommand::GoesDown { node, for_ms };
-                match requires(&Command::Node(command.clone())) <= state.feature_level {
-                    true => command,
+                if requires(&Command::Node(command.clone())) <= state.feature_level {
+                    command
+                } else {
                     // What runs there is given up once the machine is silent for longer than this.
-                    false => NodeCommand::Maintenance { node, for_ms: for_ms.min(GOES_DOWN_MS) },
+                    NodeCommand::Maintenance { node, for_ms: for_ms.min(GOES_DOWN_MS) }
                 }
             }
             (false, for_ms) => NodeCommand::Maintenance { node, for_ms },

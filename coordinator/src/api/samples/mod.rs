@@ -55,9 +55,12 @@ impl Api {
         let named: Result<BTreeSet<JobId>, Refusal> =
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
         let named = named?;
-        let is_meant = |id: JobId, job: &Job| match named.is_empty() {
-            true => view.sees_job(id) && (request.all_users || job.owner == view.user),
-            false => named.contains(&id),
+        let is_meant = |id: JobId, job: &Job| {
+            if named.is_empty() {
+                view.sees_job(id) && (request.all_users || job.owner == view.user)
+            } else {
+                named.contains(&id)
+            }
         };
         let mut wanted = NodeRequests::default();
         for (id, allocation) in view.state.allocations.iter() {
@@ -72,7 +75,8 @@ impl Api {
             (node, self.samples_of(node, want, PATIENCE).await)
         });
         let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
-        let (mut samples, mut missing_nodes) = (Vec::new(), Vec::new());
+        let mut samples = Vec::new();
+        let mut missing_nodes = Vec::new();
         for (node, answer) in answers {
             match answer {
                 Ok(found) => {

@@ -44,7 +44,8 @@ impl Api {
         let view = self.view(who, None).await?;
         let value = request.value.unwrap_or_default().data;
         let key = name_of(&view, &request.workspace, &request.name)?;
-        let (workspace, name) = (key.workspace, key.name.to_string());
+        let workspace = key.workspace;
+        let name = key.name.to_string();
         let put = |ciphertext, version| Access::PutSecret { workspace, name, ciphertext, version };
         self.put_sealed(who, &view, &request.request_id, (&key, &value), put).await
     }
@@ -128,8 +129,10 @@ impl Api {
             allocation.filter(|one| group.is_some_and(|at| one.share_of(node, at).is_some()));
         let job = held.and_then(|held| state.jobs.get(held.job));
         let job = job.ok_or_else(|| Refusal::no_such("assignment", request.allocation_id))?;
-        let (workspace, text) = (job.workspace, job.spec.clone());
-        let (known, pool) = (state.clone(), state.nodes.get(node).map(|node| node.pool));
+        let workspace = job.workspace;
+        let text = job.spec.clone();
+        let known = state.clone();
+        let pool = state.nodes.get(node).map(|node| node.pool);
         let volumes_only = request.volumes_only;
         let read = move || -> io::Result<BTreeMap<String, WorkspaceId>> {
             let spec = JobSpec::from_json(&text);
@@ -140,9 +143,10 @@ impl Api {
             let of_pool = of_pool.filter(|(_, volume)| launch::is_beside(volume, own()));
             let of_pool = of_pool.filter_map(|(of, volume)| Some((volume.secret?.to_string(), of)));
             // By one name the job and the pool mean the same secret.
-            let names = match volumes_only {
-                true => names_of_volumes(&known, workspace, &spec),
-                false => names(&known, workspace, &spec),
+            let names = if volumes_only {
+                names_of_volumes(&known, workspace, &spec)
+            } else {
+                names(&known, workspace, &spec)
             };
             let names = names.into_iter().map(|name| (name, workspace));
             Ok(names.chain(of_pool).collect())

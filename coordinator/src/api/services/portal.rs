@@ -162,9 +162,10 @@ pub(crate) fn warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<Strin
     let overdue = pending
         .find(|(_, it)| !is_connected || it.wall_ms.saturating_add(OVERDUE_MS) < now_wall_ms);
     let overdue = overdue.map(|(_, it)| {
-        let cause = match is_connected {
-            true => "the webhook is failing or rate-limited; see the portal's log",
-            false => "the portal service is not connected",
+        let cause = if is_connected {
+            "the webhook is failing or rate-limited; see the portal's log"
+        } else {
+            "the portal service is not connected"
         };
         format!("webhook {} has not been notified yet: {cause}", it.subscription.webhook)
     });

@@ -187,7 +187,9 @@ impl Session {
                 self.members_index = members.index;
                 return Ok(Reply::Members(members));
             }
-            let (activated, applied, rest) = (&self.activated, &mut self.applied, self.rest_until);
+            let activated = &self.activated;
+            let applied = &mut self.applied;
+            let rest = self.rest_until;
             let work_is_due = async move {
                 activated.cancelled().await;
                 sleep_until(rest).await;
@@ -245,7 +247,8 @@ impl Session {
 
     /// The work, if it has changed.
     async fn new_work(&mut self) -> Result<Option<Reply>, Close> {
-        let (began, (_, state)) = (Instant::now(), self.api.raft.state());
+        let began = Instant::now();
+        let (_, state) = self.api.raft.state();
         let work = match self.kind {
             ServiceKind::Provider => provider::work(&self.api, &state, self.service)?,
             ServiceKind::Portal => portal::work(&state),

@@ -70,7 +70,8 @@ fn nodes_of(
 
 /// Those among these nodes, in their order.
 pub(crate) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
-    let (mut seen, now_ms) = (BTreeSet::new(), view.now_ms());
+    let mut seen = BTreeSet::new();
+    let now_ms = view.now_ms();
     let nodes = nodes.into_iter().filter(|id| seen.insert(*id));
     let nodes = nodes.filter_map(|id| view.state.nodes.get(id));
     let mut nodes = nodes.filter(|node| node.drain.is_some() || node.notice.is_some());
@@ -149,7 +150,8 @@ mod tests {
             drain("n1", &bare, 40),
             "n1 is drained; jobs that still run there in 1m30s are stopped and queued again"
         );
-        let (kind, name) = (NoticeKind::Gone, "GCP preemption".into());
+        let kind = NoticeKind::Gone;
+        let name = "GCP preemption".into();
         let gone = Notice { kind, name, at_ms: 30_000, drain_ms: Some(0), kept_ms: 60_000 };
         assert_eq!(
             notice("n1", &gone, 2_500),

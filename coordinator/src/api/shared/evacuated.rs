@@ -46,7 +46,8 @@ impl Api {
         // One user must not fill the space: then the machines of the others could not be deleted.
         let share = if has_several_submitters(&state) { Share::Half } else { Share::All };
         drop(state);
-        let (owner, pin) = (self.owner_of_copy(&label)?, pin(&head, self.env.wall_ms())?);
+        let owner = self.owner_of_copy(&label)?;
+        let pin = pin(&head, self.env.wall_ms())?;
         if head.is_probe {
             let probe =
                 self.outputs.probe(owner, (label, pin.version), head.size_bytes, share).await;

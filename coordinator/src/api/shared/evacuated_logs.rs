@@ -76,7 +76,8 @@ impl EvacuatedLogs {
         }
         let gap = cursor.log.gaps.iter().find(|gap| gap_end(gap) > offset);
         if let Some(gap) = gap.filter(|gap| gap.offset <= offset) {
-            let (len, reason) = (gap_end(gap) - offset, gap.reason.clone());
+            let len = gap_end(gap) - offset;
+            let reason = gap.reason.clone();
             cursor.source.offset += len;
             return Ok(Some(What::LogGap(LogGap { local_rank, stream, offset, len, reason })));
         }

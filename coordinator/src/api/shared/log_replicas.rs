@@ -46,10 +46,14 @@ impl Api {
             return Err(Refusal::invalid("copies", &problem));
         }
         let mut known = BTreeMap::new();
-        let (mut pieces, mut positions, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut ends, mut end_positions) = (Vec::new(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut positions = Vec::new();
+        let mut refused = Vec::new();
+        let mut ends = Vec::new();
+        let mut end_positions = Vec::new();
         for (position, copy) in (0u32..).zip(copies) {
-            let (job, task) = (JobId(copy.job_id), copy.task_index);
+            let job = JobId(copy.job_id);
+            let task = copy.task_index;
             let attempt = AttemptNumber(copy.attempt);
             let ranks = known
                 .entry((job, task, attempt))
@@ -255,7 +259,8 @@ impl ReplicaReader {
         stream: LogStream,
         from: u64,
     ) -> Option<(u64, Vec<u8>)> {
-        let (mut begin, mut bytes) = (from, Vec::new());
+        let mut begin = from;
+        let mut bytes = Vec::new();
         let mut at = from;
         loop {
             let (offset, data) = self.read(member, rank, stream, at).await?;

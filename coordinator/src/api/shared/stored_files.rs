@@ -67,14 +67,13 @@ impl StoredPath {
             name => name,
         };
         let is_removed = is_removed(&view.state, node);
-        let gone = match is_removed {
-            true => format!(
+        let gone = if is_removed {
+            format!(
                 "node {node_name} was removed, and no coordinator that is up has a copy of its \
                  {what}: the files have expired, or the node was lost before it copied them"
-            ),
-            false => {
-                format!("node {node_name} is lost, and no coordinator has a copy of its {what}")
-            }
+            )
+        } else {
+            format!("node {node_name} is lost, and no coordinator has a copy of its {what}")
         };
         Some(StoredPath { request: request(node, at, name), path: below.into(), gone, is_removed })
     }
@@ -119,7 +118,8 @@ impl Api {
         if let Some(evacuated) = head.evacuated {
             return self.receive_evacuated(label, at.allocation_id, evacuated, pieces).await;
         }
-        let (owner, state) = (self.owner_of_copy(&label)?, self.raft.state().1);
+        let owner = self.owner_of_copy(&label)?;
+        let state = self.raft.state().1;
         let (list, rest) = read_list(&mut pieces, CODE_LIST_BYTES_MAX).await?;
         let contents = self.manifest(list.clone()).await?.contents();
         self.outputs.set_serving(crate::replication::serving(&state)).await?;
@@ -241,7 +241,8 @@ impl Api {
         let mut reader = CopyReader::new(self, stored.request.clone());
         let Some(list) = reader.list().await else { return Err(self.why_no_copy(stored).await) };
         let file = list.find(&stored.path).ok_or_else(|| Refusal::no_such("file", &stored.path))?;
-        let (size_bytes, from) = (file.end - file.start, file.start);
+        let size_bytes = file.end - file.start;
+        let from = file.start;
         let first = from + offset.min(size_bytes);
         let end = if len == 0 { file.end } else { file.end.min(first.saturating_add(len)) };
         Ok(Box::pin(stream::unfold(Some((first, reader)), move |reading| async move {
@@ -328,9 +329,10 @@ impl CopyReader {
         if let Some(list) = self.api.outputs.file_lists.get(&self.tree) {
             return Some(list);
         }
-        let bytes = match end <= first.len() {
-            true => first.slice(start..end),
-            false => self.read_range(start as u64..end as u64).await?,
+        let bytes = if end <= first.len() {
+            first.slice(start..end)
+        } else {
+            self.read_range(start as u64..end as u64).await?
         };
         let parse = move || Ok::<_, io::Error>(FileList::parse(&bytes, end as u64));
         let list = run_blocking(&*self.api.env, parse).await.ok()??;
@@ -343,7 +345,9 @@ fn has_something(answer: &ReadOutputResponse) -> bool {
 }
 
 fn label(node: NodeId, at: &AssignmentRef, name: &str) -> Label {
-    let (job, task, attempt) = (JobId(at.job_id), at.task_index, AttemptNumber(at.attempt));
+    let job = JobId(at.job_id);
+    let task = at.task_index;
+    let attempt = AttemptNumber(at.attempt);
     Label { job, task, attempt, node, name: name.into() }
 }
 

@@ -152,7 +152,8 @@ impl Api {
         // A revocation of the caller in the meantime must not be outlived.
         who.admitted(self)?;
         let user = &state.principals[id];
-        let (authority, wall_ms) = (self.authority()?, state.certificate_wall_ms(user));
+        let authority = self.authority()?;
+        let wall_ms = state.certificate_wall_ms(user);
         let issued = authority.issue_credential(&request.csr_der, id, wall_ms, request.life_ms)?;
         self.user_certificate(issued, user.name.to_string())
     }

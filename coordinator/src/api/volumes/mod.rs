@@ -46,7 +46,8 @@ impl Api {
         let is_taken = view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
         let add = Command::Holder(Holder::AddMount { workspace, name: request.name, definition });
         // Apply accepts a volume at any level, but no job could use it.
-        let (needed, have) = (requires(&add).max(JOB_DATA), view.state.feature_level);
+        let needed = requires(&add).max(JOB_DATA);
+        let have = view.state.feature_level;
         if have < needed {
             return Err(Rejection::FeatureLevelTooLow { needed, have }.into());
         }
@@ -128,9 +129,10 @@ impl Api {
         volume: &Volume,
         command: &Command,
     ) -> Result<(), Refusal> {
-        match requires(command) <= view.state.feature_level {
-            true => self.prepare_file_server(view, volume).await,
-            false => Ok(()),
+        if requires(command) <= view.state.feature_level {
+            self.prepare_file_server(view, volume).await
+        } else {
+            Ok(())
         }
     }
 }

@@ -30,11 +30,14 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 async fn advance(member: &Member) {
     // None: they have to be found among all jobs.
-    let (mut applied, mut searches) = (member.raft.applied(), None);
+    let mut applied = member.raft.applied();
+    let mut searches = None;
     loop {
         applied.borrow_and_update();
-        let (start, (_, state)) = (Instant::now(), member.raft.state());
-        let (now_ms, known) = (member.raft.time_ms().max(state.now_ms()), searches.take());
+        let start = Instant::now();
+        let (_, state) = member.raft.state();
+        let now_ms = member.raft.time_ms().max(state.now_ms());
+        let known = searches.take();
         let work = move || io::Result::Ok(round(&state, known, now_ms));
         let Ok((open, commands)) = run_blocking(&*member.env, work).await else {
             tracing::error!("cannot sample the trials of a search");
@@ -66,10 +69,12 @@ fn round(state: &State, known: Option<Vec<JobId>>, now_ms: u64) -> (Vec<JobId>, 
 }
 
 fn command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
-    let (job, mut draws) = (&state.jobs[id], Vec::new());
+    let job = &state.jobs[id];
+    let mut draws = Vec::new();
     if state.abort_due(job, now_ms).is_none() {
         let tasks = Some(job.trials_to_draw()).filter(|tasks| !tasks.is_empty())?;
-        let (spec, (policy, search)) = (JobSpec::from_json(&job.spec).ok()?, job.as_search()?);
+        let spec = JobSpec::from_json(&job.spec).ok()?;
+        let (policy, search) = job.as_search()?;
         let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
         draws = sampler::draw(spec.search.as_ref()?, ranking.collect(), &tasks);
     }

@@ -103,7 +103,9 @@ fn value(distribution: &Distribution, position: f64) -> Box<str> {
             values[(x as usize).min(values.len() - 1)].as_str().into()
         }
         Distribution::Range { low, high, is_log, is_integer } => {
-            let (x, low, high) = (if is_log { x.exp() } else { x }, low.get(), high.get());
+            let x = if is_log { x.exp() } else { x };
+            let low = low.get();
+            let high = high.get();
             if is_integer {
                 return (x.round().clamp(low, high) as i64).to_string().into();
             }
@@ -191,7 +193,8 @@ mod tests {
                 let values = draw(&search, ranking.clone(), &[task]).remove(0).values;
                 let [a, b, c] = [0, 1, 2].map(|at| values[at].parse::<f64>().unwrap());
                 let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
-                let (status, last) = (TrialStatus::Completed, Some(Observation { step: 0, score }));
+                let status = TrialStatus::Completed;
+                let last = Some(Observation { step: 0, score });
                 ranking.push(Trial { status, last, ..Trial::new(JobId(0), values) });
                 ranking.sort_by(|a, b| loss_of(a).total_cmp(&loss_of(b)));
             }

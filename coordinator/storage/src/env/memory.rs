@@ -261,7 +261,8 @@ impl Disk {
 impl Bytes {
     /// Loses what is not durable, sector by sector.
     fn lose(&mut self, keeps: &mut impl FnMut() -> bool) {
-        let (old, new) = (&self.durable, &self.now);
+        let old = &self.durable;
+        let new = &self.now;
         // A length is kept or lost as a whole, and what it uncovers is zeros.
         let len = if old.len() == new.len() || keeps() { new.len() } else { old.len() };
         let mut left = vec![0; len];
@@ -271,7 +272,8 @@ impl Bytes {
                 let from = at.min(bytes.len());
                 bytes[from..end.min(bytes.len())].to_vec()
             };
-            let (before, after) = (part(old), part(new));
+            let before = part(old);
+            let after = part(new);
             let kept = if before == after || keeps() { after } else { before };
             left[at..at + kept.len()].copy_from_slice(&kept);
         }

@@ -200,7 +200,9 @@ mod tests {
 
     /// A file of frames with these bodies, and where each one ends.
     fn file(bodies: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
-        let (mut bytes, mut crc, mut ends) = (Vec::new(), 0, Vec::new());
+        let mut bytes = Vec::new();
+        let mut crc = 0;
+        let mut ends = Vec::new();
         for body in bodies {
             let at = begin(&mut bytes);
             bytes.extend_from_slice(body);

@@ -116,7 +116,8 @@ impl Index {
             return Err(StorageError::Hole { index, last });
         }
         self.next_ticket += 1;
-        let (ticket, size) = (self.next_ticket, size_of(&entry));
+        let ticket = self.next_ticket;
+        let size = size_of(&entry);
         self.written += size as u64;
         self.cached += size;
         let position = entry.position;
@@ -184,7 +185,8 @@ impl Index {
     /// The entries from `from` up to and without `to`: as many as `bytes_max` allows, at least one
     /// if there is one.
     pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<Found> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let skip = from.0.saturating_sub(self.first());
         for slot in self.slots.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)) {
             bytes += slot.size;

@@ -77,7 +77,8 @@ impl Store {
         identity: Identity,
         sizes: Sizes,
     ) -> Result<Store, StorageError> {
-        let (inner, path) = (Arc::clone(env), path.to_path_buf());
+        let inner = Arc::clone(env);
+        let path = path.to_path_buf();
         run_blocking(&**env, move || open(&inner, &path, identity, sizes)).await
     }
 }

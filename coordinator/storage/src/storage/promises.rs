@@ -68,8 +68,10 @@ impl Kept {
         if (bytes.len() as u64) < head.length {
             return Err(damaged("the file is shorter than its recorded length"));
         }
-        let (folder, length) = (Arc::clone(folder), head.length);
-        let (end, crc) = (scan.end as u64, scan.crc);
+        let folder = Arc::clone(folder);
+        let length = head.length;
+        let end = scan.end as u64;
+        let crc = scan.crc;
         let latest = BTreeMap::new();
         let failed = None;
         let mut kept = Kept { folder, identity, file, length, end, crc, latest, failed };

@@ -49,10 +49,9 @@ pub(super) fn replay(
         }
         // The last frame may be missing, since a crash came before it was written, or torn. That
         // no other one is, shows the CRC that the next file continues.
-        let previous = current.as_ref().map(|segment| match replay.closed {
-            true => segment.crc,
-            false => next_crc(segment.crc),
-        });
+        let previous = current
+            .as_ref()
+            .map(|segment| if replay.closed { segment.crc } else { next_crc(segment.crc) });
         let (mut segment, bytes, scan) = Segment::open(folder, *number, previous, grow)?;
         if let Some(before) = current.take() {
             full.push_back(Full { name: before.name, highest: replay.highest });
@@ -62,7 +61,8 @@ pub(super) fn replay(
             replay.frame(&segment, identity, frame, &bytes[body.clone()], body.start)?;
         }
         if scan.bodies.is_empty() {
-            let (file, what) = (segment.name.to_string(), "the segment header is missing");
+            let file = segment.name.to_string();
+            let what = "the segment header is missing";
             return Err(StorageError::Damaged { file, offset: 0, what });
         }
         if last {
@@ -80,7 +80,9 @@ pub(super) fn replay(
     if index.has_lost() {
         return Err(StorageError::Missing { file: "the beginning of the log".into() });
     }
-    let (vote, purged, last) = (index.vote(), index.purged(), index.last_index());
+    let vote = index.vote();
+    let purged = index.purged();
+    let last = index.last_index();
     let durable = Durable { vote, purged, last };
     Ok(Replayed { index, full, current, highest: replay.highest, durable })
 }
@@ -121,7 +123,8 @@ impl Replay {
                 Record::Vote(vote) => self.index.set_vote(Some(vote)),
                 Record::Entry(entry) => {
                     let index = entry.position.index;
-                    let (file, name) = (Arc::clone(&segment.file), Arc::clone(&segment.name));
+                    let file = Arc::clone(&segment.file);
+                    let name = Arc::clone(&segment.name);
                     self.index.push(entry, Some(EntryLocation { file, name, offset, len }))?;
                     self.highest = self.highest.max(index.0);
                 }

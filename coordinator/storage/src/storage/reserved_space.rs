@@ -34,7 +34,8 @@ impl Reserve {
             let file = folder.open(NAME).map_err(StorageError::io("open", NAME))?;
             bytes = file.size().map_err(StorageError::io("read", NAME))?;
         }
-        let (bytes, turn) = (Arc::new(AtomicU64::new(bytes)), Arc::default());
+        let bytes = Arc::new(AtomicU64::new(bytes));
+        let turn = Arc::default();
         Ok(Reserve { folder: Arc::clone(folder), bytes, turn })
     }
 

@@ -107,7 +107,8 @@ impl Segment {
         let name = name_of(head.number);
         let temporary = format!("{name}{TEMPORARY}");
         let file = folder.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let (number, length) = (head.number, head.length);
+        let number = head.number;
+        let length = head.length;
         let (mut buffer, crc) = first_frame(head, previous);
         let end = buffer.len() as u64;
         buffer.resize(usize::try_from(length).unwrap_or(buffer.len()), 0);
@@ -131,7 +132,8 @@ impl Segment {
         grow: u64,
     ) -> Result<Segment, StorageError> {
         let file = folder.open(reserve).map_err(StorageError::io("open", reserve))?;
-        let (number, length) = (head.number, head.length);
+        let number = head.number;
+        let length = head.length;
         let (mut buffer, crc) = first_frame(head, previous);
         let end = buffer.len() as u64;
         // An earlier try may have left a longer head.
@@ -186,17 +188,19 @@ impl Segment {
             put(buffer, &Record::Length(self.allocated));
         }
         let crc = frame::finish(buffer, at, self.crc);
-        let (from, end) = (self.end, self.end + buffer.len() as u64);
+        let from = self.end;
+        let end = self.end + buffer.len() as u64;
         self.file.write_at(from, buffer).map_err(StorageError::io("overwrite", &self.name))?;
         // Growing ahead: a flush that need not change the length of the file is quicker. On a full
         // disk what is there must do.
         let ahead = self.allocated + self.grow;
-        let grown = match end + self.grow / 2 > self.allocated {
-            true => match self.extend(ahead) {
+        let grown = if end + self.grow / 2 > self.allocated {
+            match self.extend(ahead) {
                 Err(error) if error.is_full() => false,
                 extended => extended.map(|()| true)?,
-            },
-            false => false,
+            }
+        } else {
+            false
         };
         self.file.sync().map_err(StorageError::io("sync", &self.name))?;
         (self.end, self.crc, self.told) = (end, crc, !grown);
@@ -286,7 +290,8 @@ pub(super) fn check_head(
         return Err(StorageError::OtherFormat { file, found: format, known: FORMAT });
     }
     if found != wanted {
-        let (found, wanted) = (Box::new(*found), Box::new(*wanted));
+        let found = Box::new(*found);
+        let wanted = Box::new(*wanted);
         return Err(StorageError::OtherIdentity { file: file.into(), found, wanted });
     }
     Ok(())

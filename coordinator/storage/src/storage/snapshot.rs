@@ -86,7 +86,8 @@ pub(super) fn write_whole(
 ) -> Result<(), StorageError> {
     let temporary = format!("{name}{TEMPORARY}");
     let file = folder.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-    let (mut buffer, mut crc) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut crc = 0;
     for body in bodies {
         let at = frame::begin(&mut buffer);
         buffer.extend_from_slice(body);
@@ -111,7 +112,9 @@ fn name_of(position: Position) -> String {
 fn position_of(name: &str) -> Option<Position> {
     let mut parts = name.strip_prefix("snapshot-")?.splitn(3, '-');
     let mut number = || parts.next()?.parse().ok();
-    let (index, term, member) = (LogIndex(number()?), number()?, MemberId(number()?));
+    let index = LogIndex(number()?);
+    let term = number()?;
+    let member = MemberId(number()?);
     Some(Position { leader: LeaderId { term, member }, index })
 }
 
@@ -122,8 +125,10 @@ impl Snapshots {
         identity: Identity,
         names: &[String],
     ) -> Result<Snapshots, StorageError> {
-        let (env, folder) = (Arc::clone(env), Arc::clone(folder));
-        let (latest, next) = (Arc::new(Mutex::new(LogIndex(0))), Arc::default());
+        let env = Arc::clone(env);
+        let folder = Arc::clone(folder);
+        let latest = Arc::new(Mutex::new(LogIndex(0)));
+        let next = Arc::default();
         let mut snapshots = Snapshots { env, folder, identity, found: None, latest, next };
         let latest = names.iter().max_by_key(|name| position_of(name).map(|p| p.index));
         if let Some(name) = latest.filter(|name| position_of(name).is_some()) {
@@ -156,7 +161,8 @@ impl Snapshots {
         let [head, .., end] = &scan.bodies[..] else {
             return Err(damaged("the file is truncated"));
         };
-        let (begin, chunks) = (head.end as u64 + 1, &scan.bodies[1..scan.bodies.len() - 1]);
+        let begin = head.end as u64 + 1;
+        let chunks = &scan.bodies[1..scan.bodies.len() - 1];
         let unknown = |_| damaged("the file has an unknown format");
         let head: SnapshotHead = minicbor::decode(&bytes[head.clone()]).map_err(unknown)?;
         check_head(name, head.format, &head.identity, &self.identity)?;
@@ -166,7 +172,8 @@ impl Snapshots {
         if scan.torn || len as u64 != end.bytes || name_of(head.meta.last) != name {
             return Err(damaged("the contents do not match the file's name or trailer"));
         }
-        let (name, meta) = (name.into(), Arc::new(head.meta));
+        let name = name.into();
+        let meta = Arc::new(head.meta);
         Ok(Snapshot { file, name, meta, begin, bytes: end.bytes, written: None })
     }
 
@@ -178,10 +185,16 @@ impl Snapshots {
         let nth = self.next.fetch_add(1, Ordering::Relaxed);
         let name = format!("snapshot-{nth}{TEMPORARY}");
         let file = self.folder.create(&name).map_err(StorageError::io("create", &name))?;
-        let (folder, adopted) = (Arc::clone(&self.folder), AtomicBool::new(false));
+        let folder = Arc::clone(&self.folder);
+        let adopted = AtomicBool::new(false);
         let temporary = Arc::new(Temporary { folder, name, adopted });
         let head = SnapshotHead { format: FORMAT, identity: self.identity, meta: meta.clone() };
-        let (crc, begin, at, flushed, bytes, chunk) = (0, 0, 0, 0, 0, to_bytes(&head));
+        let crc = 0;
+        let begin = 0;
+        let at = 0;
+        let flushed = 0;
+        let bytes = 0;
+        let chunk = to_bytes(&head);
         let mut writer =
             SnapshotWriter { file, temporary, meta, crc, begin, at, flushed, bytes, chunk };
         writer.write_frame()?;
@@ -272,7 +285,9 @@ impl SnapshotWriter {
         self.write_frame()?;
         self.file.sync().map_err(StorageError::io("sync", &self.temporary.name))?;
         let name = name_of(self.meta.last).as_str().into();
-        let (file, meta, written) = (self.file, Arc::new(self.meta), Some(self.temporary));
+        let file = self.file;
+        let meta = Arc::new(self.meta);
+        let written = Some(self.temporary);
         Ok(Snapshot { file, name, meta, begin: self.begin, bytes: self.bytes, written })
     }
 }

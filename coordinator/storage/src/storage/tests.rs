@@ -13,7 +13,8 @@ use yard_common::id::{ClusterId, Incarnation, LeaderId, LeaseId, LogIndex, Membe
 use yard_core::lease::PromiseRecord;
 
 fn identity() -> Identity {
-    let (cluster, incarnation) = (ClusterId::from_u128(7), Incarnation(1));
+    let cluster = ClusterId::from_u128(7);
+    let incarnation = Incarnation(1);
     Identity { cluster, incarnation, member: MemberId(1) }
 }
 

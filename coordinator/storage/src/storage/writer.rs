@@ -241,7 +241,8 @@ fn encode(what: &What, buffer: &mut Vec<u8>, puts: &mut Vec<Put>) {
             for (ticket, entry) in entries {
                 let offset = buffer.len();
                 put(buffer, &Record::Entry(entry.clone()));
-                let (index, ticket) = (entry.position.index, *ticket);
+                let index = entry.position.index;
+                let ticket = *ticket;
                 puts.push(Put { index, ticket, offset, len: buffer.len() - offset });
             }
         }

@@ -90,7 +90,8 @@ async fn members_agree_through_changes_of_the_leader() {
 async fn a_deposed_leader_answers_everyone_who_asked() {
     let net = Net::default();
     let members = three(&net).await;
-    let (old, rest) = (&members[0], [&members[1], &members[2]]);
+    let old = &members[0];
+    let rest = [&members[1], &members[2]];
     old.leads().await;
     net.cut(old.id, true);
     let mut asked = Vec::new();
@@ -164,10 +165,12 @@ async fn who_asked_a_leader_that_is_cut_off_soon_hears_that_nobody_knows() {
 async fn a_leader_that_is_told_of_another_and_gets_no_entries_soon_says_that_nobody_knows() {
     let net = Net::default();
     let members = three(&net).await;
-    let (old, rest) = (&members[0], [&members[1], &members[2]]);
+    let old = &members[0];
+    let rest = [&members[1], &members[2]];
     old.leads().await;
     net.mute(old.id, true);
-    let (handle, command) = (old.handle.clone(), add_user("on-its-way"));
+    let handle = old.handle.clone();
+    let command = add_user("on-its-way");
     let ask = async move { handle.propose(ADMIN, request(1), &command).await };
     let asked = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), ask));
     let new = rest[leader_of(&rest).await];
@@ -190,7 +193,8 @@ async fn a_leader_that_is_told_of_another_and_gets_no_entries_soon_says_that_nob
 async fn who_lacks_much_of_the_log_is_not_asked_to_lead() {
     let net = Net::default();
     let members = three(&net).await;
-    let (leader, late) = (&members[0], &members[1]);
+    let leader = &members[0];
+    let late = &members[1];
     leader.leads().await;
     net.starve(late.id, true);
     for nth in 0..=MEMBER_LAG_ENTRIES_MAX {
@@ -255,10 +259,12 @@ async fn a_snapshot_that_comes_in_survives_a_crash_at_any_step() {
     let first = one_with_a_snapshot(&net).await;
     let mut failed = 0;
     for step in (12..40).step_by(2) {
-        let (id, disk) = (step, MemoryDisk::default());
+        let id = step;
+        let disk = MemoryDisk::default();
         let late = Member::start(&net, id, &disk).await;
         disk.fail_at(step);
-        let (handle, peer) = (first.handle.clone(), late.peer());
+        let handle = first.handle.clone();
+        let peer = late.peer();
         let adding = tokio::spawn(async move { handle.add_learner(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;
         failed += u32::from(late.handle.fatal().is_some());

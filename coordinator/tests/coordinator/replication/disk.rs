@@ -55,7 +55,8 @@ async fn takes(members: &[&Member], name: &str) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn alone_it_keeps_room_for_what_ends_and_comes_back_by_itself() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
@@ -93,7 +94,8 @@ async fn alone_it_keeps_room_for_what_ends_and_comes_back_by_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -104,7 +106,8 @@ async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
         let handle = member.handle.clone();
         tokio::spawn(async move { handle.propose(ADMIN, None, &no_new_work()).await })
     });
-    let (mut taken, mut refused) = (0, 0);
+    let mut taken = 0;
+    let mut refused = 0;
     for asked in burst.collect::<Vec<_>>() {
         match asked.await.unwrap() {
             Ok(_) => taken += 1,
@@ -120,7 +123,8 @@ async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_finds_no_room_costs_nothing() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.take_snapshot().await.unwrap();

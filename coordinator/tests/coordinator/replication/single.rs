@@ -12,7 +12,8 @@ use yard_core::state::State;
 
 #[tokio::test(start_paused = true)]
 async fn the_state_is_the_same_after_a_restart() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
     let mut replica = Replica(state);
@@ -43,7 +44,8 @@ async fn the_state_is_the_same_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_takes_the_place_of_the_log() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
@@ -66,7 +68,8 @@ async fn a_snapshot_takes_the_place_of_the_log() {
 
 #[tokio::test(start_paused = true)]
 async fn what_was_acked_survives_a_crash_at_any_step() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     let begun = member.kill(Crash::Nothing).await;
@@ -119,7 +122,8 @@ async fn what_was_acked_survives_a_crash_at_any_step() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_begins_once() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let early = member.handle.propose(ADMIN, None, &add_user("early")).await;
     assert_eq!(early, Err(ProposeError::NotLeader { hint: None }));
@@ -135,7 +139,8 @@ async fn a_cluster_begins_once() {
 
 #[tokio::test(start_paused = true)]
 async fn the_clusters_time_follows_the_leaders_monotonic_clock() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     let tick = Command::Cluster(Cluster::Tick);
@@ -155,7 +160,8 @@ async fn the_clusters_time_follows_the_leaders_monotonic_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_flush_ends_the_member_and_nothing_is_acked_after_it() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -173,7 +179,8 @@ async fn a_failed_flush_ends_the_member_and_nothing_is_acked_after_it() {
 
 #[tokio::test(start_paused = true)]
 async fn what_breaks_stops_the_member() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.fail(FatalError::Consensus("a test".into()));

@@ -146,9 +146,11 @@ impl Drop for Opens {
 
 /// Three members, led by the first, and the gates of their disks.
 async fn three(net: &Net) -> (Vec<Member>, Opens) {
-    let (mut members, mut gates) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut gates = Vec::new();
     for id in 1..=3 {
-        let (disk, gate) = (MemoryDisk::default(), Gate::default());
+        let disk = MemoryDisk::default();
+        let gate = Gate::default();
         let env = SlowEnv(TestEnv::new(disk.clone(), id, 1_000), gate.clone());
         members.push(Member::start_in(net, id, &disk, Arc::new(env)).await.unwrap());
         gates.push(gate);

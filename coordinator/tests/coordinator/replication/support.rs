@@ -47,9 +47,10 @@ impl Net {
     /// Cuts a member off, or connects it again.
     pub(crate) fn cut(&self, member: MemberId, cut: bool) {
         let mut wires = self.0.lock().unwrap();
-        match cut {
-            true => wires.cut.insert(member),
-            false => wires.cut.remove(&member),
+        if cut {
+            wires.cut.insert(member)
+        } else {
+            wires.cut.remove(&member)
         };
     }
 
@@ -57,18 +58,20 @@ impl Net {
     /// heartbeats all the time, as over the connections that are open.
     pub(crate) fn mute(&self, member: MemberId, mute: bool) {
         let mut wires = self.0.lock().unwrap();
-        match mute {
-            true => wires.mute.insert(member),
-            false => wires.mute.remove(&member),
+        if mute {
+            wires.mute.insert(member)
+        } else {
+            wires.mute.remove(&member)
         };
     }
 
     /// Entries on their way to a member are lost, or arrive again. It hears and says all else.
     pub(crate) fn starve(&self, member: MemberId, starve: bool) {
         let mut wires = self.0.lock().unwrap();
-        match starve {
-            true => wires.starved.insert(member),
-            false => wires.starved.remove(&member),
+        if starve {
+            wires.starved.insert(member)
+        } else {
+            wires.starved.remove(&member)
         };
     }
 
@@ -109,7 +112,8 @@ impl Net {
 
 impl Transport for Port {
     fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let (net, from) = (self.0.clone(), self.1);
+        let net = self.0.clone();
+        let from = self.1;
         let ask = async move {
             let Letter { to, question, lane, body, .. } = letter;
             let gone = || TransportError::Unreachable(to, "cut off".into());
@@ -170,7 +174,8 @@ impl Member {
         env: Arc<dyn Env>,
         build: Build,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
-        let (cluster, incarnation) = (ClusterId::from_u128(7), Incarnation(1));
+        let cluster = ClusterId::from_u128(7);
+        let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(id) };
         Member::start_as(net, identity, disk, env, build).await
     }
@@ -185,12 +190,14 @@ impl Member {
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
         let id = identity.member;
         let disk_options = DiskOptions { reserve_bytes: 256 << 10, ..DiskOptions::DEFAULT };
-        let (folder, round_trip_ms) = ("data".into(), ROUND_TRIP_MS);
+        let folder = "data".into();
+        let round_trip_ms = ROUND_TRIP_MS;
         let options = Options { identity, folder, disk: disk_options, round_trip_ms, build };
         let service = Service::start(options, env, Arc::new(Port(net.clone(), id))).await?;
         let handle = service.handle();
         net.0.lock().unwrap().members.insert(id, handle.clone());
-        let (disk, net) = (disk.clone(), net.clone());
+        let disk = disk.clone();
+        let net = net.clone();
         Ok(Member { id, disk, handle, service: Some(service), net })
     }
 

@@ -68,7 +68,8 @@ async fn begin_as(net: &Net, disk: &MemoryDisk, build: Build) {
 }
 
 async fn raise(member: &Member) {
-    let (level, version) = (NEXT, "9.0.0".to_string());
+    let level = NEXT;
+    let version = "9.0.0".to_string();
     let raise = Raise { level, version, understood_by: [MemberId(1)].into() };
     let raise = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
     member.handle.propose(Actor::Leader, None, &raise).await.unwrap().unwrap();
@@ -77,7 +78,8 @@ async fn raise(member: &Member) {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_begins_at_the_level_of_its_program_and_stays_there_until_it_is_raised() {
     for first in 0..=CURRENT.0 {
-        let (net, disk) = (Net::default(), MemoryDisk::default());
+        let net = Net::default();
+        let disk = MemoryDisk::default();
         let build = Build { feature_level_max: FeatureLevel(first), ..Build::CURRENT };
         begin_as(&net, &disk, build).await;
         let member = start(&net, &disk, next()).await.unwrap();
@@ -89,11 +91,13 @@ async fn a_cluster_begins_at_the_level_of_its_program_and_stays_there_until_it_i
 
 #[tokio::test(start_paused = true)]
 async fn what_needs_a_level_gets_into_no_log_below_it() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     begin_as(&net, &disk, Build::CURRENT).await;
     let member = start(&net, &disk, next()).await.unwrap();
     member.leads().await;
-    let (needed, have) = (NEXT, CURRENT);
+    let needed = NEXT;
+    let have = CURRENT;
     let early = member.handle.propose(ADMIN, None, &add_user(LATER)).await;
     assert_eq!(early, Ok(Err(Rejection::FeatureLevelTooLow { needed, have })));
     let before = member.handle.state().0;
@@ -107,7 +111,8 @@ async fn what_needs_a_level_gets_into_no_log_below_it() {
 
 #[tokio::test(start_paused = true)]
 async fn after_the_raise_an_earlier_version_stops_and_loses_nothing() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     begin_as(&net, &disk, Build::CURRENT).await;
     let member = start(&net, &disk, next()).await.unwrap();
     member.leads().await;
@@ -145,7 +150,8 @@ async fn after_the_raise_an_earlier_version_stops_and_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_of_a_newer_version_stop_the_member() {
-    let (net, disk) = (Net::default(), MemoryDisk::default());
+    let net = Net::default();
+    let disk = MemoryDisk::default();
     // The mistake that the level is there to prevent.
     let careless = Build { commands: Vocabulary { requires, ..next().commands }, ..next() };
     begin_as(&net, &disk, Build::CURRENT).await;

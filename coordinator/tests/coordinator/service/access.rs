@@ -169,7 +169,8 @@ async fn certificates_of_a_user_are_refused_as_of_a_time() {
     let identity = cluster.log_in(&admin.login_token("bob").await).await.unwrap();
     bob = cluster.user(&identity);
     for disabled in [true, false] {
-        let (request_id, user) = (request_id(), "bob".to_string());
+        let request_id = request_id();
+        let user = "bob".to_string();
         let request = v1::DisableUserRequest { request_id, user, disabled };
         admin.users.disable(request).await.unwrap();
         let refused = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
@@ -187,7 +188,8 @@ async fn the_keys_of_a_member_let_a_user_in_whatever_clock_shut_them_out() {
     let mut admin = cluster.admin();
     // Each time is later than the one before: as if by a clock that is ahead.
     for _ in 0..30 {
-        let (request_id, user) = (request_id(), "bob".into());
+        let request_id = request_id();
+        let user = "bob".into();
         let revoke = v1::RevokeRequest { request_id, user, ..v1::RevokeRequest::default() };
         admin.users.revoke(revoke).await.unwrap();
     }
@@ -203,7 +205,8 @@ async fn a_token_is_for_the_first_key_alone() {
     let cluster = Cluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let token = cluster.admin().login_token("bob").await;
-    let (key, request) = (KeyRequest::new().unwrap(), request_id());
+    let key = KeyRequest::new().unwrap();
+    let request = request_id();
     cluster.log_in_with(&token, &key, request.clone()).await.unwrap();
     // The answer may have been lost.
     cluster.log_in_with(&token, &key, request.clone()).await.unwrap();
@@ -211,7 +214,8 @@ async fn a_token_is_for_the_first_key_alone() {
     let refused = cluster.log_in_with(&token, &other, request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
 
-    let (token, request) = (cluster.admin().join_token().await, request_id());
+    let token = cluster.admin().join_token().await;
+    let request = request_id();
     let join = |key| agent::join_with(&cluster, &token, "n1", (key, request.clone()));
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("key");

@@ -143,7 +143,8 @@ async fn files_come_in_parts_and_errors_keep_their_kind() {
         (DataErrorKind::NotAllowed, "it leaves its root", Code::PermissionDenied),
         (DataErrorKind::Busy, "others read too much there", Code::Unavailable),
     ] {
-        let (mut reader, ask) = (admin.clone(), request.clone());
+        let mut reader = admin.clone();
+        let ask = request.clone();
         let asked = tokio::spawn(async move { reader.jobs.read_file(ask).await });
         let call = called(&mut stream).await;
         let (to, _question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
@@ -267,7 +268,8 @@ async fn gang(cluster: &Cluster, agents: [&Agent; 2]) -> (v1::SubmitResponse, [S
 async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let (one, two) = (Agent::new(&cluster, "n1").await, Agent::new(&cluster, "n2").await);
+    let one = Agent::new(&cluster, "n1").await;
+    let two = Agent::new(&cluster, "n2").await;
     let (submitted, [mut stream, away]) = gang(&cluster, [&one, &two]).await;
     away.leave().await;
     let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
@@ -280,7 +282,9 @@ async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
     to.send(data(Data::Log(log))).await.unwrap();
     to.send(data(Data::End(internal::DataEnd {}))).await.unwrap();
     let mut answers = asked.await.unwrap().unwrap().into_inner();
-    let (mut chunks, mut gaps, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+    let mut chunks = Vec::new();
+    let mut gaps = Vec::new();
+    let mut ends = Vec::new();
     while let Some(answer) = answers.message().await.unwrap() {
         match answer.what.unwrap() {
             Told::Head(head) => assert_eq!(head.ranks, 2),
@@ -309,7 +313,8 @@ async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
 async fn a_node_that_comes_back_is_followed_again() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let (one, two) = (Agent::new(&cluster, "n1").await, Agent::new(&cluster, "n2").await);
+    let one = Agent::new(&cluster, "n1").await;
+    let two = Agent::new(&cluster, "n2").await;
     let (submitted, [mut first, mut second]) = gang(&cluster, [&one, &two]).await;
     let follow = true;
     let request = v1::LogsRequest { job_id: submitted.job_id, follow, ..Default::default() };
@@ -350,7 +355,8 @@ async fn a_node_that_comes_back_is_followed_again() {
 #[tokio::test]
 async fn copies_are_taken_of_own_ranks_alone() {
     let cluster = Cluster::start().await;
-    let (one, two) = (Agent::new(&cluster, "n1").await, Agent::new(&cluster, "n2").await);
+    let one = Agent::new(&cluster, "n1").await;
+    let two = Agent::new(&cluster, "n2").await;
     let (submitted, _streams) = gang(&cluster, [&one, &two]).await;
     let copy = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,

@@ -50,10 +50,12 @@ async fn submit_for_later_agents(cluster: &Cluster) -> u64 {
     let context = Context::NONE;
     let mut plan = compile(&spec, &context);
     plan.shape.place.needs = Some(vec![LAUNCH.into()]);
-    let (workspace, queue) = (WorkspaceId(0), QueueId(0));
+    let workspace = WorkspaceId(0);
+    let queue = QueueId(0);
     let new = Submit { workspace, queue, experiment: None, plan, spec: spec.to_json().into() };
     let command = Command::Job(JobCommand::Submit(Box::new(new)));
-    let (actor, request) = (Actor::User(PrincipalId(0)), RequestId::from_u128(7));
+    let actor = Actor::User(PrincipalId(0));
+    let request = RequestId::from_u128(7);
     let reply = cluster.handle.raft().propose(actor, Some(request), &command).await;
     let Reply::Job(job) = reply.unwrap().unwrap() else { panic!("it makes a job") };
     job.0
@@ -75,7 +77,8 @@ async fn it_gets_the_jobs_that_it_can_run_and_no_others() {
         setup: None,
     };
     let inventory: Bytes = minicbor::to_vec(&inventory).unwrap().into();
-    let (token, key) = (admin.join_token().await, KeyRequest::new().unwrap());
+    let token = admin.join_token().await;
+    let key = KeyRequest::new().unwrap();
     let joined = join_telling(&cluster, &token, "old", (key, request_id()), inventory.clone());
     let mut agent = joined.await.unwrap();
     agent.keep_alive(&cluster);

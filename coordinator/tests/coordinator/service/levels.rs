@@ -58,7 +58,8 @@ async fn a_level_is_raised_once_and_holds_for_who_joins_and_who_comes_back() {
     assert_eq!(status.members[0].version, "9.0.0");
 
     // A machine of an earlier version is told before its token is spent.
-    let (token, key) = (member_token(&mut admin).await, KeyRequest::new().unwrap());
+    let token = member_token(&mut admin).await;
+    let key = KeyRequest::new().unwrap();
     let refused = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", CURRENT).await.unwrap_err();
     assert_eq!(Refused::read(&refused).reason, "Y3007");
     assert!(refused.message().contains("install version 9.0.0 or a later one"), "{refused}");

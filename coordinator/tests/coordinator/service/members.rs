@@ -49,7 +49,9 @@ pub(crate) async fn member_token(admin: &mut User) -> Token {
 }
 
 fn options(folder: PathBuf, token: &Token, at: String, address: String) -> JoinOptions {
-    let (members, patience, build) = (vec![at], Duration::from_secs(10), Build::CURRENT);
+    let members = vec![at];
+    let patience = Duration::from_secs(10);
+    let build = Build::CURRENT;
     JoinOptions { folder, token: token.clone(), members, address, patience, build }
 }
 
@@ -224,7 +226,8 @@ async fn a_member_restarts_and_catches_up() {
     assert!(timeout(PATIENCE, others[0].handle().ready()).await.unwrap());
     let job = others[0].admin(&cluster).job(submitted.job_id).await.unwrap();
     assert_eq!(job.id, submitted.job_id);
-    let (own, other) = (cluster.handle.raft(), others[0].handle().raft());
+    let own = cluster.handle.raft();
+    let other = others[0].handle().raft();
     let (index, _) = own.state();
     other.applied().wait_for(|applied| *applied >= index).await.unwrap();
     let hash = |state: &yard_core::state::State| (state.history_hash, state.digest);
@@ -237,7 +240,9 @@ async fn a_member_restarts_and_catches_up() {
 async fn add_users(handle: &Handle, which: std::ops::RangeInclusive<u64>) {
     let raft = handle.raft();
     for nth in which {
-        let (name, unix, grants) = (format!("user-{nth}"), None, vec![]);
+        let name = format!("user-{nth}");
+        let unix = None;
+        let grants = vec![];
         let add = Command::Access(Access::AddUser { name, unix, grants });
         raft.propose(Actor::User(PrincipalId(0)), None, &add).await.unwrap().unwrap();
     }
@@ -283,7 +288,8 @@ async fn a_member_that_comes_late_gets_a_snapshot_and_is_told_of_attempts() {
     let other = Other::join(&cluster).await;
     let late = other.handle().raft();
     late.applied().wait_for(|applied| *applied >= index).await.unwrap();
-    let (own, found) = (raft.state(), late.state());
+    let own = raft.state();
+    let found = late.state();
     assert_eq!(found.1.principals.len(), own.1.principals.len());
     assert!(late.snapshot().is_some(), "the log alone does not reach back that far");
     add_users(&cluster.handle, 99_999..=99_999).await;
@@ -405,7 +411,8 @@ pub(crate) async fn ask_to_join(
 async fn a_join_whose_answer_was_lost_is_asked_again_and_nobody_else_gets_in() {
     let cluster = Cluster::start().await;
     let token = member_token(&mut cluster.admin()).await;
-    let (key, thief) = (KeyRequest::new().unwrap(), KeyRequest::new().unwrap());
+    let key = KeyRequest::new().unwrap();
+    let thief = KeyRequest::new().unwrap();
     for bad in ["", "no port", "http://a:1/x"] {
         let refused = ask_to_join(&cluster, &token, &key, bad, LEVEL).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{bad}");
@@ -430,11 +437,13 @@ async fn a_join_whose_answer_was_lost_is_asked_again_and_nobody_else_gets_in() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
-    let (cluster, root) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::start().await;
+    let root = tempfile::tempdir().unwrap();
     // One that knows nothing of the token, with the same CAs: a copy of before.
     let former = cluster.copy_of_now().await;
     let token = member_token(&mut cluster.admin()).await;
-    let (folder, own) = (root.path().join("member"), reserve_address().to_string());
+    let folder = root.path().join("member");
+    let own = reserve_address().to_string();
     let nowhere = reserve_address().to_string();
     let join_at = |members: &[&str]| JoinOptions {
         patience: Duration::ZERO,
@@ -453,7 +462,8 @@ async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
     assert_eq!(joined.member, MemberId(lost.member_id));
 
     // A key that nobody can have let in goes.
-    let (folder, token) = (root.path().join("other"), member_token(&mut cluster.admin()).await);
+    let folder = root.path().join("other");
+    let token = member_token(&mut cluster.admin()).await;
     let key_file = root.path().join(".other.join/request.key");
     let join_at = |members: &[&str]| JoinOptions {
         members: members.iter().map(ToString::to_string).collect(),
@@ -503,7 +513,8 @@ async fn a_member_of_another_life_is_no_part_of_this_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_is_complete_or_not_there() {
-    let (cluster, root) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::start().await;
+    let root = tempfile::tempdir().unwrap();
     let token = member_token(&mut cluster.admin()).await;
     let folder = root.path().join("member");
     let own = reserve_address().to_string();

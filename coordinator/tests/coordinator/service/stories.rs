@@ -100,7 +100,8 @@ async fn a_failure_is_explained_and_its_attempts_are_listed() {
     assert_eq!(attempts.len(), 1);
     assert_eq!((attempts[0].attempt, attempts[0].state()), (1, v1::AttemptState::Ended));
     assert_eq!(attempts[0].shares[0].node, "n1");
-    let (started, ended) = (attempts[0].started.unwrap(), attempts[0].ended.unwrap());
+    let started = attempts[0].started.unwrap();
+    let ended = attempts[0].ended.unwrap();
     assert!(attempts[0].granted_cluster_ms.unwrap() <= started.cluster_ms);
     assert!(started.cluster_ms <= ended.cluster_ms && started.wall_ms > 0);
     let hint = format!("yard logs {} --stderr", submitted.job_id);

@@ -23,7 +23,8 @@ impl Lab {
         lab.commit(Actor::Leader, Command::Cluster(initialise));
         let voters = [1, 2, 3].map(MemberId).into();
         lab.commit(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-        let (token, secret_sha256) = (TokenId::from_u128(1), [7; 32]);
+        let token = TokenId::from_u128(1);
+        let secret_sha256 = [7; 32];
         let scope = Scope::Join(PoolId(0));
         let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
         lab.commit(Actor::User(PrincipalId(0)), Command::Access(add));

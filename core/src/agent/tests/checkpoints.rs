@@ -104,7 +104,8 @@ fn a_checkpoint_from_an_agent_outage_is_reported_before_the_exit() {
     world.crash();
     assert!(world.machine.step(FIRST, OK, world.now_ms));
     let found = Found { checkpoint: Some(checkpoint_report(4)), ..world.machine.found().remove(0) };
-    let (kept, boot) = (world.disk.clone(), world.disk.boot);
+    let kept = world.disk.clone();
+    let boot = world.disk.boot;
     let (agent, _) = Agent::restore(kept, boot, vec![found], None, world.now_ms);
     let reported: Vec<_> = agent.kept().outbox.iter().map(|report| &report.what).collect();
     assert!(

@@ -101,7 +101,8 @@ fn end(
 ) -> yard_integration::history::History {
     gate.only_process(0);
     gate.open(0);
-    let (job, wait) = (job.to_string(), ["--timeout", "1m"]);
+    let job = job.to_string();
+    let wait = ["--timeout", "1m"];
     trio.yard(&[&["wait", &job][..], &wait].concat()).ok();
     let shown = trio.yard(&["show", &job, "-o", "json"]).ok().json();
     assert_eq!(shown["attempt"], 1, "{shown}");

@@ -25,11 +25,13 @@ fn slow_links_keep_their_leader() {
     load.await_more(40);
     trio.wires().set(&ways_between(&MEMBERS), Weather::slow(100, 30));
     served(&load);
-    let (before, from_ms) = (term(&trio), load.now_ms());
+    let before = term(&trio);
+    let from_ms = load.now_ms();
     last(Duration::from_secs(3));
     assert_eq!(term(&trio), before, "the leader was deposed though nothing had failed");
     let steady_ms = load.now_ms() - from_ms;
-    let (leader, killed_ms) = (trio.leader(), load.now_ms());
+    let leader = trio.leader();
+    let killed_ms = load.now_ms();
     trio.kill(leader);
     served(&load);
     let back_ms = load.now_ms() - killed_ms;

@@ -91,7 +91,8 @@ fn faults_by_chance_lose_nothing() {
     let number = |name: &str, other: u64| {
         std::env::var(name).map_or(other, |text| text.parse().expect("it is a number"))
     };
-    let (seed, ms) = (number("YARD_SEED", 1), number("YARD_FAULTS_MS", SHORT_MS));
+    let seed = number("YARD_SEED", 1);
+    let ms = number("YARD_FAULTS_MS", SHORT_MS);
     let _telltale = Telltale(seed, ms);
     let mut trio = Trio::start(Setup { wired: Some(seed), node: true, ..Setup::default() });
     let load = Load::start(&trio, seed);

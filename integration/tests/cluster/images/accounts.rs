@@ -21,7 +21,8 @@ fn start(settings: &str) -> (Hosts, PathBuf) {
     for (name, own) in
         [("passwd", format!("{ANN}::{}:/bin/sh", home.display())), ("group", "".into())]
     {
-        let (list, copy) = (format!("/etc/{name}"), hosts.home.path(name));
+        let list = format!("/etc/{name}");
+        let copy = hosts.home.path(name);
         let known = fs::read_to_string(&list).expect("the machine has accounts");
         fs::write(&copy, format!("{known}ann:x:{ANN}:{own}\n")).expect("a file can be written");
         hosts.cover(1, &list, &copy);
@@ -76,7 +77,8 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     let (hosts, home) = start(&registry.trust());
     registry.start();
     let jobs = Jobs(&hosts.home);
-    let (layout, squashed) = (hosts.home.path("layout"), hosts.home.path("app.sqsh"));
+    let layout = hosts.home.path("layout");
+    let squashed = hosts.home.path("app.sqsh");
     let files = hosts.home.path("files").display().to_string();
     tar::Archive::new(&*Layer::busybox().tar()).unpack(&files).expect("there is room");
     let sqsh = squashed.display().to_string();
@@ -186,8 +188,8 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
     let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
     let cat = |place: &str| hosts.home.yard(&["files", "cat", place]).ok().out;
-    let (plain, as_root) =
-        (format!("image: '{reference}'"), format!("image: {{ref: '{reference}', root: true}}"));
+    let plain = format!("image: '{reference}'");
+    let as_root = format!("image: {{ref: '{reference}', root: true}}");
     for fields in ["code: .", &plain, &as_root] {
         let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
         jobs.output(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");

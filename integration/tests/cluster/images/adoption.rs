@@ -26,7 +26,8 @@ fn submit(jobs: Jobs<'_>, reference: &str, gate: &Gate) -> String {
 #[test]
 fn a_killed_agent_costs_no_rank_in_an_image_and_leaves_nothing_behind() {
     let (cluster, registry) = with_registry();
-    let (jobs, reference) = (Jobs(&cluster.home), registry.put("app:1", &Image::named("whole")));
+    let jobs = Jobs(&cluster.home);
+    let reference = registry.put("app:1", &Image::named("whole"));
     let gates: Vec<_> = (0..RUNNING).map(|nth| Gate::new(&cluster, &nth.to_string())).collect();
     let running: Vec<_> = gates.iter().map(|gate| submit(jobs, &reference, gate)).collect();
     let ranks = || gates.iter().map(|gate| gate.only_process(0)).collect::<Vec<_>>();

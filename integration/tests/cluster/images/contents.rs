@@ -48,7 +48,8 @@ fn layers_lie_over_each_other_as_the_specification_says() {
 #[test]
 fn variables_and_workdir_of_an_image_count_and_its_entrypoint_by_choice() {
     let (cluster, registry) = with_registry();
-    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work().display().to_string());
+    let jobs = Jobs(&cluster.home);
+    let work = cluster.home.work().display().to_string();
     let enter = "#!/bin/sh\necho entered $1; shift; exec \"$@\"\n";
     let layer = Layer::new().file("app/bin/enter", 0o755, enter).file("tmp/model", 0o644, "w");
     let image = Image::busybox().with(layer);

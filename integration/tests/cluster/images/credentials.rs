@@ -10,12 +10,14 @@ use std::fs;
 
 #[test]
 fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces() {
-    let (cluster, mut registry) = (Cluster::start(1), Registry::at("127.0.0.1"));
+    let cluster = Cluster::start(1);
+    let mut registry = Registry::at("127.0.0.1");
     registry.start();
     configure(&cluster, |settings| settings + &registry.trust() + &helpers(&cluster, &registry));
     restart_with_expired_password(&cluster, &mut registry);
 
-    let (jobs, image) = (Jobs(&cluster.home), Image::named("helped"));
+    let jobs = Jobs(&cluster.home);
+    let image = Image::named("helped");
     let field = |name: &str| format!("image: {}", registry.put(name, &image));
     assert_eq!(jobs.output(&field("ours/app:1"), "cat /name"), "helped\n");
     cluster.yard(&["workspace", "create", "other"]).ok();
@@ -31,7 +33,8 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
 
 /// Settings with three helpers, each for the repositories below its name.
 fn helpers(cluster: &Cluster, registry: &Registry) -> String {
-    let (program, calls) = (cluster.home.path("helper"), cluster.home.path("calls"));
+    let program = cluster.home.path("helper");
+    let calls = cluster.home.path("calls");
     let answer = json!({"Username": USER, "Secret": registry.password});
     let script = format!(
         "#!/bin/sh\n[ $PROFILE = broken ] && echo no such role && exit 1\n\
@@ -50,7 +53,8 @@ fn helpers(cluster: &Cluster, registry: &Registry) -> String {
 }
 
 fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
-    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work());
+    let jobs = Jobs(&cluster.home);
+    let work = cluster.home.work();
     jobs.log_in(registry);
     let reference = registry.put("app:1", &Image::named("first"));
     let file = format!(

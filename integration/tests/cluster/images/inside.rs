@@ -22,13 +22,15 @@ fn start() -> (Cluster, String) {
 #[test]
 fn ranks_have_no_privilege_and_see_of_the_node_what_programs_count_on() {
     let (cluster, reference) = start();
-    let (jobs, image) = (Jobs(&cluster.home), format!("image: '{reference}'"));
+    let jobs = Jobs(&cluster.home);
+    let image = format!("image: '{reference}'");
     assert_eq!(jobs.output(&image, &format!("id -u; {PRIVILEGES}")), format!("0\n{NONE}\n"));
     let devices = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
     assert_eq!(jobs.output(&image, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"), devices);
     let options = "for at in /sys /proc/sys; do grep \" $at \" /proc/mounts | tail -n 1; done";
     assert_eq!(jobs.output(&image, options).matches(" ro,").count(), 2);
-    let (layout, keys) = (cluster.home.path("layout"), cluster.dev("coordinator"));
+    let layout = cluster.home.path("layout");
+    let keys = cluster.dev("coordinator");
     for hidden in [layout, keys, "/usr/bin/env".into()] {
         jobs.output(&image, &format!("test ! -e {}", hidden.display()));
     }
@@ -46,7 +48,8 @@ fn ranks_have_no_privilege_and_see_of_the_node_what_programs_count_on() {
 #[test]
 fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
     let (cluster, reference) = start();
-    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work());
+    let jobs = Jobs(&cluster.home);
+    let work = cluster.home.work();
     let data = cluster.home.path("data/set");
     fs::write(work.join("train.sh"), "echo code\n").expect("a file can be written");
     fs::write(&data, "input\n").expect("a file can be written");
@@ -94,7 +97,8 @@ fn volumes_are_where_the_job_wants_them_in_an_image() {
 #[test]
 fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
     let (cluster, reference) = start();
-    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let jobs = Jobs(&cluster.home);
+    let gate = Gate::new(&cluster, "held");
     let saved = cluster.home.path("saved");
     fs::create_dir(&saved).expect("a folder can be made");
     let fields = format!(
@@ -164,7 +168,8 @@ fn metrics_are_reported_and_read_from_files_in_an_image() {
 #[test]
 fn a_batch_worker_runs_in_an_image() {
     let (cluster, reference) = start();
-    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work());
+    let jobs = Jobs(&cluster.home);
+    let work = cluster.home.work();
     std::fs::write(work.join("in.txt"), "a").unwrap();
     let batch = "code: .\nbatch: {items: in.txt, output: out}";
     let script = r#"read line; echo '{"id": 1, "results": [7]}'"#;

@@ -56,7 +56,8 @@ impl Jobs<'_> {
 
     /// What one has printed that must succeed.
     pub(crate) fn end(self, job: &str) -> String {
-        let (ended, logs) = (self.wait(job), self.0.yard(&["logs", job]).run());
+        let ended = self.wait(job);
+        let logs = self.0.yard(&["logs", job]).run();
         assert_eq!(ended.code, 0, "{ended}\n{logs}\n{}", self.notes(job));
         logs.out
     }
@@ -68,7 +69,9 @@ impl Jobs<'_> {
 
     /// It ends with this cause, and with one line that has these words.
     pub(crate) fn fails(self, job: &str, cause: &str, words: &str) {
-        let (ended, shown, notes) = (self.wait(job), self.show(job), self.notes(job));
+        let ended = self.wait(job);
+        let shown = self.show(job);
+        let notes = self.notes(job);
         assert_eq!(shown["cause"]["text"], cause, "{ended}\n{notes}");
         let fault = shown["cause"]["fault"].as_str().unwrap_or_default().to_lowercase();
         assert_eq!(fault == "user", cause == REFUSED, "{shown}");
@@ -100,7 +103,8 @@ fn private_with(reference: &str, part: &str) -> String {
 
 /// A cluster of one node that trusts a registry, and has its login as a secret.
 fn with_registry() -> (Cluster, Registry) {
-    let (cluster, mut registry) = (Cluster::start(1), Registry::at("127.0.0.1"));
+    let cluster = Cluster::start(1);
+    let mut registry = Registry::at("127.0.0.1");
     registry.start();
     configure(&cluster, |settings| settings + &registry.trust());
     Jobs(&cluster.home).log_in(&registry);

@@ -43,10 +43,12 @@ fn join(cluster: &Cluster, folder: &Path, within: &[&str], gpus: &str) -> Runnin
 #[test]
 fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let cluster = Cluster::start(1);
-    let (jobs, folder) = (Jobs(&cluster.home), cluster.home.path("other"));
+    let jobs = Jobs(&cluster.home);
+    let folder = cluster.home.path("other");
     fs::create_dir(&folder).expect("a folder can be made");
     chown(&folder, Some(NOBODY), Some(NOBODY)).expect("the tests run as root");
-    let (user, group) = (format!("--reuid={NOBODY}"), format!("--regid={NOBODY}"));
+    let user = format!("--reuid={NOBODY}");
+    let group = format!("--regid={NOBODY}");
     let cdi = cluster.home.path("cdi");
     describe_gpus(&cdi, "other");
     let gpus = format!("gpus_fake = 1\n[images]\ncdi_dirs = [{cdi:?}]");
@@ -86,7 +88,8 @@ impl Drop for Disk {
 #[test]
 fn an_image_that_is_larger_than_the_disk_fails_alone() {
     let cluster = Cluster::start(1);
-    let (jobs, disks) = (Jobs(&cluster.home), cluster.home.path("disks"));
+    let jobs = Jobs(&cluster.home);
+    let disks = cluster.home.path("disks");
     let _guard = Guard::of_mounts(disks.as_os_str());
     let disk = Disk(disks.join("small").display().to_string());
     fs::create_dir_all(&disk.0).expect("a folder can be made");
@@ -111,7 +114,8 @@ echo "$1" $(tr '\0' ' ' </proc/$$/environ) >>"$root/hooked"
 
 /// A file of the Container Device Interface in a folder, with a driver and a hook beside it.
 fn describe_gpus(folder: &Path, node_name: &str) {
-    let (driver, hook) = (folder.join("driver"), folder.join("hook"));
+    let driver = folder.join("driver");
+    let hook = folder.join("hook");
     fs::create_dir(folder).expect("a folder can be made");
     fs::write(&driver, "driver\n").expect("a file can be written");
     fs::write(&hook, HOOK).expect("a file can be written");
@@ -159,7 +163,8 @@ fn with_gpus() -> (Cluster, String) {
 #[test]
 fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
     let (cluster, image) = with_gpus();
-    let (jobs, cdi) = (Jobs(&cluster.home), cluster.home.path("cdi"));
+    let jobs = Jobs(&cluster.home);
+    let cdi = cluster.home.path("cdi");
     let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $OF_CDI; \
                   cat /usr/lib/libcuda.so.1 /hooked; head -c 3 /dev/nvidiactl | wc -c; \
                   test -w /usr/lib/libcuda.so.1 && echo >>/usr/lib/libcuda.so.1; true";
@@ -181,7 +186,8 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
 #[test]
 fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
     let (cluster, image) = with_gpus();
-    let (jobs, empty) = (Jobs(&cluster.home), cluster.home.path("empty"));
+    let jobs = Jobs(&cluster.home);
+    let empty = cluster.home.path("empty");
     fs::create_dir(&empty).expect("a directory can be created");
     cluster.yard(&["mount", "create", "empty", "local", &empty.to_string_lossy()]).ok();
     let over = |path: &Path| {

@@ -21,9 +21,10 @@ fn references(cluster: &Cluster) -> Vec<String> {
 #[test]
 fn operators_bring_images_to_a_node_and_take_them_away() {
     let (cluster, mut registry) = with_registry();
-    let (jobs, image) = (Jobs(&cluster.home), Image::named("first"));
-    let (first, second) =
-        (registry.put("a:1", &image), registry.put("a:2", &Image::named("second")));
+    let jobs = Jobs(&cluster.home);
+    let image = Image::named("first");
+    let first = registry.put("a:1", &image);
+    let second = registry.put("a:2", &Image::named("second"));
     let on_node = |verb: &str, image: &str| cluster.yard(&["image", verb, image, "--node", "n1"]);
     let refused = on_node("pull", &first).run();
     assert_ne!(refused.says(&["login"]).code, 0, "{refused}");
@@ -66,7 +67,8 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
     let (cluster, mut registry) = with_registry();
     let jobs = Jobs(&cluster.home);
     let images = ["usual", "other"].map(Image::named);
-    let (usual, other) = (registry.put("usual:1", &images[0]), registry.put("other:1", &images[1]));
+    let usual = registry.put("usual:1", &images[0]);
+    let other = registry.put("other:1", &images[1]);
     cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
     let both = format!("{usual},{other}");
     cluster.yard(&["pool", "set", "default", "--image", &usual, "--preload", &both]).ok();
@@ -92,7 +94,8 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
         .exits(66)
         .says(&["no credentials are stored"]);
 
-    let (absent, typo) = (format!("{usual}0"), "/opt/images/typo.tar");
+    let absent = format!("{usual}0");
+    let typo = "/opt/images/typo.tar";
     for (image, why) in [(&*absent, "no such image"), (typo, "does not exist")] {
         cluster.yard(&["pool", "set", "default", "--image", image]).ok();
         let pool = || cluster.yard(&["pool", "show", "default"]).ok();
@@ -115,7 +118,8 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
 fn images_that_nobody_uses_make_room_and_one_in_use_stays() {
     let (cluster, registry) = with_registry();
     configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
-    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let jobs = Jobs(&cluster.home);
+    let gate = Gate::new(&cluster, "held");
     let used = registry.put("used:1", &Image::named("used"));
     let fields = format!("{}\nworkdir: {}", private(&used), gate.folder().display());
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
@@ -135,7 +139,8 @@ fn images_that_nobody_uses_make_room_and_one_in_use_stays() {
 fn a_preloaded_image_stays_in_a_cache_that_is_too_small_also_for_a_new_agent() {
     let (cluster, mut registry) = with_registry();
     configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
-    let (jobs, reference) = (Jobs(&cluster.home), registry.put("app:1", &Image::named("kept")));
+    let jobs = Jobs(&cluster.home);
+    let reference = registry.put("app:1", &Image::named("kept"));
     cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
     cluster.yard(&["pool", "set", "default", "--preload", &reference]).ok();
     await_true("the node has it", || references(&cluster) == [&*reference]);

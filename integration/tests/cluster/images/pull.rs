@@ -14,8 +14,10 @@ use std::net::TcpListener;
 #[test]
 fn an_image_is_fetched_once_and_each_job_asks_once_what_its_tag_names() {
     let (cluster, mut registry) = with_registry();
-    let (jobs, first) = (Jobs(&cluster.home), Image::named("first"));
-    let (reference, digest) = (registry.put("team/app:1", &first), first.manifest().digest);
+    let jobs = Jobs(&cluster.home);
+    let first = Image::named("first");
+    let reference = registry.put("team/app:1", &first);
+    let digest = first.manifest().digest;
     let job = jobs.submit(&private(&reference), "cat /name; echo $YARD_IMAGE_DIGEST");
     assert_eq!(jobs.end(&job), format!("first\n{digest}\n"));
     assert_eq!(jobs.show(&job)["image_digests"][0]["digest"], digest);
@@ -50,8 +52,10 @@ fn an_image_is_fetched_once_and_each_job_asks_once_what_its_tag_names() {
 #[test]
 fn what_is_wrong_with_an_image_is_told_in_one_line_and_blamed_on_whom_it_is_due() {
     let (cluster, registry) = with_registry();
-    let (jobs, image) = (Jobs(&cluster.home), Image::busybox());
-    let (good, foreign) = (registry.put("app:1", &image), image.clone().foreign());
+    let jobs = Jobs(&cluster.home);
+    let image = Image::busybox();
+    let good = registry.put("app:1", &image);
+    let foreign = image.clone().foreign();
     cluster.yard(&["secret", "set", "old"]).input(&format!("{USER}:expired")).ok();
     cluster.yard(&["secret", "set", "token"]).input("no-user-in-front").ok();
     let no_archive = image.with_tar(vec![b'x'; 2_048]);
@@ -96,7 +100,8 @@ fn a_registry_without_tls_is_asked_on_the_same_machine_or_if_an_operator_allows_
     hosts.network.enter(hosts.machine(1));
     near.start();
     hosts.network.enter(hosts::USER);
-    let (jobs, image) = (Jobs(&hosts.home), Image::named("open"));
+    let jobs = Jobs(&hosts.home);
+    let image = Image::named("open");
     let field = |registry: &Registry| format!("image: {}", registry.put("app:1", &image));
     for registry in [&far, &near] {
         assert_eq!(jobs.output(&field(registry), "cat /name"), "open\n");
@@ -107,7 +112,8 @@ fn a_registry_without_tls_is_asked_on_the_same_machine_or_if_an_operator_allows_
 #[test]
 fn late_tasks_of_an_array_do_not_take_a_tag_back_to_their_older_image() {
     let (cluster, registry) = with_registry();
-    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let jobs = Jobs(&cluster.home);
+    let gate = Gate::new(&cluster, "held");
     let reference = registry.put("app:1", &Image::named("old"));
     let folder = gate.folder().display();
     let fields = format!("{}\nworkdir: {folder}\narray: 0-1%1", private(&reference));
@@ -140,7 +146,8 @@ fn a_job_that_is_cancelled_while_its_image_comes_misses_no_output() {
 #[test]
 fn a_private_image_stays_private_on_a_node_that_has_it() {
     let (cluster, mut registry) = with_registry();
-    let (jobs, image) = (Jobs(&cluster.home), Image::named("ours"));
+    let jobs = Jobs(&cluster.home);
+    let image = Image::named("ours");
     let reference = registry.put("app:1", &image);
     assert_eq!(jobs.output(&private(&reference), "cat /name"), "ours\n");
     cluster.yard(&["secret", "set", "guess"]).input(&format!("{USER}:guess")).ok();

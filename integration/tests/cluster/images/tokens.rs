@@ -72,7 +72,8 @@ fn start(behind: String, trouble: Arc<Mutex<Trouble>>) -> String {
 
 #[test]
 fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_away() {
-    let (cluster, mut registry) = (Cluster::start(1), Registry::open_at("127.0.0.1"));
+    let cluster = Cluster::start(1);
+    let mut registry = Registry::open_at("127.0.0.1");
     registry.start();
     registry.put("app:1", &Image::named("ours"));
     let trouble = Arc::new(Mutex::new(Trouble::None));
@@ -84,7 +85,8 @@ fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_
              plain_http = ['{HOST}']\n"
         )
     });
-    let (jobs, field) = (Jobs(&cluster.home), private(&format!("{HOST}/app:1")));
+    let jobs = Jobs(&cluster.home);
+    let field = private(&format!("{HOST}/app:1"));
     let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).ok());
     log_in("ann:guess");
     jobs.fails(&jobs.submit(&field, "true"), REFUSED, "rejected the credentials");

@@ -29,7 +29,8 @@ fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     let jobs = run_jobs();
     yard(cluster, "dev stop").ok();
     fs::rename(cluster.dev("coordinator"), cluster.home.work().join("old")).unwrap();
-    let (config, address) = (cluster.dev("coordinator.toml"), cluster.port.address());
+    let config = cluster.dev("coordinator.toml");
+    let address = cluster.port.address();
     let place = format!("--config {} --address {address}", config.display());
     yard(cluster, &format!("coordinator restore backup --copies-from old {place} --yes")).ok();
     cluster.start_again();
@@ -40,10 +41,8 @@ fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
 fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
     let cluster = Cluster::start(1);
     yard(&cluster, "workspace create other").ok();
-    let (colleague, outsider) = (
-        user(&cluster, "ann", "--role user"),
-        user(&cluster, "bo", "--role user --workspace other"),
-    );
+    let colleague = user(&cluster, "ann", "--role user");
+    let outsider = user(&cluster, "bo", "--role user --workspace other");
     let first = run(&cluster, "labels: {size: 1}", "true");
     let fields = "name: old\nexperiment: e\nlabels: {size: 1, m: a}\n\
                   env: {API_TOKEN: abc123}\nsweep: {x: [7, 5]}";

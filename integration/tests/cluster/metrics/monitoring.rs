@@ -25,7 +25,8 @@ fn prometheus_evaluates_every_rule_and_panel() {
         .ok();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
     let login = cluster.home.path("config/yard/contexts/dev");
-    let (ca, identity) = (login.join("ca.pem"), login.join("identity.pem"));
+    let ca = login.join("ca.pem");
+    let identity = login.join("identity.pem");
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [examples.join("alerts.yaml")],

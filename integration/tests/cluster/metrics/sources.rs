@@ -44,7 +44,8 @@ fn a_source_without_values_is_reported() {
 #[test]
 fn the_event_files_of_others_are_ignored_with_a_warning() {
     let cluster = Cluster::start(1);
-    let (gate, work) = (Gate::new(&cluster, "other"), cluster.home.work());
+    let gate = Gate::new(&cluster, "other");
+    let work = cluster.home.work();
     submit(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
     gate.only_process(0);
     fs::write(work.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat()).unwrap();

@@ -125,7 +125,8 @@ const RETRIED: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s
 #[test]
 #[ignore = "slow: needs an MLflow server"]
 fn all_attempts_of_a_task_continue_one_mlflow_run() {
-    let (cluster, port) = (Cluster::start(1), Port::reserve());
+    let cluster = Cluster::start(1);
+    let port = Port::reserve();
     let address = port.address();
     let serve = format!(
         "MLFLOW_DISABLE_TELEMETRY=true DO_NOT_TRACK=true MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false \

@@ -30,7 +30,8 @@ struct Cgroups(String);
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        let (mut find, path) = (std::process::Command::new("find"), format!("*/{}-n*", self.0));
+        let mut find = std::process::Command::new("find");
+        let path = format!("*/{}-n*", self.0);
         let _ = find.args(["/sys/fs/cgroup", "-type", "d", "-path", &path, "-delete"]).output();
     }
 }
@@ -46,11 +47,12 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     Jobs(&hosts.home).log_in(&registry);
     hosts.network.also(USER, 200);
     for machine in [USER, hosts.machine(1), hosts.machine(2)] {
-        let (at, address) = (hosts.network.namespace(machine), format!("fd77::{machine}/64"));
+        let at = hosts.network.namespace(machine);
+        let address = format!("fd77::{machine}/64");
         tool("ip", &["-n", &at, "addr", "add", &address, "dev", "eth0", "nodad"]);
     }
-    let (server, _udp) =
-        (TcpListener::bind("[::]:9000").unwrap(), UdpSocket::bind("[::]:9000").unwrap());
+    let server = TcpListener::bind("[::]:9000").unwrap();
+    let _udp = UdpSocket::bind("[::]:9000").unwrap();
     std::thread::spawn(move || server.incoming().for_each(drop));
     let script = hosts.home.work().join("probe.py");
     std::fs::write(&script, PROBE).unwrap();

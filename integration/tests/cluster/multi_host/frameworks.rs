@@ -93,7 +93,8 @@ fn frameworks_over_mpi_find_their_words_and_their_places() {
         let words = words.replace("'a b'", "a\u{a0}b").replace(' ', "> <").replace('\u{a0}', " ");
         let mut expected = Vec::new();
         for rank in 0..4 {
-            let (local, host) = (rank % 2, 1 + rank / 2);
+            let local = rank % 2;
+            let host = 1 + rank / 2;
             expected.push(format!("[r{rank}] {rank}/4, {local}/2 on n{host}: <{words}>"));
             expected.extend([1, 2].map(|host| format!("[r{rank}] n{host} slots=2")));
         }

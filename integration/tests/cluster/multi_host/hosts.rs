@@ -80,7 +80,8 @@ impl Hosts {
     }
 
     fn launch(members: u8, member_settings: &str, count: u8, settings: &str) -> Hosts {
-        let (network, home) = (Network::new(USER + count + members - 1), Home::new());
+        let network = Network::new(USER + count + members - 1);
+        let home = Home::new();
         network.enter(USER);
         private_folder(&home.path("config"));
         let none = |count| (0..count).map(|_| None).collect();
@@ -124,7 +125,8 @@ impl Hosts {
 
     /// Makes a machine a coordinator, and starts it.
     fn admit(&mut self, member: u8, settings: &str) {
-        let (folder, own) = (self.home.path(&format!("m{member}")), self.address(member));
+        let folder = self.home.path(&format!("m{member}"));
+        let own = self.address(member);
         let text = format!("folder = {folder:?}\nlisten = {own:?}\n{settings}");
         fs::write(folder.with_extension("toml"), text).expect("a file can be written");
         if member == 1 {
@@ -196,10 +198,12 @@ impl Hosts {
 
     /// Makes a machine a node, and starts it.
     fn join(&mut self, number: u8, settings: &str) {
-        let (name, at) = (format!("n{number}"), self.machine(number));
-        let settings = match settings.starts_with("cgroup") {
-            true => settings.replacen("NODE", &name, 1),
-            false => format!("{NO_CGROUP}\n{settings}"),
+        let name = format!("n{number}");
+        let at = self.machine(number);
+        let settings = if settings.starts_with("cgroup") {
+            settings.replacen("NODE", &name, 1)
+        } else {
+            format!("{NO_CGROUP}\n{settings}")
         };
         let text = format!(
             "directory = {:?}\naddress = {:?}\njobs_as_agent = true\n{settings}",
@@ -218,7 +222,8 @@ impl Hosts {
     }
 
     fn boot(&mut self, number: u8) {
-        let (name, at) = (format!("n{number}"), self.machine(number));
+        let name = format!("n{number}");
+        let at = self.machine(number);
         let file = self.settings(number).display().to_string();
         let within = self.network.within(at);
         let within = within.each_ref().map(String::as_str);
@@ -252,7 +257,8 @@ impl Hosts {
 
     /// The agent of a host.
     pub(crate) fn agent(&self, number: u8) -> Process {
-        let (file, program) = (self.settings(number), crate::world::yard::program());
+        let file = self.settings(number);
+        let program = crate::world::yard::program();
         let begins = program.display().to_string();
         await_some(&format!("n{number} has an agent"), || {
             started_with(&file).into_iter().find(|process| process.words().starts_with(&begins))
@@ -346,7 +352,8 @@ impl Hosts {
             let request = http::Request::get("/metrics").body(Body::empty()).expect("it is legal");
             poll_fn(|cx| channel.poll_ready(cx)).await.expect("the coordinator answers");
             let answer = channel.call(request).await.expect("the coordinator answers");
-            let (mut body, mut text) = (answer.into_body(), Vec::new());
+            let mut body = answer.into_body();
+            let mut text = Vec::new();
             while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
                 let data = frame.expect("it comes to its end").into_data();
                 text.extend_from_slice(&data.unwrap_or_default());

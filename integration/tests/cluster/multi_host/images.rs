@@ -87,7 +87,8 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
     let jobs = Jobs(&hosts.home);
     jobs.output(&private(&registry.put("app:base", &Image::busybox())), "true");
     let image = Image::busybox().with_tar(Layer::new().noise("large", 6 << 20).tar());
-    let (field, layer) = (private(&registry.put("app:1", &image)), &image.layers[1]);
+    let field = private(&registry.put("app:1", &image));
+    let layer = &image.layers[1];
     // As slow as needed to meet it in the middle.
     hosts.network.limit(USER, 1);
     let job = jobs.submit(&field, "true");

@@ -51,7 +51,8 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
     let hosts = Hosts::start(2);
     for host in hosts.numbers() {
         let machine = hosts.machine(host);
-        let (at, address) = (hosts.network.namespace(machine), Network::address(machine));
+        let at = hosts.network.namespace(machine);
+        let address = Network::address(machine);
         for change in [
             format!("addr add {address}/32 dev eth0"),
             format!("addr del {address}/24 dev eth0"),
@@ -128,7 +129,8 @@ fn unresponsive_name_server(hosts: &Hosts) -> UdpSocket {
 
 /// The first label of each name that a name server has been asked for.
 fn queried_names(server: &UdpSocket) -> BTreeSet<String> {
-    let (mut names, mut query) = (BTreeSet::new(), [0; 512]);
+    let mut names = BTreeSet::new();
+    let mut query = [0; 512];
     while server.recv(&mut query).is_ok() {
         // The header has 12 bytes, and a label starts with its length.
         names.insert(String::from_utf8_lossy(&query[13..][..usize::from(query[12])]).into_owned());

@@ -33,7 +33,8 @@ fn files_are_listed_printed_and_copied_and_go_on_where_they_broke() {
     let colon = format!("{job}:scratch/f");
     assert_eq!(cluster.yard(&["files", "cat", &colon]).ok().out, "small\n");
     // A copy that broke off goes on; what is of something else begins anew.
-    let (to, part) = (cluster.home.work().join("big"), cluster.home.work().join("big.part"));
+    let to = cluster.home.work().join("big");
+    let part = cluster.home.work().join("big.part");
     for (before, goes_on) in [(&big[..100_000], true), ("something else", false)] {
         fs::write(&part, before).expect("a file can be written");
         let ran = cluster.yard(&["files", "get", &job, "scratch/d/big"]).ok();
@@ -92,7 +93,8 @@ fn files_go_to_a_job_that_runs_and_come_as_they_grow() {
     put("").exits(64);
 
     let grown = cluster.home.work().join("grown");
-    let (followed, printed) = (place("scratch/in/grown"), cluster.home.path("printed"));
+    let followed = place("scratch/in/grown");
+    let printed = cluster.home.path("printed");
     let to_file = format!("exec \"$@\" >{}", printed.display());
     let follow = cluster.yard(&["files", "follow", &followed]);
     let follow = follow.within(&["sh", "-c", &to_file, "sh"]).spawn();
@@ -180,7 +182,9 @@ fn what_a_job_puts_in_place_of_a_file_leads_nowhere() {
     // Swapped while it is read: what comes is the one or an error, never what the link leads to.
     let scratch = fs::read_dir(cluster.dev("n1").join(format!("jobs/{job}"))).expect("it is held");
     let scratch = scratch.flatten().next().expect("its directory").path();
-    let (file, other, link) = (scratch.join("f"), scratch.join("g"), scratch.join("l"));
+    let file = scratch.join("f");
+    let other = scratch.join("g");
+    let link = scratch.join("l");
     let over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

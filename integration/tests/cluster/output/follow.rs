@@ -73,7 +73,8 @@ fn lines_tell_when_they_were_written_and_old_ones_are_left_out() {
     let shown = cluster.yard(&["logs", &job, "--timestamps"]).ok().out;
     let lines: Vec<&str> = shown.lines().collect();
     assert_eq!(lines.len(), 2, "{shown}");
-    let (first, second) = (lines[0].split_once(' '), lines[1].split_once(' '));
+    let first = lines[0].split_once(' ');
+    let second = lines[1].split_once(' ');
     let (Some((first, old)), Some((second, "new"))) = (first, second) else { panic!("{shown:?}") };
     assert_eq!(old, "\x1b]0;old\x07");
     assert!(first.ends_with('Z') && first <= second, "{shown}");

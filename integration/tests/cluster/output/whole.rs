@@ -25,7 +25,8 @@ fn into_file(cluster: &Cluster, to: &Path, words: &[&str]) -> Vec<u8> {
 #[test]
 fn a_file_gets_the_bytes_of_a_rank_and_nothing_else() {
     let cluster = Cluster::start(1);
-    let (from, to) = (cluster.home.path("from"), cluster.home.path("to"));
+    let from = cluster.home.path("from");
+    let to = cluster.home.path("to");
     let bytes = bytes();
     std::fs::write(&from, &bytes).expect("a file can be written");
     let script = format!("echo beside >&2; cat {}", from.display());

@@ -43,7 +43,8 @@ impl Schedule {
         let mut chance = Chance::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
         let victims = [Victim::Provider, Victim::Coordinator, Victim::Program];
-        let (victim, before) = (victims[((seed + seed / 3) % 3) as usize], seed % 18 >= 9);
+        let victim = victims[((seed + seed / 3) % 3) as usize];
+        let before = seed % 18 >= 9;
         Schedule {
             seed,
             call,
@@ -82,7 +83,8 @@ impl Lab {
 
     fn run(&mut self, schedule: Schedule) {
         println!("{schedule:?}");
-        let (pool, count) = (format!("p{}", schedule.seed), schedule.machines.to_string());
+        let pool = format!("p{}", schedule.seed);
+        let count = schedule.machines.to_string();
         match schedule.call {
             "create" => {
                 self.create_pool(&pool, &[]);

@@ -237,7 +237,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
 
     // After the backup, a job runs and one machine is replaced.
     let later = [run_on_both("seq 10000"), run_on_both("echo later")];
-    let (kept, removed) = (&known[0], &known[1]);
+    let kept = &known[0];
+    let removed = &known[1];
     yard(&cluster, &format!("machine rm {removed} --wait")).ok().says(&["orders replacements"]);
     yard(&cluster, "pool scale vms 2 --wait").ok();
     let newer = machines(&cluster, "").pop().expect("there are two");
@@ -245,7 +246,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
 
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev(COORDINATOR), cluster.dev("former")).expect("a directory can be moved");
-    let (address, directory) = (cluster.port.address(), cluster.dev(COORDINATOR));
+    let address = cluster.port.address();
+    let directory = cluster.dev(COORDINATOR);
     let directory = directory.display().to_string();
     let restore = ["coordinator", "restore", &backup, "--folder", &directory, "--yes"];
     cluster.yard(&[&restore[..], &["--address", &address]].concat()).ok();
@@ -286,7 +288,8 @@ fn evacuated_copies_are_in_a_backup(cluster: &Cluster, job: u64) {
     cluster.yard(&["cluster", "snapshot", "save", &path("full")]).ok();
     cluster.kill(COORDINATOR);
     fs::remove_dir_all(cluster.dev(COORDINATOR)).expect("it is there");
-    let (address, directory) = (cluster.port.address(), cluster.dev(COORDINATOR));
+    let address = cluster.port.address();
+    let directory = cluster.dev(COORDINATOR);
     let restore = ["coordinator", "restore", &path("full"), "--address", &address, "--yes"];
     cluster.yard(&[&restore[..], &["--folder", &directory.display().to_string()]].concat()).ok();
     cluster.start_again();

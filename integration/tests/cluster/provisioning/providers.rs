@@ -10,8 +10,11 @@ use std::path::Path;
 
 /// Adds the service `cloud`, whose driver runs a Python script with the arguments of the example.
 pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
-    let (directory, vms, yard) = (cluster.dev("cloud"), cluster.home.path("vms"), program());
-    let (token, server) = (cluster.home.path("token"), cluster.port.address());
+    let directory = cluster.dev("cloud");
+    let vms = cluster.home.path("vms");
+    let yard = program();
+    let token = cluster.home.path("token");
+    let server = cluster.port.address();
     let text = format!(
         "driver = 'command'\ndirectory = {directory:?}\ntoken_file = {token:?}\n\
          coordinators = [{server:?}]\n\

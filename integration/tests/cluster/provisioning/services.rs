@@ -52,7 +52,8 @@ const POOL: [&str; 11] =
 /// Starts an instance of the service `cloud`, with a new token.
 fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> Running {
     let path = |suffix: &str| home.path(&format!("{name}.{suffix}")).display().to_string();
-    let (config, token) = (path("toml"), path("token"));
+    let config = path("toml");
+    let token = path("token");
     let text = format!(
         "driver = 'command'\ndirectory = {:?}\n[command]\nprogram = '/bin/sh'\n\
          args = ['-c', {CLOUD:?}, {:?}]\naccount = {account:?}\nlist_interval_ms = 1000\n",
@@ -105,7 +106,8 @@ fn machine(create: &Value) -> (&str, &str) {
 }
 
 fn download(home: &Home, server: &str, (name, token): (&str, &str)) -> String {
-    let (url, expected) = (format!("https://{server}/boot/{name}/{token}/yard"), program());
+    let url = format!("https://{server}/boot/{name}/{token}/yard");
+    let expected = program();
     let python = ["python3", "-c", DOWNLOAD, &url, expected.to_str().expect("UTF-8")];
     home.yard(&["unused"]).replaced(&python).ok().out.trim().to_string()
 }
@@ -184,7 +186,8 @@ fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
 #[test]
 fn standby_instances_take_over_an_order_and_its_machine_downloads_the_program() {
     let cluster = Cluster::start_to_upgrade(1);
-    let (home, server) = (&cluster.home, &cluster.port.address());
+    let home = &cluster.home;
+    let server = &cluster.port.address();
     cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).ok();
     // An upgrade replaces the file before the coordinator first reads its program.
     home.install(Path::new("/bin/true"));

@@ -35,7 +35,9 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     let node = tempfile::tempdir().expect("a directory can be created");
     fs::set_permissions(node.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
     let path = |name: &str| node.path().join(name).display().to_string();
-    let (config, driver, layers) = (path("agent.toml"), path("libnvidia-ml.so.1"), path("layers"));
+    let config = path("agent.toml");
+    let driver = path("libnvidia-ml.so.1");
+    let layers = path("layers");
     fs::create_dir(&layers).expect("a directory can be created");
     let gpus = node.path().join("gpus");
     Script::new(&gpus, 2).expect("a file can be written");

@@ -70,7 +70,8 @@ impl Coordinator {
 impl Site {
     pub(super) fn start() -> Site {
         let cluster = Cluster::start(1);
-        let (directory, address) = (cluster.dev(COORDINATOR), cluster.port.address());
+        let directory = cluster.dev(COORDINATOR);
+        let address = cluster.port.address();
         let first = Coordinator { directory, address, port: None, process: None };
         Site { coordinators: [(1, first)].into(), cluster, jobs: Vec::new(), next: 0 }
     }
@@ -109,7 +110,8 @@ impl Site {
         });
         // One of them may be dead.
         let all: Vec<&str> = self.coordinators.values().map(|it| it.address.as_str()).collect();
-        let (all, settings) = (all.join(","), new.beside(".toml"));
+        let all = all.join(",");
+        let settings = new.beside(".toml");
         let join =
             ["coordinator", "join", &all, "-", "--address", &new.address, "--config", &settings];
         let joined = self.yard(&join).input(&token).ok();
@@ -213,7 +215,8 @@ impl Site {
     /// Unless the job is held, this waits for its success.
     pub(super) fn submit(&mut self, is_held: bool, shared_bytes: usize) -> u64 {
         let number = self.number();
-        let (text, secret) = (format!("code-of-{number}."), format!("s{number}"));
+        let text = format!("code-of-{number}.");
+        let secret = format!("s{number}");
         self.yard(&["secret", "set", &secret]).input(&format!("value-{number}")).ok();
         let code = self.cluster.home.work().join(format!("code-{number}"));
         fs::create_dir(&code).unwrap();

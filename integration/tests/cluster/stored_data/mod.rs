@@ -81,7 +81,8 @@ fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
     let job = site.submit(true, 1);
     let id = job.to_string();
     site.kill(1);
-    let (keys, saved) = (site.coordinators[&1].keys(), site.cluster.home.path("saved-keys"));
+    let keys = site.coordinators[&1].keys();
+    let saved = site.cluster.home.path("saved-keys");
     fs::rename(&keys, &saved).unwrap();
     site.start_coordinator(1);
 
@@ -105,7 +106,8 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     site.submit(true, 1);
 
     let backup = site.cluster.home.path("backup").display().to_string();
-    let (second, third) = (site.join(), site.join());
+    let second = site.join();
+    let third = site.join();
     let [code, logs] = ["packs", "copies"].map(|it| site.coordinators[&third].directory.join(it));
     fs::write(&code, "").unwrap();
     fs::write(&logs, "").unwrap();

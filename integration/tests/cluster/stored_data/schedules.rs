@@ -260,7 +260,8 @@ impl Schedule {
         self.site.await_replicated();
         self.backups += 1;
         let path = |name: &str| self.site.cluster.home.path(name).display().to_string();
-        let (backup, passphrase) = (path(&format!("backup-{}", self.backups)), path("passphrase"));
+        let backup = path(&format!("backup-{}", self.backups));
+        let passphrase = path("passphrase");
         let _ = fs::remove_file(&passphrase);
         let text = b"correct horse battery staple\n";
         yard_runtime::files::write_durably(passphrase.as_ref(), text, 0o600).unwrap();

@@ -37,7 +37,8 @@ impl Bucket {
         bucket.put("objects/set%one", "one\n");
         bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").ok();
         // Only the proxy knows this host.
-        let (endpoint, client) = ("endpoint=http://bucket.test", format!("client={client}"));
+        let endpoint = "endpoint=http://bucket.test";
+        let client = format!("client={client}");
         let create = ["mount", "create", "data", "s3", "sets", "--secret", "key"];
         bucket.hosts.yard(&[&create[..], &["-O", endpoint, "-O", &client]].concat()).ok();
         bucket
@@ -134,10 +135,11 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let ran = hosts.run(copy).run();
     let logs = format!("{}{}", ran.err, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
-    match logs.contains("Input/output error") {
+    if logs.contains("Input/output error") {
         // The failure is reported before the note is written.
-        true => bucket.await_log("last", "shutil.copy2"),
-        false => assert!(!logs.contains("shutil.copy2"), "{logs}"),
+        bucket.await_log("last", "shutil.copy2")
+    } else {
+        assert!(!logs.contains("shutil.copy2"), "{logs}")
     }
     super::nothing_is_left(hosts, 1, &["rclone"]);
 }

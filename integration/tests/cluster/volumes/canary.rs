@@ -24,7 +24,8 @@ fn memory(cluster: &Cluster) -> [PathBuf; 3] {
 #[test]
 fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
     let cluster = Cluster::start(1);
-    let (server, share) = (SshServer::start(&cluster), cluster.home.path("share"));
+    let server = SshServer::start(&cluster);
+    let share = cluster.home.path("share");
     fs::create_dir(&share).expect("a folder can be made");
     server.volume(&cluster, "share", &share, &[]);
     let key = server.take_key();

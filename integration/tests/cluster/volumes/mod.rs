@@ -39,7 +39,8 @@ fn work(hosts: &Hosts) {
     for part in ["", "n1", "n2"] {
         set_mode(&hosts.home.path(part), 0o711);
     }
-    let (script, meet) = (hosts.home.path("volume_work.sh"), hosts.home.path("meet"));
+    let script = hosts.home.path("volume_work.sh");
+    let meet = hosts.home.path("meet");
     fs::write(&script, WORK).expect("a file can be written");
     fs::create_dir_all(&meet).expect("a folder can be made");
     set_mode(&meet, 0o1777);

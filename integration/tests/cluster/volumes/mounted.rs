@@ -37,7 +37,8 @@ fn by_hand(sshd: &Sshd, source: &str, at: &Path) -> String {
 #[test]
 fn a_mount_is_as_by_hand() {
     let hosts = Hosts::start(1);
-    let (sshd, share) = (Sshd::start(&hosts), hosts.home.path("share"));
+    let sshd = Sshd::start(&hosts);
+    let share = hosts.home.path("share");
     fs::create_dir(&share).expect("a folder can be made");
     hosts.yard(&["secret", "set", "key"]).input(&sshd.key("user")).ok();
     volume(&hosts, "data", "key", &share, &sshd.host_key());
@@ -55,8 +56,8 @@ fn a_mount_is_as_by_hand() {
     let table = fs::read_to_string(format!("/proc/{agent}/mountinfo")).expect("it runs");
     let place = place(&hosts, 1);
     let ours = options(&table, &|at| at.starts_with(&place) && at.ends_with("/at"));
-    let (source, at) =
-        (format!("root@{}:{}", Network::address(USER), share.display()), hosts.home.path("hand"));
+    let source = format!("root@{}:{}", Network::address(USER), share.display());
+    let at = hosts.home.path("hand");
     let theirs = by_hand(&sshd, &source, &at);
     assert_eq!(ours, options(&theirs, &|place| Path::new(place) == at));
 

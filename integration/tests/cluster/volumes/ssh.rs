@@ -63,7 +63,8 @@ impl Drop for Sshd {
 
 pub(super) fn volume(hosts: &Hosts, name: &str, secret: &str, path: &Path, host_key: &str) {
     let source = format!("root@{}:{}", Network::address(USER), path.display());
-    let (key, port) = (format!("host_key={host_key}"), format!("port={PORT}"));
+    let key = format!("host_key={host_key}");
+    let port = format!("port={PORT}");
     let words = ["mount", "create", name, "ssh", &source, "--secret", secret, "-O", &key];
     hosts.yard(&[&words[..], &["-O", &port]].concat()).ok();
 }
@@ -71,7 +72,8 @@ pub(super) fn volume(hosts: &Hosts, name: &str, secret: &str, path: &Path, host_
 #[test]
 fn a_directory_of_another_machine_is_read_and_written_by_two() {
     let hosts = Hosts::start(2);
-    let (sshd, share) = (Sshd::start(&hosts), hosts.home.path("share"));
+    let sshd = Sshd::start(&hosts);
+    let share = hosts.home.path("share");
     fs::create_dir_all(share.join("in")).expect("a folder can be made");
     fs::write(share.join("in/words"), "to be read").expect("a file can be written");
     hosts.yard(&["secret", "set", "key"]).input(&sshd.key("user")).ok();

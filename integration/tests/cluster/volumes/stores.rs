@@ -95,8 +95,10 @@ const KEYS: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
 /// names sockets in `/tmp` after them.
 fn start_s3(port: u16) -> (Hosts, Server, Outside) {
     let weed = installed("stores/conda/bin/weed");
-    let (hosts, address) = (Hosts::start(2), Network::address(USER));
-    let (data, keys) = (hosts.home.path("seaweed"), hosts.home.path("keys.json"));
+    let hosts = Hosts::start(2);
+    let address = Network::address(USER);
+    let data = hosts.home.path("seaweed");
+    let keys = hosts.home.path("keys.json");
     fs::create_dir(&data).expect("a folder can be made");
     fs::write(&keys, KEYS).expect("it can be written");
     let words = [
@@ -198,7 +200,8 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
     let outside = Outside::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
     outside.fill();
     hosts.yard(&["secret", "set", "key"]).input(KEY).ok();
-    let (option, source) = (format!("endpoint={url}"), "devstoreaccount1/sets");
+    let option = format!("endpoint={url}");
+    let source = "devstoreaccount1/sets";
     volume(&hosts, "data", &["azure-blob", source, "--secret", "key", "-O", &option]);
     work(&hosts);
     outside.has_all();

@@ -44,7 +44,8 @@ impl Drop for Server {
 
 #[test]
 fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
-    let (hosts, address) = (Hosts::start(1), Network::address(USER));
+    let hosts = Hosts::start(1);
+    let address = Network::address(USER);
     let received = hosts.home.path("received");
     fs::create_dir(&received).expect("there is room");
     let mut command = Command::new("python3");

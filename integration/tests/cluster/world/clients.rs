@@ -271,7 +271,8 @@ impl Caller {
 
 fn submit(request: u128, body: u64, rest: String) -> v1::SubmitRequest {
     let request_id = bytes::Bytes::from(request.to_be_bytes().to_vec());
-    let (spec, submit_dir) = (format!("name: job-{body}\n{rest}"), "/".to_string());
+    let spec = format!("name: job-{body}\n{rest}");
+    let submit_dir = "/".to_string();
     v1::SubmitRequest { request_id, spec, submit_dir, ..Default::default() }
 }
 

@@ -97,7 +97,8 @@ mod tests {
         let mut left = Command::new("tail").arg("-f").arg(&file).spawn().expect("tail is there");
         let process = Process::find(left.id() as i32).expect("it runs");
         let words = |part: &str| home.path(part).into_os_string();
-        let (config, data) = (words("config"), words("data"));
+        let config = words("config");
+        let data = words("data");
         let vars: [(&str, &OsStr); 2] = [("XDG_CONFIG_HOME", &config), ("XDG_DATA_HOME", &data)];
         let kept = Guard::of_home(folder.as_os_str(), OsStr::new("true"), &vars);
         drop(kept);

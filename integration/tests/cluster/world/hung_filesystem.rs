@@ -48,7 +48,8 @@ impl HungFilesystem {
         let folder = tempfile::Builder::new().prefix("yard-silence-").tempdir();
         let folder = folder.expect("a folder can be made");
         let guard = Guard::of_mounts(folder.path().as_os_str());
-        let (place, control) = (folder.path().join("place"), folder.path().join("control"));
+        let place = folder.path().join("place");
+        let control = folder.path().join("control");
         [&place, &control].into_iter().for_each(|path| private_folder(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
         assert!(mount("fuse", options, &place, Some(&device)), "this test needs to mount FUSE");

@@ -169,7 +169,8 @@ impl Image {
     }
 
     pub(crate) fn with(mut self, layer: Layer) -> Image {
-        let (tar, mut packer) = (layer.tar(), GzEncoder::new(Vec::new(), Compression::fast()));
+        let tar = layer.tar();
+        let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
         packer.write_all(&tar).expect("it is in memory");
         self.diff_ids.push(digest(&tar));
         let packed = packer.finish().expect("it is in memory");

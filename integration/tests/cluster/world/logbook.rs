@@ -66,7 +66,8 @@ pub(crate) async fn read(folder: &Path, copy: &Path) -> Logbook {
 /// The first entry up to an index that two members do not have in common.
 pub(crate) fn differ(one: &Logbook, other: &Logbook, upto: u64) -> Option<u64> {
     (1..=upto).find(|index| {
-        let (one, other) = (one.get(index), other.get(index));
+        let one = one.get(index);
+        let other = other.get(index);
         one.is_none() || one != other
     })
 }
@@ -84,7 +85,8 @@ pub(crate) fn tell(book: &Logbook, upto: u64) -> Vec<Record> {
             let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
             let leader = entry.position.leader;
             let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
-            let (voters, joint) = (members.voters.clone(), members.joint.clone());
+            let voters = members.voters.clone();
+            let joint = members.joint.clone();
             commands.push((envelope, Command::Cluster(Cluster::Members { voters, joint })));
         }
         for (envelope, command) in &commands {

@@ -137,8 +137,10 @@ impl Home {
         // Short: paths of unix sockets have at most 107 bytes.
         let folder = tempfile::Builder::new().prefix("yard-").tempdir();
         let folder = folder.expect("a folder can be made");
-        let (path, program) = (folder.path().to_path_buf(), yard::program());
-        let (config, data) = (path.join("config"), path.join("data"));
+        let path = folder.path().to_path_buf();
+        let program = yard::program();
+        let config = path.join("config");
+        let data = path.join("data");
         let vars: [(&str, &OsStr); 3] = [
             ("HOME", path.as_os_str()),
             ("XDG_CONFIG_HOME", config.as_os_str()),

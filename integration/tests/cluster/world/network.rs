@@ -37,8 +37,10 @@ impl Network {
     }
 
     fn add(&self, machine: u8) {
-        let (at, address) = (self.namespace(machine), Network::address(machine));
-        let (switch, card) = (self.switch(), format!("address 02:00:00:00:00:{machine:02x}"));
+        let at = self.namespace(machine);
+        let address = Network::address(machine);
+        let switch = self.switch();
+        let card = format!("address 02:00:00:00:00:{machine:02x}");
         ip(&format!("netns add {at}"));
         ip(&format!("-n {at} link set lo up"));
         ip(&format!("-n {at} link add eth0 {card} type veth peer name v{machine} netns {switch}"));
@@ -74,7 +76,8 @@ impl Network {
 
     /// A further address of a machine: that of another number.
     pub(crate) fn also(&self, machine: u8, number: u8) {
-        let (at, address) = (self.namespace(machine), Network::address(number));
+        let at = self.namespace(machine);
+        let address = Network::address(number);
         ip(&format!("-n {at} addr add {address}/24 dev eth0"));
     }
 
@@ -90,7 +93,8 @@ impl Network {
 
     /// From now on, a machine sends so many bits a second at most, as by a slow cable.
     pub(crate) fn limit(&self, machine: u8, mbit: u32) {
-        let (at, rate) = (self.namespace(machine), format!("{mbit}mbit"));
+        let at = self.namespace(machine);
+        let rate = format!("{mbit}mbit");
         let queue = ["tbf", "rate", &rate, "burst", "64kb", "latency", "50ms"];
         let replace = ["-n", &at, "qdisc", "replace", "dev", "eth0", "root"];
         run_program("tc", &[&replace[..], &queue].concat());

@@ -39,18 +39,22 @@ pub(crate) struct Request {
 impl Registry {
     /// One that does not run yet: it starts in the network that the test is in by then.
     pub(crate) fn at(address: &str) -> Registry {
-        let (home, port) = (Home::new(), Port::reserve());
+        let home = Home::new();
+        let port = Port::reserve();
         let at = |name: &str| home.path(name).display().to_string();
         let password = format!("password-of{}", at("").replace('/', "_"));
         tool("htpasswd", &["-cbB", "-C", "4", &at("users"), USER, &password]);
         let issue = |name: &str, more: &[&str]| {
             let new = "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256";
-            let (key, out) = (at(&format!("{name}.key")), at(&format!("{name}.pem")));
+            let key = at(&format!("{name}.key"));
+            let out = at(&format!("{name}.pem"));
             let own = ["-subj", &format!("/CN={name}"), "-keyout", &key, "-out", &out];
             tool("openssl", &[&new.split(' ').collect::<Vec<_>>(), &own[..], more].concat());
         };
         issue("ca", &[]);
-        let (ca, key, name) = (at("ca.pem"), at("ca.key"), format!("subjectAltName=IP:{address}"));
+        let ca = at("ca.pem");
+        let key = at("ca.key");
+        let name = format!("subjectAltName=IP:{address}");
         let is_no_ca = "basicConstraints=CA:FALSE";
         issue("server", &["-CA", &ca, "-CAkey", &key, "-addext", &name, "-addext", is_no_ca]);
         let host = format!("{address}:{}", port.number);
@@ -85,7 +89,8 @@ impl Registry {
         let at = |name: &str| registry.home.path(name).display().to_string();
         let new = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=own \
                    -addext subjectAltName=IP:127.0.0.1";
-        let (key, certificate) = (at("server.key"), at("server.pem"));
+        let key = at("server.key");
+        let certificate = at("server.pem");
         let files = ["-keyout", &key, "-out", &certificate];
         tool("openssl", &[&new.split(' ').collect::<Vec<_>>(), &files[..], more].concat());
         let read = |path: &Path| fs::read_to_string(path).expect("it was written");

@@ -58,7 +58,8 @@ pub(crate) struct Trio {
 
 impl Trio {
     pub(crate) fn start(setup: Setup) -> Trio {
-        let (network, home) = (Network::new(NODE), Home::new());
+        let network = Network::new(NODE);
+        let home = Home::new();
         network.enter(USER);
         private_folder(&home.path("config"));
         let wires = setup.wired.map(|seed| {
@@ -249,7 +250,8 @@ impl Making {
 
     /// A machine that runs jobs as whoever runs the test.
     fn node(&self) -> Running {
-        let (file, own) = (self.home.path("agent.toml"), Network::address(NODE));
+        let file = self.home.path("agent.toml");
+        let own = Network::address(NODE);
         let text = format!(
             "directory = {:?}\naddress = {own:?}\ncgroup = \"none\"\njobs_as_agent = true\n\
              gpus_fake = {GPUS}\n",

@@ -87,7 +87,8 @@ impl Wires {
         let weathers = Arc::new(watch::Sender::new(Weathers::new()));
         let (stop, mut stopped) = watch::channel(false);
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let (namespace, seen) = (namespace.to_string(), weathers.subscribe());
+        let namespace = namespace.to_string();
+        let seen = weathers.subscribe();
         let work = move || {
             enter(&namespace);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -202,7 +203,8 @@ async fn carry(
     }
     let mut reset = BothWays { out: (from, to), back: (to, from), weathers: weathers.clone() };
     let lives = reset.lives();
-    let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    let (near_in, near_out) = near.into_split();
+    let (far_in, far_out) = far.into_split();
     let out = pump(near_in, far_out, (from, to), fork(&mut chance), weathers.clone());
     let back = pump(far_in, near_out, (to, from), fork(&mut chance), weathers);
     tokio::select! {
@@ -302,9 +304,10 @@ async fn write(
         sleep_until(due).await;
         // An error means that the wires end.
         let _ = weathers.wait_for(|all| weather(all, way).gate != Gate::Held).await;
-        match bytes.is_empty() {
-            true => return to.shutdown().await,
-            false => to.write_all(&bytes).await?,
+        if bytes.is_empty() {
+            return to.shutdown().await;
+        } else {
+            to.write_all(&bytes).await?
         }
     }
     // The end was swallowed: whoever is there hears of it with the end of the other direction.
@@ -340,8 +343,10 @@ mod tests {
 
     impl Line {
         async fn new() -> Line {
-            let ((near, inner), (outer, far)) = (pair().await, pair().await);
-            let ((from, back_to), (back_from, to)) = (inner.into_split(), outer.into_split());
+            let (near, inner) = pair().await;
+            let (outer, far) = pair().await;
+            let (from, back_to) = inner.into_split();
+            let (back_from, to) = outer.into_split();
             let (weathers, seen) = watch::channel(Weathers::new());
             let mut running = JoinSet::new();
             running.spawn(pump(from, to, WAY, Chance::new(1, "line"), seen));

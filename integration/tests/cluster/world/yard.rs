@@ -26,7 +26,8 @@ pub(crate) fn program() -> PathBuf {
 /// Hard-links [`BUILT`] under the name `yard`, which scripts and the program itself rely on.
 fn link_as_yard() -> PathBuf {
     let directory = Path::new(BUILT).with_file_name("under-test");
-    let (link, part) = (directory.join("yard"), directory.join(std::process::id().to_string()));
+    let link = directory.join("yard");
+    let part = directory.join(std::process::id().to_string());
     let inode = |path: &Path| path.metadata().map(|found| found.ino()).ok();
     if inode(&link) != inode(Path::new(BUILT)) {
         fs::create_dir_all(&directory).expect("the target directory is writable");

@@ -48,7 +48,8 @@ fn report(sequence: u64) -> Report {
 
 #[test]
 fn every_payload_comes_back() {
-    let (node, lease) = (NodeId(3), LeaseId(8));
+    let node = NodeId(3);
+    let lease = LeaseId(8);
     let membership = Membership::of(MembershipId(LogIndex(4)), [MemberId(1), MemberId(2)]);
     comes_back(&Renewal { node, lease, sent_ms: 99, lease_ms: 3_000 });
     comes_back(&Ack { member: MemberId(1), node, lease, sent_ms: 99, membership });
@@ -151,7 +152,8 @@ proptest! {
 fn a_forwarded_rejection_keeps_its_message_and_works_across_versions() {
     let mut detail = Detail::from_key("key");
     detail.set_message("message");
-    let (index, outcome) = (LogIndex(4), Err(Rejection::DoesNotFit(detail)));
+    let index = LogIndex(4);
+    let outcome = Err(Rejection::DoesNotFit(detail));
     let shown = |bytes: &[u8]| {
         Forwarded::from_payload(bytes).unwrap().into_outcome().unwrap_err().to_string()
     };

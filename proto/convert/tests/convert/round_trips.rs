@@ -149,7 +149,8 @@ proptest! {
         let [cpu_milli, memory_bytes, disk_bytes] = parts;
         let amounts = Amounts { cpu_milli, memory_bytes, disk_bytes };
         prop_assert_eq!(Amounts::from(&v1::ResourceAmounts::from(&amounts)), amounts);
-        let (jobs, job_bytes) = (Some(1), tasks);
+        let jobs = Some(1);
+let job_bytes = tasks;
         let limit = HolderLimit { amounts, gpu_parts: gpus, tasks, jobs, job_bytes };
         prop_assert_eq!(HolderLimit::from_proto(&limit.to_proto()), limit);
         let stamp = Stamp { cluster_ms: parts[0], wall_ms: parts[1] };
@@ -173,7 +174,8 @@ proptest! {
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
         // Without a gap a task has its index for a position, as the compiled job counts them.
         let plan = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
-        let (indices, base) = (TaskIndices::of(&plan), plan.tasks().first);
+        let indices = TaskIndices::of(&plan);
+let base = plan.tasks().first;
         for (position, index) in (base..).zip(&list) {
             prop_assert_eq!(indices.shown_one(position), *index);
         }

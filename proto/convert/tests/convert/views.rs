@@ -115,7 +115,8 @@ impl Lab {
     /// A round of the scheduler; answers what it placed.
     fn schedule(&mut self) -> Vec<AllocationId> {
         let policy = Policy::default();
-        let (view, cache) = (self.state.clone(), &mut Cache::default());
+        let view = self.state.clone();
+        let cache = &mut Cache::default();
         let planned = plan(cache, &view, self.now_ms, &policy, Budget::UNLIMITED);
         match self.ok(Actor::Leader, Command::Plan(planned.plan)) {
             Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
@@ -217,14 +218,17 @@ fn an_agent_is_told_all_of_its_share() {
 fn ranks_speak_over_the_network_that_their_nodes_share() {
     let mut lab = Lab::new();
     for level in 1..=FEATURE_LEVEL_MAX.0 {
-        let (level, understood_by) = (FeatureLevel(level), Default::default());
+        let level = FeatureLevel(level);
+        let understood_by = Default::default();
         let raise = Raise { level, version: "0.1.0".into(), understood_by };
         lab.ok(Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise)));
     }
     let nodes = [lab.join("n1", 4), lab.join("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
-        let (name, prefix, speed_mbit) = ("ib0".into(), 24, 200_000);
+        let name = "ib0".into();
+        let prefix = 24;
+        let speed_mbit = 200_000;
         let interface = Interface { name, address, prefix, speed_mbit, rdma: None };
         let capabilities = Some([interface.capability()].into());
         let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };

@@ -68,7 +68,9 @@ impl Records<'_> {
             let Some(limit) = self.state.holdings.limit(scope) else { continue };
             let held = self.held(key, planned);
             let bound = |part: u64| (part > 0).then_some(part);
-            let (have, new, max) = (&held.amounts, &more.amounts, &limit.amounts);
+            let have = &held.amounts;
+            let new = &more.amounts;
+            let max = &limit.amounts;
             let parts = [
                 (bound(max.cpu_milli), have.cpu_milli, new.cpu_milli),
                 (bound(max.memory_bytes), have.memory_bytes, new.memory_bytes),

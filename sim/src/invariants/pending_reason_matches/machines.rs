@@ -51,7 +51,8 @@ impl Free {
 impl<'a> Records<'a> {
     /// What a share of a plan takes of its node.
     pub(super) fn taken(&self, id: JobId, share: &ShareChoice) -> Amounts {
-        let (node, job) = (&self.state.nodes[share.node], &self.state.jobs[id]);
+        let node = &self.state.nodes[share.node];
+        let job = &self.state.jobs[id];
         let shape = self.state.shapes.get(job.shape);
         if shape.exclusive {
             return node.facts.amounts;

@@ -92,7 +92,9 @@ fn a_gang_that_is_blamed_for_a_lost_machine() -> Found {
     let mut lab = Lab::new();
     let job = lab.submit(2, |_| {});
     let mut events = lab.start();
-    let (allocation, tasks, attempt) = (lab.allocation(), TaskRange::one(0), AttemptNumber(1));
+    let allocation = lab.allocation();
+    let tasks = TaskRange::one(0);
+    let attempt = AttemptNumber(1);
     let node = lab.state.allocations[allocation].shares[0].node;
     events.push(Event::ShareLost { allocation, node });
     let cause = ExitCause::Exited(1);
@@ -105,7 +107,8 @@ fn after_a_failure(had: u16, has: u16) -> Found {
     let mut lab = Lab::new();
     let job = lab.submit(1, |plan| plan.retry.user = had);
     let mut events = lab.start();
-    let (id, node) = (lab.allocation(), lab.state.allocations[lab.allocation()].shares[0].node);
+    let id = lab.allocation();
+    let node = lab.state.allocations[lab.allocation()].shares[0].node;
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
     let what = ReportKind::Exited(vec![exit]);

@@ -22,7 +22,8 @@ planted! {
 }
 
 fn a_leader_of_the_past_that_is_heard() -> Found {
-    let (mut shown, state) = (Shown::begun(), State::default());
+    let mut shown = Shown::begun();
+    let state = State::default();
     let rival = LeaderId { term: 1, member: MemberId(2) };
     let start = (rival, Command::Cluster(Cluster::LeaderStarted));
     assert_eq!(shown.command(start, Ok(Reply::Done), vec![], &state), None);
@@ -31,7 +32,8 @@ fn a_leader_of_the_past_that_is_heard() -> Found {
 
 #[test]
 fn a_leader_of_the_past_that_is_refused() {
-    let (mut shown, state) = (Shown::begun(), State::default());
+    let mut shown = Shown::begun();
+    let state = State::default();
     let rival = LeaderId { term: 1, member: MemberId(2) };
     let start = (rival, Command::Cluster(Cluster::LeaderStarted));
     assert_eq!(shown.command(start, Ok(Reply::Done), vec![], &state), None);
@@ -41,7 +43,8 @@ fn a_leader_of_the_past_that_is_refused() {
 /// A node is cordoned; or its machine broke before; or programs of so many jobs failed there and
 /// did well on another one.
 fn cordoned(broke: bool, unlucky: u64) -> Found {
-    let (mut lab, mut shown) = (Lab::new(), Shown::begun());
+    let mut lab = Lab::new();
+    let mut shown = Shown::begun();
     if broke {
         shown.truth.broke_alone(1, LATE_US);
     }
@@ -73,11 +76,13 @@ fn a_node_that_is_cordoned_for_a_reason() {
 }
 
 fn a_job_that_stays_on_a_machine_that_goes() -> Found {
-    let (mut shown, mut lab) = (Shown::begun(), Lab::new());
+    let mut shown = Shown::begun();
+    let mut lab = Lab::new();
     lab.submit(1, |_| {});
     lab.start();
     let id = lab.state.allocations[lab.allocation()].shares[0].node;
-    let (kind, name) = (yard_core::notice::NoticeKind::Down, "Reboot".into());
+    let kind = yard_core::notice::NoticeKind::Down;
+    let name = "Reboot".into();
     let notice = yard_core::state::Notice { kind, name, at_ms: 0, drain_ms: Some(0), kept_ms: 0 };
     lab.state.nodes.get_mut(id).expect("it has joined").notice = Some(Box::new(notice));
     shown.facts(vec![Event::Changed(Object::Node(id))], &lab.state)
@@ -86,8 +91,10 @@ fn a_job_that_stays_on_a_machine_that_goes() -> Found {
 /// An agent leaves, comes back, and its node is given up so much later; `again`: its request to
 /// leave was answered long before.
 fn given_up_after(back_ms: u64, again: bool) -> Found {
-    let (mut shown, state) = (Shown::begun(), State::default());
-    let (node, membership) = (NodeId(1), state.membership.id);
+    let mut shown = Shown::begun();
+    let state = State::default();
+    let node = NodeId(1);
+    let membership = state.membership.id;
     let lost = yard_core::lease::Lost { node, lease: LeaseId(1), membership };
     let mut see = |command, wait_ms: u64, again: bool| {
         shown.truth.now_us += wait_ms * yard_sim::clock::MS;
@@ -115,7 +122,8 @@ fn a_leave_that_was_only_answered_again() {
 
 /// The cluster shows times, in seconds, when so many have passed.
 fn times(passed: u64, shows: [u64; 2]) -> Found {
-    let (mut shown, mut state) = (Shown::begun(), State::default());
+    let mut shown = Shown::begun();
+    let mut state = State::default();
     shown.truth.now_us = passed * 1_000_000;
     let mut found = None;
     for seconds in shows {
@@ -202,7 +210,8 @@ fn a_fence_that_falls() -> Found {
 }
 
 fn replicas_that_differ() -> Found {
-    let (mut shown, mut state) = (Shown::begun(), State::default());
+    let mut shown = Shown::begun();
+    let mut state = State::default();
     let mut see = |member, state: &State| shown.see(&Seen::Replica { member, index: 9, state });
     assert_eq!((see(0, &state), see(2, &state)), (None, None));
     state.history_hash = 77;

@@ -21,8 +21,10 @@ planted! {
 }
 
 fn a_job_that_is_lost() -> Found {
-    let (mut shown, state) = (Shown::begun(), State::default());
-    let (actor, request) = (Actor::User(PrincipalId(1)), RequestId::from_u128(1));
+    let mut shown = Shown::begun();
+    let state = State::default();
+    let actor = Actor::User(PrincipalId(1));
+    let request = RequestId::from_u128(1);
     let answer = Ok(Reply::Job(JobId(5)));
     let command = tick().1;
     let seen = Seen::Answered { actor, request, command: &command, answer: &answer, again: None };
@@ -51,7 +53,8 @@ fn a_task_that_ends_twice() -> Found {
 }
 
 fn a_request_with_two_answers() -> Found {
-    let (mut shown, state) = (Shown::begun(), State::default());
+    let mut shown = Shown::begun();
+    let state = State::default();
     assert_eq!(shown.command(tick(), Ok(Reply::Done), vec![], &state), None);
     // The same request again.
     shown.requests -= 1;
@@ -60,7 +63,8 @@ fn a_request_with_two_answers() -> Found {
 
 /// A job whose cancel was shown.
 fn cancelled() -> (Shown, Lab, JobId) {
-    let (mut shown, mut lab) = (Shown::begun(), Lab::new());
+    let mut shown = Shown::begun();
+    let mut lab = Lab::new();
     let job = lab.submit(1, |_| ());
     let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
     let cancel = (LEADER, Command::Job(cancel));
@@ -88,7 +92,8 @@ fn a_cancelled_task_that_ends() {
 
 /// A job starts after a command was shown that had, or had not, an effect.
 fn starts_after(command: impl Fn(JobId) -> Command, reply: Result<Reply, Rejection>) -> Found {
-    let (mut shown, mut lab) = (Shown::begun(), Lab::new());
+    let mut shown = Shown::begun();
+    let mut lab = Lab::new();
     let job = lab.submit(2, |_| ());
     let grants = lab.start();
     assert_eq!(shown.command((LEADER, command(job)), reply, vec![], &lab.state), None);
@@ -143,7 +148,8 @@ fn an_explanation_that_forgets_a_plan() -> Found {
     let policy = Policy::default();
     let look = |plan: Plan| {
         let planned = yard_scheduler::Planned { plan, complete: true, ..Default::default() };
-        let (state, now_ms) = (&lab.state, lab.state.now_ms());
+        let state = &lab.state;
+        let now_ms = lab.state.now_ms();
         Shown::begun().see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
     assert_eq!(look(lab.plan()), None);

@@ -148,7 +148,8 @@ fn tick() -> (LeaderId, Command) {
 }
 
 fn granted_to(job: JobId, attempt: u32) -> Event {
-    let (allocation, tasks) = (AllocationId(1), TaskRange::one(0));
+    let allocation = AllocationId(1);
+    let tasks = TaskRange::one(0);
     Event::Granted { allocation, job, tasks, attempt: AttemptNumber(attempt) }
 }
 
@@ -157,7 +158,9 @@ fn granted(attempt: u32) -> Event {
 }
 
 fn ended(attempt: u32, cause: ExitCause) -> Event {
-    let (allocation, job, tasks) = (AllocationId(1), JobId(1), TaskRange::one(0));
+    let allocation = AllocationId(1);
+    let job = JobId(1);
+    let tasks = TaskRange::one(0);
     Event::AttemptEnded { job, tasks, attempt: AttemptNumber(attempt), cause, allocation }
 }
 
@@ -175,7 +178,8 @@ impl Lab {
         let initialise = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
         lab.apply(Actor::Leader, Command::Cluster(initialise));
         for at in 0..2 {
-            let (token, secret_sha256) = (TokenId::from_u128(at as u128 + 1), [7; 32]);
+            let token = TokenId::from_u128(at as u128 + 1);
+            let secret_sha256 = [7; 32];
             let scope = Scope::Join(PoolId(0));
             let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
             lab.apply(ADMIN, Command::Access(add));
@@ -225,7 +229,8 @@ impl Lab {
 
     /// What the scheduler makes of it.
     fn plan(&self) -> Plan {
-        let (now_ms, policy) = (self.state.now_ms(), Policy::default());
+        let now_ms = self.state.now_ms();
+        let policy = Policy::default();
         plan(&mut Cache::default(), &self.state, now_ms, &policy, Budget::UNLIMITED).plan
     }
 

@@ -78,13 +78,16 @@ fn a_gang_is_overtaken(at_first: impl FnOnce(&mut Node)) -> Found {
     lab.submit(1, |_| ());
     lab.start();
     lab.submit(2, whole);
-    let (mut shown, policy) = (Shown::begun(), Policy::default());
+    let mut shown = Shown::begun();
+    let policy = Policy::default();
     let mut see = |state: &State| {
-        let (plan, now_ms) = (Plan::default(), state.now_ms());
+        let plan = Plan::default();
+        let now_ms = state.now_ms();
         let planned = Planned { plan, complete: false, ..Default::default() };
         shown.see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
-    let (node, mut before) = (NodeId(1), lab.state.clone());
+    let node = NodeId(1);
+    let mut before = lab.state.clone();
     at_first(before.nodes.get_mut(node).expect("the lab has two nodes"));
     assert_eq!(see(&before), None);
     let job = lab.submit(1, |_| ());
@@ -226,10 +229,12 @@ fn a_plan_that_passes_a_job_over() -> Found {
     let mut lab = Lab::new();
     lab.submit(1, |_| ());
     lab.submit(1, |_| ());
-    let (mut shown, policy) = (Shown::begun(), Policy::default());
+    let mut shown = Shown::begun();
+    let policy = Policy::default();
     let mut see = |plan: Plan| {
         let planned = Planned { plan, complete: true, ..Default::default() };
-        let (state, now_ms) = (&lab.state, lab.state.now_ms());
+        let state = &lab.state;
+        let now_ms = lab.state.now_ms();
         shown.see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
     // Every fifth plan is looked at.
@@ -249,7 +254,8 @@ fn a_grant_beside_processes_that_hold(position: usize) -> Found {
     let share = lab.state.allocations.get(lab.allocation()).expect("it was granted").shares[0];
     assert!(share.gpus.devices.contains(0), "the first GPU is granted first");
     let mut shown = Shown::begun();
-    let (machine, allocation) = (share.node.0 as usize, AllocationId(99));
+    let machine = share.node.0 as usize;
+    let allocation = AllocationId(99);
     let held = GpuGrant::whole(DeviceSet::one(position));
     shown.truth.grants.insert((allocation, 0, machine), held);
     shown.truth.processes.insert((machine, AssignmentId { allocation, group: 0 }));

@@ -70,7 +70,8 @@ cost          30.60 so far, now 9.18/h
 fn every_problem_is_shown_with_its_fix() {
     let kind = v1::ProviderErrorKind::Capacity.into();
     let error = Some(v1::ProviderError { kind, message: "sold\nout\x1b".into() });
-    let (shape, zone) = ("big".to_string(), "b".to_string());
+    let shape = "big".to_string();
+    let zone = "b".to_string();
     let unsaved = v1::UnsavedData { bytes: 2 << 30, job_ids: vec![8], why: "too large".into() };
     let reason = v1::MachineReason::SetupFailed.into();
     let pool = v1::ManagedPool {

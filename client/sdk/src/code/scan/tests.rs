@@ -164,7 +164,8 @@ fn the_revision_is_marked_if_the_upload_differs_from_it() {
     assert_eq!(revision(), clean, "the file is not uploaded");
     // Git would lock the index to record the new time, and leave the lock behind if it is killed.
     let index = || std::fs::read(root.join(".git/index")).unwrap();
-    let (before, file) = (index(), std::fs::File::open(root.join("a")).unwrap());
+    let before = index();
+    let file = std::fs::File::open(root.join("a")).unwrap();
     file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
     assert_eq!(revision(), clean, "only the time has changed");
     assert!(index() == before, "the index was written");
@@ -185,7 +186,8 @@ fn links_within_the_directory_are_no_matter() {
 #[test]
 fn a_file_that_did_not_change_is_not_read_again() {
     let root = directory(&[("a", "1")]);
-    let (at, place) = (root.path().join("a"), root.path().join("known"));
+    let at = root.path().join("a");
+    let place = root.path().join("known");
     let content = || hash_file(&at);
     let mut known = HashCache::load(Some(place.clone()));
     let metadata = at.metadata().unwrap();

@@ -123,9 +123,10 @@ async fn a_damaged_copy_is_listed_after_a_restart_until_it_is_replaced_or_its_jo
             assert_eq!(packs.damaged().await.unwrap(), [label(1)], "case {case}");
             assert!(jobs(&packs).await.is_empty(), "case {case}");
             assert!(files.iter().all(|name| disk.names().contains(name)), "case {case}");
-            match is_replaced {
-                true => copy(&packs, 1, "weights", None).await.unwrap(),
-                false => packs.forget(|_| true).await.unwrap(),
+            if is_replaced {
+                copy(&packs, 1, "weights", None).await.unwrap()
+            } else {
+                packs.forget(|_| true).await.unwrap()
             }
             assert!(output_copies(&disk, 0).damaged().await.unwrap().is_empty(), "case {case}");
             assert_eq!(disk.names().len(), usize::from(is_replaced), "case {case}");
@@ -147,13 +148,15 @@ async fn a_copy_that_cannot_be_identified_stays_on_the_disk_until_it_expires() {
 
 #[tokio::test]
 async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
-    let (disk, large) = (MemoryDisk::default(), large());
+    let disk = MemoryDisk::default();
+    let large = large();
     let packs = output_copies(&disk, 1 << 20);
     // The first file and the damage are further apart than one read.
     let first = "y".repeat(300_000);
     let list = list_of(&[&first, &large]);
     let pin = Pin { until_wall_ms: u64::MAX, version: [7; 32], listing: Vec::new() };
-    let (bytes, contents) = (list.to_bytes().into(), list.contents());
+    let bytes = list.to_bytes().into();
+    let contents = list.contents();
     let mut upload =
         packs.begin_evacuated(ANN, bytes, contents, (label(1), pin), Share::All).await.unwrap();
     upload.write(format!("{first}{large}").into()).await.unwrap();

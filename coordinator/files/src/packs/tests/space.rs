@@ -13,7 +13,8 @@ async fn outputs(disk: &MemoryDisk) -> Packs {
 
 /// Stores a small copy, and lets a moment pass.
 async fn store(packs: &Packs, owner: PrincipalId, label: Label) -> Result<(), PacksError> {
-    let (list, contents) = (list(&["a"]).to_bytes().into(), vec![content("a")]);
+    let list = list(&["a"]).to_bytes().into();
+    let contents = vec![content("a")];
     let mut upload = packs.begin(owner, list, contents, Some(label)).await?;
     upload.write("a".into()).await?;
     upload.finish().await?;
@@ -55,7 +56,8 @@ async fn copies_from_a_lost_node_stay_and_do_not_displace_a_smaller_user() {
 async fn a_running_upload_is_not_evicted() {
     let packs = outputs(&MemoryDisk::default()).await;
     bound(&packs, |bounds| bounds.all.packs = 1);
-    let (list, contents) = (list(&["a"]).to_bytes().into(), vec![content("a")]);
+    let list = list(&["a"]).to_bytes().into();
+    let contents = vec![content("a")];
     let mut first = packs.begin(ANN, list, contents, Some(label(1))).await.unwrap();
     pass(10).await;
     store(&packs, ANN, label(2)).await.unwrap_err();
@@ -157,7 +159,8 @@ async fn a_replica_keeps_its_age_and_evicts_nothing() {
     let packs = outputs(&MemoryDisk::default()).await;
     bound(&packs, |bounds| bounds.all.packs = 1);
     let begin = |job| {
-        let (list, contents) = (list(&["empty"]).to_bytes().into(), vec![content("empty")]);
+        let list = list(&["empty"]).to_bytes().into();
+        let contents = vec![content("empty")];
         packs.begin_replica(ANN, list, contents, Some(label(job)), None, 5)
     };
     begin(1).await.unwrap().finish().await.unwrap();
@@ -169,7 +172,8 @@ async fn a_replica_keeps_its_age_and_evicts_nothing() {
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let packs = output_copies(&MemoryDisk::default(), 1_200);
     let evacuate = async |owner: PrincipalId, job: u64, share: Share| {
-        let (list, contents) = (list(&["empty"]).to_bytes().into(), vec![content("empty")]);
+        let list = list(&["empty"]).to_bytes().into();
+        let contents = vec![content("empty")];
         let pin = Pin { until_wall_ms: u64::MAX, version: [0; 32], listing: Vec::new() };
         packs.begin_evacuated(owner, list, contents, (label(job), pin), share).await?.finish().await
     };
@@ -190,7 +194,8 @@ async fn a_large_job_is_removed_in_batches_and_its_space_is_free_again() {
         store(&packs, ANN, Label { task, ..label(1) }).await.unwrap();
     }
     store(&packs, ANN, label(2)).await.unwrap();
-    let (files, watched) = (Arc::new(Mutex::new(0)), disk.clone());
+    let files = Arc::new(Mutex::new(0));
+    let watched = disk.clone();
     let seen = Arc::clone(&files);
     let is_forgotten = move |job: JobId| {
         if job == JobId(2) {

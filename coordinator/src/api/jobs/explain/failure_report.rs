@@ -144,7 +144,8 @@ impl FailedAttempt<'_> {
 
     /// The dependency that did not finish as required, if it is still known.
     fn failed_dependency(&self) -> Option<Dependency> {
-        let (view, after) = (self.view, &self.job.plan.after);
+        let view = self.view;
+        let after = &self.job.plan.after;
         let whole = after.whole();
         let mut known =
             whole.filter_map(|(id, wanted)| Some((id, wanted, view.state.jobs.get(id)?)));

@@ -249,7 +249,8 @@ impl Api {
             | Phase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
         let blame = ended.as_ref().and_then(|(_, kept)| kept.fault_of(task).copied());
-        let (attempt, goes_on) = (report.attempt, report.next() == v1::NextStep::Retry);
+        let attempt = report.attempt;
+        let goes_on = report.next() == v1::NextStep::Retry;
         let end = FailedAttempt { view, id, job, task, status, cause, attempt, goes_on, blame };
         let failure = end.failure();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();

@@ -50,7 +50,8 @@ pub(super) fn estimate(
 pub(super) fn reserved(state: &State, all: &[(Box<str>, u32)]) -> v1::Constraint {
     let lines = all.iter().filter_map(|(name, nodes)| {
         let request = &state.sharing.reservations.get(name)?.request;
-        let (from, length) = (text::moment(request.from_wall_ms), text::span(request.for_ms));
+        let from = text::moment(request.from_wall_ms);
+        let length = text::span(request.for_ms);
         let nodes = text::count((*nodes).into(), "node");
         Some(format!("another workspace has reserved {nodes} from {from} for {length}"))
     });
@@ -58,7 +59,8 @@ pub(super) fn reserved(state: &State, all: &[(Box<str>, u32)]) -> v1::Constraint
 }
 
 pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStatus) -> Vec<String> {
-    let (state, mut all) = (&view.state, Vec::new());
+    let state = &view.state;
+    let mut all = Vec::new();
     if let Some(eviction) = &job.eviction {
         let subject = if eviction.task == task { "" } else { "the array was " };
         let cause = match &eviction.by {
@@ -80,7 +82,8 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
         let idle = text::duration(view.now_ms().saturating_sub(since_ms));
         let stop = (rule.stop_ms > 0)
             .then(|| format!("; the queue stops it after {}", text::span(rule.stop_ms)));
-        let (percent, stop) = (rule.below_percent, stop.unwrap_or_default());
+        let percent = rule.below_percent;
+        let stop = stop.unwrap_or_default();
         all.push(format!("warning: GPU utilization has been below {percent}% for {idle}{stop}"));
     }
     let plan = &job.plan;
@@ -104,7 +107,8 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
 
 /// Why a waiting job may not preempt running tasks, although its queue or guarantee suggests it.
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
-    let (own, queue) = (job.standing(), &state.queues[job.queue]);
+    let own = job.standing();
+    let queue = &state.queues[job.queue];
     let used = |workspace| state.holdings.get(HoldingKey::Workspace(workspace));
     let is_covered = |of: Standing, total: &Holding| {
         state.sharing.entitlement(of.workspace).covers(total, of.uses_gpus)

@@ -115,7 +115,8 @@ impl Api {
         let record = state.jobs.get(job)?;
         let shares = share_locations(record, allocation, &kept.shares, (job, task, attempt));
         let at = kept.shares.iter().position(|one| *one == share)?;
-        let (first_rank, mut tail) = (shares.get(at)?.first_rank, Vec::new());
+        let first_rank = shares.get(at)?.first_rank;
+        let mut tail = Vec::new();
         if let Some(mut logs) = EvacuatedLogs::open(self, share.0, first_rank, want).await {
             while let Some(what) = logs.next().await.ok()? {
                 if let What::Log(log) = what {

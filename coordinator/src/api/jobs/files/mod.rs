@@ -60,7 +60,8 @@ impl Api {
         place: v1::FilePlace,
         page: Option<v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let (after, rows_max) = (page::after_name(page.as_ref()), page::rows_max(page.as_ref()));
+        let after = page::after_name(page.as_ref());
+        let rows_max = page::rows_max(page.as_ref());
         let paged = |entries| page_of(entries, after, rows_max);
         let list = if is_code(&place) {
             paged(self.list_stored(&StoredPath::code(view, &place)?).await?)
@@ -126,7 +127,8 @@ impl Api {
             target.check_agent(&view.state)?;
         }
         let (assignment, volume) = target.fields();
-        let (root, path) = (place.root, place.path);
+        let root = place.root;
+        let path = place.path;
         let want = FileWant { assignment, volume, follow, root, path, offset, len };
         let asked = self.ask_target(view, &target, member_data::What::File(want)).await;
         let piece = |what| match what {

@@ -219,7 +219,8 @@ fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>
     let problem = unanswered.map(|row| row.problem.clone()).unwrap_or_default();
     for OutputCopy { name, size_bytes, files, until_wall_ms } in copies {
         let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
-            let (node, problem) = (node.into(), problem.clone());
+            let node = node.into();
+            let problem = problem.clone();
             rows.push(v1::JobOutput {
                 name,
                 node,

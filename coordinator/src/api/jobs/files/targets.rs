@@ -123,7 +123,8 @@ impl Api {
         let task = position(job, place.task, place.task_index)?;
         let location = self.location(view, id, job, task, AttemptNumber(place.attempt))?;
         let share = share_on(view, &location, &place.node)?;
-        let (of, node) = (FileLocation::Attempt(id, share.assignment), share.node);
+        let of = FileLocation::Attempt(id, share.assignment);
+        let node = share.node;
         Ok(FileTarget { nodes: vec![node], of, node_name: location.names.of(&view.state, node) })
     }
 

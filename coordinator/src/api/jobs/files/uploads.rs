@@ -30,7 +30,8 @@ impl Api {
         let view = self.view(who, None).await?;
         let target = self.file_target(&view, &place).await?;
         target.check_agent(&view.state)?;
-        let (job, needed) = (target.job(), view.role_for_files(&place)?);
+        let job = target.job();
+        let needed = view.role_for_files(&place)?;
         if let Some((id, (_, assignment))) = job.zip(target.attempt()) {
             view.authorise_session(id)?;
             self.audit_session(who, id, assignment.task_index, Interaction::Exec).await?;

@@ -48,7 +48,8 @@ pub(crate) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answe
 /// Waits for the next piece of every part that is waited for, or of any.
 async fn heads(parts: &mut [NodeStream], all: bool) {
     poll_fn(|cx| {
-        let (mut has_one, mut lacks_one) = (false, false);
+        let mut has_one = false;
+        let mut lacks_one = false;
         for part in parts.iter_mut() {
             if part.head.is_none() && !part.over {
                 match part.answers.poll_next_unpin(cx) {
@@ -60,10 +61,7 @@ async fn heads(parts: &mut [NodeStream], all: bool) {
             has_one |= part.head.is_some();
         }
         let is_over = parts.iter().all(|part| part.over);
-        match is_over || (has_one && !(all && lacks_one)) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        }
+        if is_over || (has_one && !(all && lacks_one)) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }

@@ -34,7 +34,8 @@ impl Api {
         let wants = node_requests(&location, &request)?;
         let head = v1::LogHead { attempt: location.attempt.0, ranks: location.ranks() };
         // One question for each machine, all at once.
-        let (alone, user) = (wants.len() == 1, who.user().ok());
+        let alone = wants.len() == 1;
+        let user = who.user().ok();
         let share = |(share, want): (&ShareLocation, LogWant)| {
             NodeLogs::new(self, user, (share.node, share.first_rank), want, alone)
         };

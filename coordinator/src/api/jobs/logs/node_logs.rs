@@ -206,7 +206,8 @@ impl NodeLogs {
         // One stream that wrote something is enough.
         for source in self.want.sources.iter().take(COPIES_TRIED_MAX) {
             let rank = self.first_rank.saturating_add(source.local_rank);
-            let (stream, offset) = (source.stream(), source.offset);
+            let stream = source.stream();
+            let offset = source.offset;
             if reader.read(&self.api, rank, stream, offset).await.is_some()
                 || reader.is_complete(&self.api, rank, stream, offset).await
             {
@@ -223,16 +224,18 @@ impl NodeLogs {
 
     /// Tells the next piece of the copies.
     async fn next_copy(&mut self) {
-        let (not_copied, gone) = match self.is_removed() {
-            true => (REMOVED_NOT_COPIED, REMOVED_REPLICA),
-            false => (NOT_COPIED, MACHINE_GONE),
+        let (not_copied, gone) = if self.is_removed() {
+            (REMOVED_NOT_COPIED, REMOVED_REPLICA)
+        } else {
+            (NOT_COPIED, MACHINE_GONE)
         };
         let Some(reader) = &mut self.copies else { return };
         let Some(source) = self.want.sources.first_mut() else {
             self.over = true;
             return;
         };
-        let (stream, offset) = (source.stream, source.offset);
+        let stream = source.stream;
+        let offset = source.offset;
         let rank = self.first_rank.saturating_add(source.local_rank);
         let found = match self.want.tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
@@ -396,7 +399,8 @@ fn question(
     node: NodeId,
     want: &LogWant,
 ) -> BoxFuture<'static, Result<Answer, AskError>> {
-    let (api, want) = (api.clone(), want.clone());
+    let api = api.clone();
+    let want = want.clone();
     async move {
         let asked = ask(&api, node, user, member_data::What::Log(want));
         let answer = unless_node_lost(&api, node, asked).await;

@@ -177,7 +177,8 @@ impl Binder<'_> {
                 && (other.owner, other.workspace) == (job.owner, job.workspace)
                 && other.plan.name == job.plan.name
         });
-        let (count, name) = (job.tasks.range().len, &job.plan.name);
+        let count = job.tasks.range().len;
+        let name = &job.plan.name;
         match namesakes.last() {
             Some((earlier, other))
                 if job.plan.array.is_some()

@@ -115,7 +115,8 @@ impl ParsedJob {
         let code = code.map(code_ref).transpose()?;
         let is_listed = |name: &String| request.env_of_machine.contains(name);
         let env_of_machine = spec.env.keys().map(ToString::to_string).filter(is_listed).collect();
-        let (packages, names_workdir) = (None, is_named);
+        let packages = None;
+        let names_workdir = is_named;
         Ok(ParsedJob { draft, spec, canonical, code, packages, names_workdir, env_of_machine })
     }
 }
@@ -128,7 +129,8 @@ impl Api {
         request: SubmitRequest,
     ) -> Result<SubmitResponse, Refusal> {
         let long = self.long_file(who, &request).await?;
-        let (format, dry_run) = (request.format(), request.dry_run);
+        let format = request.format();
+        let dry_run = request.dry_run;
         let request_id = request.request_id.clone();
         let workspace = self.default_workspace(who).await?;
         let mut read = self.read_job(request, long.as_ref(), workspace).await?;
@@ -218,7 +220,8 @@ impl Api {
         self.bind(who, &mut read, Submission::Replace(request.job_id)).await?;
         read.packages = self.packages_of(who, &read).await;
         let id = convert::request_id(&request_id)?;
-        let (job_id, revision) = (request.job_id, request.revision);
+        let job_id = request.job_id;
+        let revision = request.revision;
         let replaced = self.put_job(who, &request_id, (job_id, revision), &read).await;
         let found = |job: &Job, id: JobId| id.0 == job_id && job.revision > revision;
         self.or_first_answer(who, id, &read, replaced, found).await
@@ -306,7 +309,8 @@ impl Api {
         let features = self.features;
         let parse = move || ParsedJob::new(&request, &features, workspace.as_deref());
         let Some(long) = long else { return parse() };
-        let (turn, reader) = (Arc::clone(long), self.user_limits.reader().await);
+        let turn = Arc::clone(long);
+        let reader = self.user_limits.reader().await;
         let work = move || -> io::Result<Result<ParsedJob, Refusal>> {
             let _held = (turn, reader);
             Ok(parse())
@@ -323,7 +327,8 @@ impl Api {
     /// The hash of the file that lists the packages of a job. By it the scheduler finds nodes that
     /// have them.
     async fn packages_of(&self, who: &ApiCaller, read: &ParsedJob) -> Option<Hash> {
-        let (file, code) = (&read.spec.python.as_ref()?.file, read.code.as_ref()?);
+        let file = &read.spec.python.as_ref()?.file;
+        let code = read.code.as_ref()?;
         let list = self.packs.list((who.user().ok()?, code.tree)).await.ok()??;
         let manifest = self.manifest(list).await.ok()?;
         let mut files = manifest.files();
@@ -375,11 +380,13 @@ impl Api {
         owner: PrincipalId,
         read: &ParsedJob,
     ) -> Result<Submit, Refusal> {
-        let (state, spec) = (&view.state, &read.spec);
+        let state = &view.state;
+        let spec = &read.spec;
         volumes::check(spec, &self.inline_mounts)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         let mut found = ProblemCollector::default();
-        let (workspace, queue) = (spec.workspace.as_str(), spec.queue.as_str());
+        let workspace = spec.workspace.as_str();
+        let queue = spec.queue.as_str();
         // A user who can only view `default` did not choose it, and must name another workspace.
         let role = if read.draft.has("workspace") { Role::Viewer } else { Role::User };
         let mine = |id: &WorkspaceId| view.has(role, *id);
@@ -418,7 +425,8 @@ impl Api {
         let sources = Sources { code: read.code.as_ref(), volume: &volume };
         let owner = state.principals.get(owner);
         let account = owner.map_or("", |owner| owner.unix.as_deref().unwrap_or(&owner.name));
-        let (wall_ms, packages) = (self.env.wall_ms(), read.packages);
+        let wall_ms = self.env.wall_ms();
+        let packages = read.packages;
         let level = state.feature_level;
         let context = Context { pool, wall_ms, rows, sources, account, packages, level };
         let mut plan = old_agents::avoid(state, queue, compile(spec, &context).at_level(level));
@@ -445,7 +453,9 @@ impl Api {
         mut answer: SubmitResponse,
     ) -> Result<SubmitResponse, Refusal> {
         let request = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let (state, user, now_ms) = (view.state.clone(), view.user, view.now_ms());
+        let state = view.state.clone();
+        let user = view.user;
+        let now_ms = view.now_ms();
         let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
         let Some(leader) = state.leader else { return Ok(answer) };
         let envelope = Envelope {
@@ -512,7 +522,8 @@ fn answer_to(
     warnings.extend(unsatisfiable::topology_warning(state, submit));
     warnings.extend(vm_paths::missing_workdir(state, submit, &read.spec, read.names_workdir));
     warnings.extend(vm_paths::ephemeral_results(state, submit, &read.spec));
-    let (has_image, is_named) = (submit.plan.has_image(), read.names_workdir);
+    let has_image = submit.plan.has_image();
+    let is_named = read.names_workdir;
     warnings
         .extend(super::checkpoint_notes::outside_image_workdir(&read.spec, has_image, is_named));
     SubmitResponse {

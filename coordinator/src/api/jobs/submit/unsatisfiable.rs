@@ -156,7 +156,8 @@ pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpe
 
 /// A warning for an elastic job that only managed pools can run: they do not grow for it.
 pub(super) fn elastic_warning(state: &State, submit: &Submit) -> Option<Warning> {
-    let (shape, queue) = (&submit.plan.shape, state.queues.get(submit.queue)?);
+    let shape = &submit.plan.shape;
+    let queue = state.queues.get(submit.queue)?;
     shape.groups.iter().find(|group| group.nodes_max > group.nodes_min)?;
     short_group(state, queue, shape)?;
     could_provide(state, shape, &queue.set.pools).ok()?;

@@ -91,7 +91,8 @@ where
             let store = open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
             check(&store, &acked, &case).await;
             // What was read is relied on, so the next loss of power must not take it.
-            let (found, promises) = (seen(&store.log).await, store.promises.all());
+            let found = seen(&store.log).await;
+            let promises = store.promises.all();
             disk.crash(Crash::Nothing);
             close(store).await;
             let again = open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));

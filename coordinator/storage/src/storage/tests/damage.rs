@@ -27,7 +27,8 @@ impl Small {
         }
         write_snapshot(&store.snapshots, 2, &SNAPSHOT);
         store.reserve.make(3_000).unwrap();
-        let (seen, promises) = (seen(&store.log).await, store.promises.all());
+        let seen = seen(&store.log).await;
+        let promises = store.promises.all();
         close(store).await;
         let logs = disk.names().iter().filter(|name| name.starts_with("log-")).count();
         assert!(logs >= 3, "{:?}", disk.names());
@@ -72,7 +73,8 @@ fn used(bytes: &[u8]) -> usize {
 #[tokio::test]
 async fn a_byte_that_is_flipped_zeroed_or_set_is_refused_or_harmless() {
     let small = Small::new().await;
-    let (mut refused, mut harmless) = (0, 0);
+    let mut refused = 0;
+    let mut harmless = 0;
     for name in small.disk.names() {
         let bytes = small.disk.read(&name).unwrap();
         let used = used(&bytes);

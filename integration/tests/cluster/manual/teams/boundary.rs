@@ -25,7 +25,8 @@ pub(super) fn check(cluster: &Cluster, job: u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let checks = async {
         let client = |user| RawClient::new(&cluster.home.work().join(format!("{user}.credential")));
-        let (ann, guest) = (client("ann"), client("guest"));
+        let ann = client("ann");
+        let guest = client("guest");
         check_every_rpc(&ann, &guest, job).await;
         for (client, is_visible) in [(&ann, false), (&guest, true)] {
             assert_eq!(places_with_id(client, job, blocked).await, [is_visible; 4]);

@@ -37,14 +37,17 @@ pub(crate) fn outage(fleet: &mut Fleet, length: Duration) -> Calm {
 /// Loses one packet in a hundred for so many minutes, and in each of them freezes every host and
 /// every coordinator once, in turns. Also tells how long each freeze was, in milliseconds.
 pub(crate) fn noise(fleet: &Fleet, jobs: usize, minutes: u32) -> (Calm, Vec<f64>) {
-    let (jobs, hosts) = (begin(fleet, &vec![1; jobs]), &fleet.hosts);
+    let jobs = begin(fleet, &vec![1; jobs]);
+    let hosts = &fleet.hosts;
     let members = hosts.members().map(|member| hosts.member_machine(member));
     let machines: Vec<u8> = hosts.numbers().map(|at| hosts.machine(at)).chain(members).collect();
     let turn = FREEZE_EVERY / machines.len() as u32;
     hosts.network.switch_loses(1);
-    let (began, mut freezes) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut freezes = Vec::new();
     for (nth, machine) in (1..).zip((0..minutes).flat_map(|_| &machines)) {
-        let (from, from_ms) = (Instant::now(), now_ms());
+        let from = Instant::now();
+        let from_ms = now_ms();
         hosts.freeze(*machine);
         std::thread::sleep(FREEZE.saturating_sub(from.elapsed()));
         hosts.thaw(*machine);

@@ -96,14 +96,16 @@ impl Outcome {
 impl Trial {
     /// Of one `fenced` job on one host.
     pub(crate) fn of(fault: Fault, also: Also) -> Trial {
-        let (old, isolation) = (Old::Stays, "fenced");
+        let old = Old::Stays;
+        let isolation = "fenced";
         Trial { fault, also, old, isolation, jobs: 1, gang: (1, 1), phase_ms: 0 }
     }
 
     /// Runs it on a fleet without jobs, and leaves it so.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
         let leader = fleet.await_whole();
-        let ((nodes, lost), jobs) = (self.gang, self.start(fleet));
+        let (nodes, lost) = self.gang;
+        let jobs = self.start(fleet);
         let hosts_of = |job: &u64| {
             fleet.witness.attempt(*job, 1).iter().take(lost).map(|life| life.host).collect()
         };
@@ -131,7 +133,9 @@ impl Trial {
         fleet.await_free(&idle);
 
         let outcome = |nth: usize| {
-            let (job, attempt, struck) = (jobs[nth], next[nth], struck[nth].clone());
+            let job = jobs[nth];
+            let attempt = next[nth];
+            let struck = struck[nth].clone();
             let old = fleet.witness.await_end(job, 1);
             let wrongs = wrongs(fleet, job, attempt, published[nth]);
             let new = fleet.witness.await_end(job, attempt);

@@ -70,8 +70,10 @@ impl Witness {
         let mut bytes = [[0; 8]; 5];
         file.read_exact(bytes.as_flattened_mut()).ok()?;
         let [last_us, pause_us, resumed, step, saved] = bytes.map(u64::from_le_bytes);
-        let (last_ms, pause_ms) = (last_us as f64 / 1e3, pause_us as f64 / 1e3);
-        let (attempt, rank) = (attempt.parse().ok()?, rank.parse().ok()?);
+        let last_ms = last_us as f64 / 1e3;
+        let pause_ms = pause_us as f64 / 1e3;
+        let attempt = attempt.parse().ok()?;
+        let rank = rank.parse().ok()?;
         let host = node.strip_prefix('n')?.parse().ok()?;
         Some(Life { attempt, rank, host, first_ms, last_ms, pause_ms, resumed, step, saved, lives })
     }
