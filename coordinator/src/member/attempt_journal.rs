@@ -1,4 +1,4 @@
-//! The task that writes the attempt history to its journal.
+//! The Tokio task that writes changed attempt records to the attempt journal.
 
 use super::Member;
 use super::attempts::journal::AttemptJournal;
@@ -12,27 +12,30 @@ use tokio_util::sync::CancellationToken;
 /// How often changes are written. A record that changes several times in between is written once.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Writes the changes, until it is stopped.
+/// Writes changed records until `stop` is cancelled, and then one last time.
 pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: CancellationToken) {
     loop {
-        let is_last = tokio::select! {
+        let is_stopping = tokio::select! {
             () = stop.cancelled() => true,
             () = sleep(PAUSE) => false,
         };
-        let changed = member.attempts.changed();
-        if !changed.is_empty() {
-            let remembers = Arc::clone(&member);
-            let work = move || {
-                let done = journal.note(&changed, || remembers.attempts.all());
-                Ok::<_, io::Error>((journal, done))
+        let changed_records = member.attempts.changed();
+        if !changed_records.is_empty() {
+            let shared_member = Arc::clone(&member);
+            let write_records = move || {
+                let result = journal.note(&changed_records, || shared_member.attempts.all());
+                Ok::<_, io::Error>((journal, result))
             };
-            let Ok((back, done)) = run_blocking(&*member.env, work).await else { return };
-            journal = back;
-            if let Err(error) = done {
+            let Ok((returned_journal, result)) = run_blocking(&*member.env, write_records).await
+            else {
+                return;
+            };
+            journal = returned_journal;
+            if let Err(error) = result {
                 tracing::debug!(%error, "cannot write the attempt history");
             }
         }
-        if is_last {
+        if is_stopping {
             return;
         }
     }

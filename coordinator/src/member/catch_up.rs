@@ -1,9 +1,9 @@
-//! Catching up after a start: whether the state here can be judged by.
+//! Tracks whether this coordinator has caught up with the cluster since it started.
 //!
-//! **Invariant.** A member that starts has the state of its last snapshot, or none at all, and
-//! applies its log while it listens already. Until it has applied everything that was answered
-//! before it started, it tells nobody that he does not exist. Once it has, it never goes back: a
-//! member that falls behind later knows everybody whom it knew.
+//! **Invariant.** A coordinator starts with the state of its last snapshot, or with none, and
+//! already accepts calls while it applies its log. Until it has applied every write that was
+//! acknowledged before its start, it never rejects a caller as unknown. Once caught up, it counts
+//! as caught up for good: a coordinator that lags later still knows every caller that it knew.
 
 use super::Member;
 use std::sync::Arc;
@@ -11,54 +11,57 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use yard_runtime::backoff::Backoff;
 
-/// Whether this member has been, since it started, where the cluster was.
-pub(crate) struct CatchUp(watch::Sender<bool>);
+/// Whether this coordinator has applied every write that was acknowledged before it started.
+pub(crate) struct CatchUp {
+    done_tx: watch::Sender<bool>,
+}
 
 impl Default for CatchUp {
     fn default() -> CatchUp {
-        CatchUp(watch::Sender::new(false))
+        CatchUp { done_tx: watch::Sender::new(false) }
     }
 }
 
 impl CatchUp {
-    /// Whether it has.
+    /// Whether the coordinator has caught up.
     pub(crate) fn is_done(&self) -> bool {
-        *self.0.borrow()
+        *self.done_tx.borrow()
     }
 
-    /// Tells when it has.
+    /// A receiver whose value becomes true when the coordinator has caught up.
     pub(crate) fn changes(&self) -> watch::Receiver<bool> {
-        self.0.subscribe()
+        self.done_tx.subscribe()
     }
 }
 
-/// Runs until the member has caught up, or is stopped.
+/// Waits until the coordinator has caught up, records that, and then idles until `stop` is
+/// cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let caught_up = async {
-        let mut pause = Backoff::new(10, 500);
+    let catch_up = async {
+        let mut backoff = Backoff::new(10, 500);
         loop {
             match member.read_index.index().await {
                 Ok(index) => {
-                    // What follows the state, such as the grantor of leases, must be there, too.
-                    let mut seen = member.recent.seen();
-                    let there = seen.wait_for(|seen| *seen >= index).await;
-                    return there.is_ok();
+                    // Consumers of the state, such as the lease grantor, must reach the index too.
+                    let mut dispatched_index = member.recent.seen();
+                    let result = dispatched_index.wait_for(|dispatched| *dispatched >= index).await;
+                    return result.is_ok();
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot determine the cluster's commit index yet")
                 }
             }
-            tokio::time::sleep(pause.next(member.env.random())).await;
+            tokio::time::sleep(backoff.next(member.env.random())).await;
         }
     };
-    let there = tokio::select! {
+    let is_caught_up = tokio::select! {
         () = stop.cancelled() => false,
-        there = caught_up => there,
+        is_caught_up = catch_up => is_caught_up,
     };
-    if there {
+    if is_caught_up {
         tracing::info!(member = %member.id, "coordinator is up to date");
-        member.caught_up.0.send_replace(true);
+        member.caught_up.done_tx.send_replace(true);
     }
-    // A part that ends by itself ends the member.
+    // Returning early would stop the coordinator, which treats a finished Tokio task as a failure.
     stop.cancelled().await;
 }

@@ -1,8 +1,8 @@
-//! Dry runs of the scheduler, to explain jobs and to try them out: how many run beside its own
-//! work.
+//! Limits the number of concurrent dry runs of the scheduler, for `yard why` and `submit
+//! --dry-run`.
 //!
-//! Each may take as long as a whole round, on a thread that blocks. What waits for its turn waits
-//! for a short while, so that people who ask at the same moment are served, and a flood is not.
+//! A dry run may take as long as a whole scheduling round, on a blocking thread. A request waits
+//! briefly for a permit, so that simultaneous requests are served but a flood is refused.
 
 use crate::limits::EXPLAINS_MAX;
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// How long one waits for its turn.
+/// How long a dry run waits for a permit.
 const TURN: Duration = Duration::from_secs(1);
 
-/// The turns of dry runs.
+/// Issues the permits for dry runs.
 pub(crate) struct DryRuns(Arc<Semaphore>);
 
-/// The turn of one. It is over when this is dropped, which its thread does: whoever asked may be
-/// gone long before.
+/// The permit for one dry run, released on drop. The thread of the dry run must own it, because the
+/// client may disconnect long before the run finishes.
 pub(crate) struct DryRun {
     _turn: OwnedSemaphorePermit,
 }
 
-/// There are too many.
+/// No permit became available in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("too many concurrent explanations and dry runs (limit: {EXPLAINS_MAX}); try again")]
 pub(crate) struct TooManyDryRuns;
@@ -35,10 +35,10 @@ impl Default for DryRuns {
 }
 
 impl DryRuns {
-    /// Waits for a turn, but not for long.
+    /// Waits for a permit, for at most [`PERMIT_TIMEOUT`].
     pub(crate) async fn enter(&self) -> Result<DryRun, TooManyDryRuns> {
         match timeout(TURN, Arc::clone(&self.0).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(DryRun { _turn: turn }),
+            Ok(Ok(permit)) => Ok(DryRun { _turn: permit }),
             Ok(Err(_)) | Err(_) => Err(TooManyDryRuns),
         }
     }
@@ -50,13 +50,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_few_play_at_a_time() {
-        let dry_runs = DryRuns::default();
-        let mut playing = Vec::new();
+        let limiter = DryRuns::default();
+        let mut permits = Vec::new();
         for _ in 0..EXPLAINS_MAX {
-            playing.push(dry_runs.enter().await.unwrap());
+            permits.push(limiter.enter().await.unwrap());
         }
-        assert_eq!(dry_runs.enter().await.err(), Some(TooManyDryRuns));
-        playing.pop();
-        assert!(dry_runs.enter().await.is_ok());
+        assert_eq!(limiter.enter().await.err(), Some(TooManyDryRuns));
+        permits.pop();
+        assert!(limiter.enter().await.is_ok());
     }
 }

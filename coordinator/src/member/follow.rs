@@ -1,8 +1,8 @@
-//! Dispatches what is applied here: to the grantor of leases, to watches, to the history of
-//! attempts, and to the control streams of agents.
+//! Dispatches applied log entries to the lease grantor, to watches, to the attempt history, and to
+//! the control streams of agents.
 //!
-//! One task, so that all of them see the same order. When it fell too far behind it starts anew
-//! from the state.
+//! A single Tokio task does this, so that all consumers get the entries in the same order. If it
+//! falls too far behind, it reloads them from the current state.
 
 use super::Member;
 use super::recent_events::Happened;
@@ -16,7 +16,7 @@ use yard_core::command::{Cluster, Command, JobCommand, NodeCommand, Object, Repl
 use yard_core::event::{Applied, Event};
 use yard_core::state::State;
 
-/// Runs until it is stopped, or the member has stopped.
+/// Dispatches entries until `stop` is cancelled or Raft has stopped.
 pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: CancellationToken) {
     loop {
         let update = tokio::select! {
@@ -35,7 +35,7 @@ pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: Ca
     }
 }
 
-/// Something was missed: everything is read from the state again.
+/// Rebuilds all consumers from the current state, after log entries were missed.
 fn start_anew(member: &Member) {
     let (index, state) = member.raft.state();
     member.leases.learn(&state, state.nodes.iter().map(|(id, _)| id));
@@ -47,7 +47,8 @@ fn start_anew(member: &Member) {
     member.searches.notify_one();
 }
 
-/// Marks the new allocations of jobs that save files, and records their nodes and networks.
+/// Records the nodes and the network of each new allocation in the attempt history, and marks the
+/// allocations whose results are saved before their exit is reported.
 fn mark_saving(member: &Member, entry: &AppliedEntry) {
     let mut state = None;
     for event in entry.outcomes.iter().flat_map(|(_, _, applied)| &applied.events) {
@@ -62,15 +63,18 @@ fn mark_saving(member: &Member, entry: &AppliedEntry) {
 }
 
 fn take(member: &Member, entry: &AppliedEntry) {
-    let mut news = News::default();
-    let mut happened = Happened { index: entry.index, at: Stamp::default(), events: Vec::new() };
+    let mut effects = News::default();
+    let mut entry_events =
+        Happened { index: entry.index, at: Stamp::default(), events: Vec::new() };
     for (envelope, command, applied) in &entry.outcomes {
-        happened.at = envelope.stamp;
-        happened.events.extend(applied.events.iter().filter(|event| is_told(event)).cloned());
+        entry_events.at = envelope.stamp;
+        entry_events.events.extend(applied.events.iter().filter(|event| is_told(event)).cloned());
         member.attempts.learn(envelope, command, applied);
-        news.learn(command, applied);
-        if let Command::Job(JobCommand::Submit(new) | JobCommand::Replace { new, .. }) = command
-            && new.plan.search.is_some()
+        effects.learn(command, applied);
+        if let Command::Job(job_command) = command
+            && let JobCommand::Submit(new_job) | JobCommand::Replace { new: new_job, .. } =
+                job_command
+            && new_job.plan.search.is_some()
         {
             member.searches.notify_one();
         }
@@ -79,66 +83,72 @@ fn take(member: &Member, entry: &AppliedEntry) {
         }
     }
     mark_saving(member, entry);
-    if news.touches_leases() {
-        // As of now, which may be later than the entry: what is applied is committed.
+    if effects.touches_leases() {
+        // The current state may be newer than the entry. That is safe: everything applied is
+        // committed.
         let (_, state) = member.raft.state();
-        if news.all_leases {
+        if effects.all_leases {
             member.leases.learn(&state, state.nodes.iter().map(|(id, _)| id))
         } else {
-            member.leases.learn(&state, news.leases.iter().copied())
+            member.leases.learn(&state, effects.leases.iter().copied())
         }
-        // Managed pools remove nodes all the time, so their entries would accumulate.
-        let removed = news.leases.iter().filter(|node| state.nodes.get(**node).is_none());
-        removed.for_each(|node| member.sessions.hold(*node, None, 0));
+        // Drop the held lease of each removed node. Managed pools remove nodes all the time, so
+        // these records would accumulate.
+        let removed_nodes = effects.leases.iter().filter(|node| state.nodes.get(**node).is_none());
+        removed_nodes.for_each(|node| member.sessions.hold(*node, None, 0));
     }
-    member.recent.push(happened);
-    if news.forgets_jobs {
+    member.recent.push(entry_events);
+    if effects.forgets_jobs {
         member.forgotten.notify_one();
     }
-    if news.volumes || news.nodes {
+    if effects.volumes || effects.nodes {
         let (_, state) = member.raft.state();
-        let servers = if news.volumes {
+        let file_servers = if effects.volumes {
             member.sessions.file_servers.learn(&state)
         } else {
             member.sessions.file_servers.moved()
         };
-        news.sessions.extend(servers);
+        effects.sessions.extend(file_servers);
     }
-    if !news.machines.is_empty() {
+    if !effects.machines.is_empty() {
         let (_, state) = member.raft.state();
-        news.sessions.extend(news.machines.iter().filter_map(|id| state.machines.get(id)?.node));
+        effects
+            .sessions
+            .extend(effects.machines.iter().filter_map(|id| state.machines.get(id)?.node));
     }
-    if news.all_sessions {
+    if effects.all_sessions {
         member.sessions.wake_all()
     } else {
-        news.sessions.iter().for_each(|node| member.sessions.wake(*node))
+        effects.sessions.iter().for_each(|node| member.sessions.wake(*node))
     }
 }
 
-/// How a node is told of its set is nobody's business but its own; that shares are lost is told by
-/// the end of their attempt.
+/// Whether watches receive the event. A desired set concerns only its node, and a lost assignment
+/// is reported when its attempt finishes.
 fn is_told(event: &Event) -> bool {
     !matches!(event, Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. })
 }
 
-/// What an entry means for others.
+/// The consumers that a log entry affects.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct News {
     /// Nodes whose lease may have changed.
     leases: BTreeSet<NodeId>,
-    /// Whether all of them may have, or the membership.
+    /// Whether the membership, or the leases of all nodes, may have changed.
     all_leases: bool,
-    /// Nodes whose control stream has something to tell.
+    /// Nodes whose control stream may have a message to send.
     sessions: BTreeSet<NodeId>,
     /// Machines whose agent may have to evacuate.
     machines: BTreeSet<MachineId>,
-    /// Whether all have: members changed, or a certificate was refused.
+    /// Whether every control stream may have a message to send, for example after a change of the
+    /// coordinators, the arbiter set or a pool, or after a certificate was revoked.
     all_sessions: bool,
-    /// Whether a job is known no more.
+    /// Whether a job was removed from the state.
     forgets_jobs: bool,
-    /// Whether nodes may serve something else to each other: volumes changed, or who there is.
+    /// Whether the exports of file servers may have changed, because volumes or the set of nodes
+    /// did.
     volumes: bool,
-    /// Whether one may be somewhere else.
+    /// Whether the address of a node may have changed.
     nodes: bool,
 }
 
@@ -207,7 +217,7 @@ impl News {
     }
 }
 
-/// The node that a command was about.
+/// The node that a command concerns.
 fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
     match command {
         NodeCommand::Join { .. } => match reply {
@@ -230,7 +240,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::Remove(node) => Some(*node),
         NodeCommand::Lost(lost) => Some(lost.node),
         NodeCommand::Lift(lift) => Some(lift.node),
-        // It changes a job.
+        // This command changes a job, not a node.
         NodeCommand::PinImage { .. } => None,
     }
 }

@@ -28,33 +28,38 @@ const FILE: &str = "lost-jobs";
 pub(crate) struct LostJobs(Vec<Range<JobId>>);
 
 impl LostJobs {
-    /// Those on record in a data directory; none, unless a restore has created it.
-    pub(crate) fn read(folder: &Path) -> LostJobs {
-        let text = files::read_text(&folder.join(FILE), CONFIG_FILE_BYTES_MAX).unwrap_or_default();
-        let range = |line: &str| {
+    /// Reads the ranges from a data directory. There are none unless a restore created the
+    /// directory.
+    pub(crate) fn read(data_dir: &Path) -> LostJobs {
+        let text =
+            files::read_text(&data_dir.join(FILE), CONFIG_FILE_BYTES_MAX).unwrap_or_default();
+        let parse_range = |line: &str| {
             let (first, end) = line.split_once(' ')?;
             Some(JobId(first.parse().ok()?)..JobId(end.parse().ok()?))
         };
-        LostJobs(text.lines().filter_map(range).collect())
+        LostJobs(text.lines().filter_map(parse_range).collect())
     }
 
-    /// Those of a restore that skips `ids`, and of the restores that created its source
-    /// directories.
-    pub(crate) fn after<'a>(ids: Range<JobId>, sources: impl Iterator<Item = &'a PathBuf>) -> Self {
-        let mut all: Vec<_> = sources.flat_map(|folder| LostJobs::read(folder).0).collect();
-        // Higher ids are given to new jobs.
-        all.retain(|range| range.end <= ids.end);
-        all.push(ids);
-        all.sort_by_key(|range| (range.start, range.end));
-        all.dedup();
-        LostJobs(all)
+    /// The ranges after a restore that skips `skipped_ids`, including those of the earlier restores
+    /// that created its `sources` (data directories).
+    pub(crate) fn after<'a>(
+        skipped_ids: Range<JobId>,
+        sources: impl Iterator<Item = &'a PathBuf>,
+    ) -> Self {
+        let mut ranges: Vec<_> = sources.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
+        // Drop the ranges that reach beyond this one: new jobs will get those ids.
+        ranges.retain(|range| range.end <= skipped_ids.end);
+        ranges.push(skipped_ids);
+        ranges.sort_by_key(|range| (range.start, range.end));
+        ranges.dedup();
+        LostJobs(ranges)
     }
 
-    /// Records them in a data directory.
-    pub(crate) fn write(&self, folder: &Path) -> Result<(), FileError> {
+    /// Writes the ranges durably to a data directory.
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), FileError> {
         let lines = self.0.iter().map(|range| format!("{} {}\n", range.start.0, range.end.0));
         let text: String = lines.collect();
-        files::write_durably(&folder.join(FILE), text.as_bytes(), files::PRIVATE)
+        files::write_durably(&data_dir.join(FILE), text.as_bytes(), files::PRIVATE)
     }
 
     pub(crate) fn contains(&self, job: JobId) -> bool {
@@ -62,47 +67,48 @@ impl LostJobs {
     }
 }
 
-/// Deletes copies until it is stopped. `folder` is the data directory.
-pub(crate) async fn run(member: Arc<Member>, folder: PathBuf, stop: CancellationToken) {
-    let lost = Arc::new(LostJobs::read(&folder));
-    let scans = async {
-        // Until then, this coordinator does not know which jobs there are.
-        if member.caught_up.changes().wait_for(|there| *there).await.is_err() {
+/// Deletes the copies of removed jobs until `stop` is cancelled.
+pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: CancellationToken) {
+    let lost_jobs = Arc::new(LostJobs::read(&data_dir));
+    let scan_loop = async {
+        // Before it has caught up, this coordinator does not know which jobs exist.
+        if member.caught_up.changes().wait_for(|is_caught_up| *is_caught_up).await.is_err() {
             return;
         }
-        let mut reported = BTreeSet::new();
+        let mut reported_jobs = BTreeSet::new();
         loop {
-            let kept = scan(&member, &lost).await;
-            if !kept.is_subset(&reported) {
+            let retained_jobs = scan(&member, &lost_jobs).await;
+            if !retained_jobs.is_subset(&reported_jobs) {
                 tracing::warn!(
                     "keeping the copies of {} until they expire: the jobs are newer than the \
                      restored backup; read the copies with `yard coordinator extract {}`",
-                    job_list(&kept),
-                    folder.display()
+                    job_list(&retained_jobs),
+                    data_dir.display()
                 );
-                reported = kept;
+                reported_jobs = retained_jobs;
             }
             sleep(PAUSE).await;
-            // A removal during the scan has left its notification.
+            // If a job was removed during the scan, its stored notification ends this wait
+            // immediately.
             let _ = timeout(PERIOD, member.forgotten.notified()).await;
         }
     };
     tokio::select! {
         () = stop.cancelled() => {}
-        () = scans => {}
+        () = scan_loop => {}
     }
 }
 
-/// Returns the lost jobs that have copies.
-async fn scan(member: &Member, lost: &Arc<LostJobs>) -> BTreeSet<JobId> {
+/// Deletes the copies of removed jobs. Returns the lost jobs whose copies were retained.
+async fn scan(member: &Member, lost_jobs: &Arc<LostJobs>) -> BTreeSet<JobId> {
     let (_, state) = member.raft.state();
-    let kept = Arc::new(Mutex::new(BTreeSet::new()));
-    let lost = Arc::clone(lost);
-    let found = Arc::clone(&kept);
+    let retained_jobs = Arc::new(Mutex::new(BTreeSet::new()));
+    let lost_jobs = Arc::clone(lost_jobs);
+    let shared_retained_jobs = Arc::clone(&retained_jobs);
     let is_removed = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
-        if is_absent && lost.contains(job) {
-            found.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
+        if is_absent && lost_jobs.contains(job) {
+            shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
             return false;
         }
         is_absent
@@ -111,7 +117,7 @@ async fn scan(member: &Member, lost: &Arc<LostJobs>) -> BTreeSet<JobId> {
     if let Err(error) = member.outputs.forget(is_removed).await {
         tracing::debug!(%error, "cannot scan output replicas");
     }
-    std::mem::take(&mut *kept.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 #[cfg(test)]
@@ -120,12 +126,13 @@ mod tests {
 
     #[test]
     fn a_second_restore_remembers_the_jobs_that_the_first_one_lost() {
-        let first = tempfile::tempdir().unwrap();
-        assert_eq!(LostJobs::read(first.path()), LostJobs::default());
-        LostJobs::after(JobId(5)..JobId(100), [].iter()).write(first.path()).unwrap();
-        let sources = [first.path().to_path_buf()];
-        let second = LostJobs::after(JobId(110)..JobId(200), sources.iter());
-        let lost = [4, 5, 99, 100, 110, 200].map(|job| second.contains(JobId(job)));
-        assert_eq!(lost, [false, true, true, false, true, false]);
+        let first_dir = tempfile::tempdir().unwrap();
+        assert_eq!(LostJobs::read(first_dir.path()), LostJobs::default());
+        LostJobs::after(JobId(5)..JobId(100), [].iter()).write(first_dir.path()).unwrap();
+        let sources = [first_dir.path().to_path_buf()];
+        let after_second_restore = LostJobs::after(JobId(110)..JobId(200), sources.iter());
+        let is_lost =
+            [4, 5, 99, 100, 110, 200].map(|job| after_second_restore.contains(JobId(job)));
+        assert_eq!(is_lost, [false, true, true, false, true, false]);
     }
 }

@@ -1,4 +1,4 @@
-//! Leader transfer: who takes the lead when it is handed over.
+//! Chooses the coordinator to which the leader transfers leadership.
 
 use super::Member;
 use futures_util::future::join_all;
@@ -6,26 +6,27 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::MemberId;
 
-/// How long a member may take to say how far it is. Nobody writes less well meanwhile.
+/// How long a candidate may take to report its applied index. Writes continue during this wait.
 const WAIT: Duration = Duration::from_millis(200);
 
 impl Member {
-    /// The other voter that could take over best; none unless this member leads.
+    /// The other voter that is best placed to take over; `None` unless this coordinator is the
+    /// leader.
     ///
-    /// A member that has just started has all of the log at once, and is busy with applying it for
-    /// a while: as a leader it could do nothing until then. So each says how far it has applied.
+    /// A coordinator that has just started receives the whole log quickly, but needs a while to
+    /// apply it, and could not work as a leader until then. So the highest applied index wins.
     pub(crate) async fn successor(&self) -> Option<MemberId> {
         let candidates = self.raft.successors();
         if candidates.len() < 2 {
             return candidates.first().copied();
         }
-        let asked = candidates.into_iter().enumerate().map(|(rank, id)| async move {
+        let status_calls = candidates.into_iter().enumerate().map(|(position, id)| async move {
             let address = self.address_of(id)?.address;
-            let about = timeout(WAIT, self.peers.about(id, &address)).await.ok()?.ok()?;
-            Some((about.applied_index, std::cmp::Reverse(rank), id))
+            let status = timeout(WAIT, self.peers.about(id, &address)).await.ok()?.ok()?;
+            Some((status.applied_index, std::cmp::Reverse(position), id))
         });
-        let best = join_all(asked).await.into_iter().flatten().max();
-        // If none answers, the one with the most of the log is as good as any.
-        best.map(|(_, _, id)| id).or_else(|| self.raft.successors().first().copied())
+        let best_candidate = join_all(status_calls).await.into_iter().flatten().max();
+        // If no candidate responds, fall back to the one with the longest log.
+        best_candidate.map(|(_, _, id)| id).or_else(|| self.raft.successors().first().copied())
     }
 }

@@ -1,9 +1,10 @@
-//! Lease grants: a member answers renewals of nodes, and promises leases away.
+//! Runs this coordinator's lease grantor: it answers the lease renewals of nodes, and promises the
+//! leader not to renew the leases of unreachable nodes.
 //!
-//! **Invariants.** A promise is on the disk before anybody hears of it. The grantor learns of
-//! leases before it learns of the membership that was applied after them, and each is as of the
-//! applied state, so it never falls. The grantor is told that this member lives before it answers
-//! anything.
+//! **Invariants.** A promise is on disk before it is reported. The grantor receives leases before
+//! any membership that was applied after them. Both come from the applied state, so neither ever
+//! moves backward. Before every answer the grantor records that this process is running, so that it
+//! detects a stall first.
 
 use crate::env::Env;
 use crate::limits::PROMISE_BATCHES_MAX;
@@ -22,12 +23,12 @@ use yard_core::state::State;
 use yard_lease::grantor::STILL_MS;
 use yard_lease::{Intent, Judgement, LeaseGrantor};
 
-/// How often it says that it lives, if nobody asks anything.
+/// How often the grantor records that this process is running, even without requests.
 const LIVES: Duration = Duration::from_millis(STILL_MS / 4);
-/// Pause before a promise that found no room on the disk is tried again.
+/// The delay before a promise is written again after the disk was full.
 const FULL_AGAIN: Duration = Duration::from_secs(1);
 
-/// What one member knows about leases.
+/// The lease grantor of this coordinator, and the queue through which its promises are persisted.
 pub(crate) struct Leases {
     member: MemberId,
     longest: LeaseTimes,
@@ -36,14 +37,14 @@ pub(crate) struct Leases {
     writes: mpsc::Sender<Write>,
 }
 
-/// Promises that wait for the disk, and who waits for them.
+/// A batch of promises to persist, and the channel that returns them once they are durable.
 struct Write {
     intents: Vec<Intent>,
     done: oneshot::Sender<Vec<Promise>>,
 }
 
-/// Makes promises durable. A task of its own: a sweep whose leader is gone must not leave a
-/// promise that is neither made nor taken back.
+/// Persists promises. It runs in its own Tokio task, so that a cancelled request from the leader
+/// cannot leave a promise that is neither made nor withdrawn.
 pub(crate) struct Promiser {
     grantor: Arc<Mutex<LeaseGrantor>>,
     raft: Handle,
@@ -51,23 +52,23 @@ pub(crate) struct Promiser {
 }
 
 impl Leases {
-    /// A member that starts now, with the promises that it made before.
+    /// Creates the grantor of a coordinator that starts now, and restores its persisted promises.
     pub(crate) fn new(
         member: MemberId,
-        longest: LeaseTimes,
+        longest_lease: LeaseTimes,
         env: Arc<dyn Env>,
         raft: &Handle,
         state: &State,
     ) -> (Leases, Promiser) {
         let mut grantor =
-            LeaseGrantor::new(member, state.membership.clone(), longest, env.boot_ms());
+            LeaseGrantor::new(member, state.membership.clone(), longest_lease, env.boot_ms());
         grantor.restore(raft.promises().all());
         let grantor = Arc::new(Mutex::new(grantor));
-        let (writes, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
-        let promiser = Promiser { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
-        let leases = Leases { member, longest, env, grantor, writes };
+        let (write_tx, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
+        let promise_writer = Promiser { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
+        let leases = Leases { member, longest: longest_lease, env, grantor, writes: write_tx };
         leases.learn(state, state.nodes.iter().map(|(id, _)| id));
-        (leases, promiser)
+        (leases, promise_writer)
     }
 
     /// The times of the longest lease that a node may have.
@@ -79,23 +80,25 @@ impl Leases {
         self.grantor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The grantor, and the time, of which it knows that it was not slept through.
+    /// Locks the grantor and records that this process is running, which lets the grantor detect a
+    /// stall. Also returns the current boot-clock time.
     fn awake(&self) -> (MutexGuard<'_, LeaseGrantor>, u64) {
         let mut grantor = self.lock();
-        // Read under the lock: a promise that was judged in between must not be older than this.
+        // Read the clock under the lock, so that the grantor never gets a time that is earlier than
+        // that of a promise which another caller has just decided.
         let now_ms = self.env.boot_ms();
         grantor.lives(now_ms);
         (grantor, now_ms)
     }
 
-    /// The leases of these nodes, and the membership, as applied.
+    /// Passes the applied leases of `nodes`, and then the applied membership, to the grantor.
     pub(crate) fn learn(&self, state: &State, nodes: impl Iterator<Item = NodeId>) {
         let mut grantor = self.lock();
-        // A state may be further than the entry that brought it here. With a membership that is
-        // new to the grantor come all leases that were applied before it.
-        let all = grantor.membership().id != state.membership.id;
-        let rest = state.nodes.iter().map(|(id, _)| id).filter(|_| all);
-        for id in nodes.chain(rest) {
+        // `state` may be newer than the entry that caused this call. With a new membership, the
+        // grantor must get all leases that were applied before it, not only those of `nodes`.
+        let is_new_membership = grantor.membership().id != state.membership.id;
+        let additional_nodes = state.nodes.iter().map(|(id, _)| id).filter(|_| is_new_membership);
+        for id in nodes.chain(additional_nodes) {
             match state.nodes.get(id) {
                 Some(node) => grantor.lease_applied(id, node.lease),
                 None => grantor.forget(id),
@@ -104,66 +107,71 @@ impl Leases {
         grantor.membership_applied(state.membership.clone(), self.env.boot_ms());
     }
 
-    /// Answers a node that renews its lease, and proposes its heartbeat interval.
+    /// Answers a node's lease renewal. Also returns the proposed heartbeat interval, in
+    /// milliseconds.
     pub(crate) fn renew(&self, renewal: &Renewal, interval_ms: u64) -> (Result<Ack, Refusal>, u64) {
         let (mut grantor, now_ms) = self.awake();
         grantor.on_interval(renewal.node, interval_ms);
         (grantor.on_renewal(renewal, now_ms), grantor.proposed_interval_ms())
     }
 
-    /// How long a node has been silent towards this member, in milliseconds.
+    /// The time since this coordinator last received a heartbeat from a node, in milliseconds.
     pub(crate) fn silent_ms(&self, node: NodeId) -> u64 {
         let (grantor, now_ms) = self.awake();
         grantor.last_seen_ms(node, now_ms)
     }
 
-    /// Answers a leader that asks about all nodes. Leases that it wants promised away are, as far
-    /// as they may be, and as soon as the disk has them.
+    /// Answers the leader's periodic request (a *sweep*) for the heartbeat ages of all nodes. Also
+    /// makes the requested promises that the grantor allows, and reports them once they are on
+    /// disk.
     pub(crate) async fn sweep(&self, state: &State, sweep: &Sweep) -> Swept {
-        let mut swept = Swept {
+        let mut response = Swept {
             leader: sweep.leader,
             member: self.member,
             silent_ms: Vec::new(),
             said: Vec::new(),
         };
-        // Somebody else leads by now.
+        // The request comes from a deposed leader.
         if state.leader.is_some_and(|leader| leader > sweep.leader) {
-            return swept;
+            return response;
         }
-        // The place in the queue comes first: once the grantor has given an intent away, nothing
-        // may keep it from the disk, not even a leader that asks no more.
-        let place = if sweep.asks.is_empty() { None } else { self.writes.reserve().await.ok() };
+        // Reserve the queue slot first: once the grantor has issued an intent to promise, nothing
+        // may keep it from reaching the disk, not even the cancellation of this request.
+        let queue_slot =
+            if sweep.asks.is_empty() { None } else { self.writes.reserve().await.ok() };
         let mut intents = Vec::new();
         {
             let (mut grantor, now_ms) = self.awake();
-            let silent = |id| (id, grantor.silent_ms(id, now_ms));
-            swept.silent_ms = state.nodes.iter().map(|(id, _)| silent(id)).collect();
-            // Without a place, the member is ending.
-            let asks = sweep.asks.iter().filter(|_| place.is_some());
-            for (node, lease) in asks {
+            let heartbeat_age = |id| (id, grantor.silent_ms(id, now_ms));
+            response.silent_ms = state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
+            // If promises were requested and there is no slot, the coordinator is stopping.
+            let requested_promises = sweep.asks.iter().filter(|_| queue_slot.is_some());
+            for (node, lease) in requested_promises {
                 match grantor.ask(*node, *lease, now_ms) {
                     Judgement::Persist(intent) => intents.push(intent),
-                    Judgement::Promised(promise) => swept.said.push(LeaseVote::Promised(promise)),
+                    Judgement::Promised(promise) => {
+                        response.said.push(LeaseVote::Promised(promise))
+                    }
                     Judgement::Heard { silent_ms, .. } => {
-                        swept.said.push(LeaseVote::Heard { node: *node, silent_ms });
+                        response.said.push(LeaseVote::Heard { node: *node, silent_ms });
                     }
                     Judgement::Pending | Judgement::OtherLease { .. } => {}
                 }
             }
         }
-        if let Some(place) = place.filter(|_| !intents.is_empty()) {
-            let (done, promised) = oneshot::channel();
-            place.send(Write { intents, done });
-            // The promiser ends with the member only; then nobody waits for this answer any more.
-            if let Ok(promises) = promised.await {
-                swept.said.extend(promises.into_iter().map(LeaseVote::Promised));
+        if let Some(queue_slot) = queue_slot.filter(|_| !intents.is_empty()) {
+            let (promises_tx, promises_rx) = oneshot::channel();
+            queue_slot.send(Write { intents, done: promises_tx });
+            // This fails only if the coordinator is stopping, and then the response is not needed.
+            if let Ok(promises) = promises_rx.await {
+                response.said.extend(promises.into_iter().map(LeaseVote::Promised));
             }
         }
-        swept
+        response
     }
 }
 
-/// Says that this member lives, until it is stopped.
+/// Periodically records in the grantor that this process is running, until `stop` is cancelled.
 pub(crate) async fn live(member: Arc<Member>, stop: CancellationToken) {
     let mut ticks = interval(LIVES);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -176,16 +184,16 @@ pub(crate) async fn live(member: Arc<Member>, stop: CancellationToken) {
 }
 
 impl Promiser {
-    /// Runs until it is stopped.
+    /// Persists queued promises until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
-            let write = tokio::select! {
+            let batch = tokio::select! {
                 () = stop.cancelled() => return,
-                write = self.queue.recv() => write,
+                batch = self.queue.recv() => batch,
             };
-            let Some(Write { intents, done }) = write else { return };
+            let Some(Write { intents, done: promises_tx }) = batch else { return };
             let records: Vec<PromiseRecord> = intents.iter().map(Intent::record).collect();
-            // On a full disk a promise has to wait. Until it is durable it is not made.
+            // On a full disk, keep retrying: a promise does not count as made until it is durable.
             while let Err(error) = self.raft.promises().persist(records.clone()).await {
                 if !error.is_full() {
                     return self.raft.fail(FatalError::Storage(error));
@@ -199,8 +207,8 @@ impl Promiser {
             let mut grantor = self.grantor.lock().unwrap_or_else(PoisonError::into_inner);
             let promises = intents.into_iter().map(|intent| grantor.confirm(intent)).collect();
             drop(grantor);
-            // Whoever asked may be gone; the next sweep hears of it.
-            let _ = done.send(promises);
+            // The request may have been cancelled; the next sweep then reports the promises.
+            let _ = promises_tx.send(promises);
         }
     }
 }
@@ -223,22 +231,24 @@ mod tests {
         let membership = state.membership.clone();
         let mut grantor = LeaseGrantor::new(MEMBER, membership, LeaseTimes::DEFAULT, env.boot_ms());
         grantor.lease_applied(NODE, LEASE);
-        let (writes, mut queue) = mpsc::channel(1);
+        let (write_tx, mut queue) = mpsc::channel(1);
         let grantor = Arc::new(Mutex::new(grantor));
-        let leases = Leases { member: MEMBER, longest: LeaseTimes::DEFAULT, env, grantor, writes };
+        let leases =
+            Leases { member: MEMBER, longest: LeaseTimes::DEFAULT, env, grantor, writes: write_tx };
         tokio::time::advance(Duration::from_secs(3_600)).await;
         let leader = LeaderId { term: 1, member: MEMBER };
         let sweep = Sweep { leader, asks: vec![(NODE, LEASE)] };
-        // The disk is busy, and the leader gives up meanwhile.
-        let (done, _) = oneshot::channel();
-        leases.writes.try_send(Write { intents: Vec::new(), done }).ok().unwrap();
-        let mut first = Box::pin(leases.sweep(&state, &sweep));
-        assert!(poll!(&mut first).is_pending());
-        drop(first);
+        // The write queue is full, and the leader cancels its first sweep while that waits for a
+        // slot.
+        let (promises_tx, _) = oneshot::channel();
+        leases.writes.try_send(Write { intents: Vec::new(), done: promises_tx }).ok().unwrap();
+        let mut first_sweep = Box::pin(leases.sweep(&state, &sweep));
+        assert!(poll!(&mut first_sweep).is_pending());
+        drop(first_sweep);
         queue.recv().await.unwrap();
-        let mut second = Box::pin(leases.sweep(&state, &sweep));
-        assert!(poll!(&mut second).is_pending());
-        let write = queue.try_recv().expect("the promise is on its way to the disk");
-        assert_eq!(write.intents.len(), 1);
+        let mut second_sweep = Box::pin(leases.sweep(&state, &sweep));
+        assert!(poll!(&mut second_sweep).is_pending());
+        let batch = queue.try_recv().expect("the promise is queued for writing");
+        assert_eq!(batch.intents.len(), 1);
     }
 }

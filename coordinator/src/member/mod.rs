@@ -1,4 +1,4 @@
-//! What every member does, whether it leads or not, and what all parts of it share.
+//! The components that every coordinator runs, leader or not, and the [`Member`] that holds them.
 
 pub(crate) mod attempt_journal;
 pub(crate) mod catch_up;
@@ -44,84 +44,84 @@ use yard_common::spec::Features;
 use yard_proto::internal::{MemberAddress, Members};
 use yard_runtime::identity::Authority;
 
-/// The parts of a running member. Shared by all of its tasks and calls.
+/// The components of a running coordinator, shared by all its Tokio tasks and RPC handlers.
 pub(crate) struct Member {
-    /// Its id.
+    /// The id of this coordinator.
     pub(crate) id: MemberId,
-    /// Its cluster.
+    /// The id of its cluster.
     pub(crate) cluster: ClusterId,
-    /// The incarnation of the cluster that it is of.
+    /// The cluster incarnation that this coordinator belongs to.
     pub(crate) incarnation: Incarnation,
-    /// How long it waits for others.
+    /// The timeouts of calls to other coordinators.
     pub(crate) timeouts: Timeouts,
-    /// What jobs may ask for.
+    /// The features that jobs may use.
     pub(crate) features: Features,
     /// Servers from which jobs may mount volumes that they describe themselves.
     pub(crate) inline_mounts: Vec<AllowedServers>,
-    /// What the program understands.
+    /// The version and feature level of this program.
     pub(crate) build: Build,
-    /// Clocks and chance.
+    /// Clocks, randomness, files and sockets.
     pub(crate) env: Arc<dyn Env>,
     /// The replicated state.
     pub(crate) raft: Handle,
-    /// Leases of nodes.
+    /// The lease grantor.
     pub(crate) leases: Leases,
-    /// The latest events.
+    /// The latest events, for watches.
     pub(crate) recent: Recent,
-    /// What is remembered of attempts.
+    /// The attempt history: where attempts ran, and how they finished.
     pub(crate) attempts: Attempts,
     /// Finished jobs, metrics, usage and audit records.
     pub(crate) history: History,
-    /// Dry runs of the scheduler, for people who ask.
+    /// Limits concurrent dry runs of the scheduler.
     pub(crate) dry_runs: DryRuns,
-    /// What users do here at present.
+    /// Per-user concurrency and rate limits.
     pub(crate) user_limits: UserLimits,
-    /// Backups that are being written.
+    /// Limits the number of backups that are written concurrently.
     pub(crate) backups: Arc<Semaphore>,
-    /// Reads that must not be stale.
+    /// Provides the read index for linearizable reads.
     pub(crate) read_index: ReadIndex,
-    /// Whether the state here can be judged by.
+    /// Whether this coordinator has caught up with the cluster since it started.
     pub(crate) caught_up: CatchUp,
-    /// Control streams of agents, while it leads.
+    /// The control streams of agents. Only the leader has any.
     pub(crate) sessions: Sessions,
-    /// The instances of services, while it leads.
+    /// The connected instances of services. Only the leader has any.
     pub(crate) instances: Instances,
-    /// Notified when a pool may have become managed.
+    /// Wakes the autoscaler when a pool may have become managed.
     pub(crate) provisioning: Notify,
-    /// Wakes the sampler when a search may have been submitted.
+    /// Wakes the sampler of trial parameters when a search may have been submitted.
     pub(crate) searches: Notify,
-    /// Its own program, which new machines download.
+    /// This coordinator's executable, which new machines download.
     pub(crate) program: Program,
-    /// Questions that wait for an agent to dial back.
+    /// Requests that wait for an agent to open a data stream.
     pub(crate) tickets: Tickets,
-    /// Connections to the leader that it carries for agents.
+    /// Counts the connections that this coordinator relays for agents.
     pub(crate) relays: Relays,
-    /// Copies of what ranks wrote.
+    /// Replicas of the logs of ranks.
     pub(crate) log_replicas: LogReplicas,
-    /// Keys that seal secrets.
+    /// The keys that encrypt secrets.
     pub(crate) sealing_keys: SealingKeys,
-    /// The files that travel with jobs.
+    /// The uploaded code of jobs.
     pub(crate) packs: Packs,
-    /// Copies of what they leave.
+    /// Copies of the outputs of jobs.
     pub(crate) outputs: Packs,
-    /// Keeps enough copies of all of these on the coordinators.
+    /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
-    /// Told whenever a job is forgotten.
+    /// Notified whenever a job is removed from the state.
     pub(crate) forgotten: Notify,
-    /// Connections to the other members.
+    /// Connections to the other coordinators.
     pub(crate) peers: Arc<Peers>,
-    /// The keys that sign certificates, on members that have them.
+    /// The keys that sign certificates, if this coordinator has them.
     pub(crate) authority: Option<Authority>,
-    /// What it shows to others.
+    /// This coordinator's TLS certificate.
     pub(crate) certificate: Arc<Certificate>,
-    /// What is counted for `/metrics`.
+    /// The counters for `/metrics`.
     pub(crate) metrics: Metrics,
-    /// Cancelled when the member is to stop.
+    /// Cancelled when the coordinator must stop.
     pub(crate) stop: CancellationToken,
 }
 
 impl Member {
-    /// Who leads, as far as this member knows.
+    /// The current leader, as far as this coordinator knows.
     pub(crate) fn leader(&self) -> Option<MemberId> {
         match *self.raft.leadership().borrow() {
             Leadership::Leader { id, .. } => Some(id.member),
@@ -129,39 +129,39 @@ impl Member {
         }
     }
 
-    /// Whether this member leads, and may work as a leader.
+    /// Whether this coordinator is the leader, and is ready to act as one.
     pub(crate) fn leads(&self) -> bool {
         matches!(*self.raft.leadership().borrow(), Leadership::Leader { .. })
     }
 
-    /// Whether it can serve: it knows who leads, and everybody who may call.
+    /// Whether this coordinator can serve calls: it knows a leader, and has caught up.
     pub(crate) fn is_ready(&self) -> bool {
         self.leader().is_some() && self.caught_up.is_done()
     }
 
-    /// Where a member is reached.
+    /// The address of a coordinator; `None` if it is not in the Raft membership.
     pub(crate) fn address_of(&self, id: MemberId) -> Option<MemberAddress> {
         let peers = self.raft.peers();
         let peer = peers.get(&id)?;
         Some(MemberAddress { member_id: id.0, address: peer.address.clone() })
     }
 
-    /// Where this member is reached; empty while it is part of no cluster.
+    /// The address of this coordinator; empty while it is not part of a cluster.
     pub(crate) fn own_address(&self) -> String {
-        self.address_of(self.id).map(|own| own.address).unwrap_or_default()
+        self.address_of(self.id).map(|entry| entry.address).unwrap_or_default()
     }
 
-    /// Where all members are reached.
+    /// The addresses of all coordinators.
     pub(crate) fn members(&self) -> Members {
         let (index, peers) = self.raft.roster();
-        let told = |(id, peer): (&MemberId, &crate::storage::Peer)| MemberAddress {
+        let to_address = |(id, peer): (&MemberId, &crate::storage::Peer)| MemberAddress {
             member_id: id.0,
             address: peer.address.clone(),
         };
-        Members { members: peers.iter().map(told).collect(), index: index.0 }
+        Members { members: peers.iter().map(to_address).collect(), index: index.0 }
     }
 
-    /// Waits until an entry is applied here. False: the member has stopped.
+    /// Waits until this coordinator has applied `index`. Returns false if it stops first.
     pub(crate) async fn applied(&self, index: LogIndex) -> bool {
         self.raft.applied().wait_for(|applied| *applied >= index).await.is_ok()
     }

@@ -1,4 +1,4 @@
-//! Linearizable reads on any member: one question to the leader for all that wait.
+//! Linearizable reads on any coordinator. One request to the leader serves all waiting reads.
 
 use crate::env::Env;
 use crate::limits::READS_WAITING_MAX;
@@ -17,23 +17,24 @@ use yard_runtime::backoff::Backoff;
 /// Why a read cannot be confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum ReadIndexError {
-    /// Nobody leads, or cannot be reached.
+    /// There is no leader, or it is unreachable.
     #[error("no leader is reachable; try again")]
     NoLeader,
-    /// Too many wait.
+    /// Too many reads are waiting.
     #[error("too many pending reads; try again")]
     Overloaded,
-    /// This member stops.
+    /// This coordinator is stopping.
     #[error("this coordinator is stopping; ask another one")]
     Stopped,
 }
 
+/// The channel on which one waiting read receives its read index.
 type Reader = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
-/// Where reads wait.
+/// The handle through which reads request a read index.
 pub(crate) struct ReadIndex(mpsc::Sender<Reader>);
 
-/// Confirms the reads that wait.
+/// Obtains one read index from the leader for each batch of waiting reads.
 pub(crate) struct Confirmer {
     queue: mpsc::Receiver<Reader>,
     raft: Handle,
@@ -50,76 +51,77 @@ impl ReadIndex {
         env: Arc<dyn Env>,
         timeouts: Timeouts,
     ) -> (ReadIndex, Confirmer) {
-        let (reads, queue) = mpsc::channel(READS_WAITING_MAX);
-        let patience = timeouts.search();
-        (ReadIndex(reads), Confirmer { queue, raft, peers, env, patience })
+        let (queue_tx, queue) = mpsc::channel(READS_WAITING_MAX);
+        let leader_timeout = timeouts.search();
+        (ReadIndex(queue_tx), Confirmer { queue, raft, peers, env, patience: leader_timeout })
     }
 
-    /// A position of the log: whoever has applied it has everything that was answered to anybody
-    /// before this call.
+    /// Requests a read index: a state that has applied it contains every write that was
+    /// acknowledged before this call.
     pub(crate) async fn index(&self) -> Result<LogIndex, ReadIndexError> {
-        let (answer, answered) = oneshot::channel();
-        self.0.try_send(answer).map_err(|error| match error {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.0.try_send(reply_tx).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadIndexError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ReadIndexError::Stopped,
         })?;
-        answered.await.unwrap_or(Err(ReadIndexError::Stopped))
+        reply_rx.await.unwrap_or(Err(ReadIndexError::Stopped))
     }
 }
 
 impl Confirmer {
-    /// Runs until it is stopped.
+    /// Serves waiting reads until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
-            let first = tokio::select! {
+            let first_reply_tx = tokio::select! {
                 () = stop.cancelled() => return,
-                reader = self.queue.recv() => reader,
+                reply_tx = self.queue.recv() => reply_tx,
             };
-            let Some(first) = first else { return };
-            let mut readers = vec![first];
-            while let Ok(reader) = self.queue.try_recv() {
-                readers.push(reader);
+            let Some(first_reply_tx) = first_reply_tx else { return };
+            let mut batch = vec![first_reply_tx];
+            while let Ok(reply_tx) = self.queue.try_recv() {
+                batch.push(reply_tx);
             }
-            // Whoever comes from here on waits for the next round: this one may be under way.
-            let answer = tokio::select! {
+            // Reads that arrive from now on wait for the next batch: this index may be too old for
+            // them.
+            let result = tokio::select! {
                 () = stop.cancelled() => return,
-                answer = timeout(self.patience, self.confirm()) => {
-                    answer.unwrap_or(Err(ReadIndexError::NoLeader))
+                result = timeout(self.patience, self.confirm()) => {
+                    result.unwrap_or(Err(ReadIndexError::NoLeader))
                 }
             };
-            for reader in readers {
-                // Whoever asked may be gone.
-                let _ = reader.send(answer);
+            for reply_tx in batch {
+                // The read may have been cancelled.
+                let _ = reply_tx.send(result);
             }
         }
     }
 
+    /// Obtains a read index from the leader, and retries until there is one.
     async fn confirm(&self) -> Result<LogIndex, ReadIndexError> {
-        let mut pause = Backoff::new(20, 500);
-        let mut changes = self.raft.leadership();
+        let mut backoff = Backoff::new(20, 500);
+        let mut leadership_rx = self.raft.leadership();
         loop {
-            let leadership = *changes.borrow_and_update();
-            let mut later = changes.clone();
-            let answer = match leadership {
+            let leadership = *leadership_rx.borrow_and_update();
+            let mut leader_change_rx = leadership_rx.clone();
+            let read_index = match leadership {
                 Leadership::Leader { .. } => match self.raft.read_barrier().await {
                     Ok(index) => Some(index),
                     Err(ReadError::NotLeader { .. } | ReadError::Overloaded) => None,
                     Err(ReadError::Stopped) => return Err(ReadIndexError::Stopped),
                 },
-                // A leader that is gone holds up nobody once there is another one.
+                // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    answer = self.ask(leader) => answer,
-                    _ = later.wait_for(|now| now.is_past(leader)) => None,
+                    read_index = self.ask(leader) => read_index,
+                    _ = leader_change_rx.wait_for(|current| current.is_past(leader)) => None,
                 },
                 Leadership::Follower { leader: None } => None,
             };
-            if let Some(index) = answer {
+            if let Some(index) = read_index {
                 return Ok(index);
             }
-            // A new leader may be known any moment.
-            let wait = pause.next(self.env.random());
-            // Whether it changed or the time is over: the next try sees.
-            let _ = timeout(wait, changes.changed()).await;
+            // Retry after the delay, or as soon as the leadership changes.
+            let delay = backoff.next(self.env.random());
+            let _ = timeout(delay, leadership_rx.changed()).await;
         }
     }
 

@@ -1,6 +1,6 @@
-//! The latest events, for watches that go on from an index.
+//! A ring buffer of the latest events, for watches that resume from a log index.
 //!
-//! Bounded: what falls out at the old end can be watched no more, and the watcher is told so.
+//! Its size is limited. A watch that requests evicted events gets [`Page::Compacted`].
 
 use crate::limits::EVENTS_KEPT_MAX;
 use std::collections::VecDeque;
@@ -10,42 +10,43 @@ use yard_common::id::LogIndex;
 use yard_core::command::Stamp;
 use yard_core::event::Event;
 
-/// What happened at one position of the log.
+/// The events of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Happened {
-    /// The position.
+    /// The log index of the entry.
     pub(crate) index: LogIndex,
-    /// When.
+    /// The time of the entry.
     pub(crate) at: Stamp,
-    /// What, in order.
+    /// Its events, in order.
     pub(crate) events: Vec<Event>,
 }
 
-/// The latest events. Written by one task, read by all watches.
+/// The latest events. One Tokio task writes them, and all watches read them.
 pub(crate) struct Recent {
     ring: Mutex<Ring>,
     seen: watch::Sender<LogIndex>,
 }
 
 struct Ring {
-    /// Everything from here on is there.
+    /// The first log index from which no event is missing.
     first: u64,
     kept: VecDeque<Happened>,
-    /// Events in all of `kept`.
+    /// The total number of events in `entries`.
     count: usize,
 }
 
-/// What a watch gets.
+/// The result of reading from a log index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Page {
-    /// What happened, oldest first, and where to go on. Everything before that is told.
+    /// The entries, oldest first, and the log index from which to continue. All events before that
+    /// index have been delivered.
     Some(Vec<Happened>, u64),
-    /// It is not there any more; this is the first index that is.
+    /// The requested events were evicted. The value is the first index that is still available.
     Compacted(u64),
 }
 
 impl Recent {
-    /// Nothing yet; events after this position come.
+    /// An empty buffer, for the events after the index `applied`.
     pub(crate) fn new(applied: LogIndex) -> Recent {
         let ring = Ring { first: applied.0 + 1, kept: VecDeque::new(), count: 0 };
         Recent { ring: Mutex::new(ring), seen: watch::Sender::new(applied) }
@@ -55,13 +56,13 @@ impl Recent {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next position that was applied, with what happened there.
-    pub(crate) fn push(&self, happened: Happened) {
-        let index = happened.index;
+    /// Appends the events of the next applied entry, and wakes the watches.
+    pub(crate) fn push(&self, entry: Happened) {
+        let index = entry.index;
         let mut ring = self.lock();
-        if !happened.events.is_empty() {
-            ring.count += happened.events.len();
-            ring.kept.push_back(happened);
+        if !entry.events.is_empty() {
+            ring.count += entry.events.len();
+            ring.kept.push_back(entry);
         }
         while ring.count > EVENTS_KEPT_MAX && ring.kept.len() > 1 {
             if let Some(oldest) = ring.kept.pop_front() {
@@ -73,38 +74,39 @@ impl Recent {
         self.seen.send_replace(index);
     }
 
-    /// Positions were missed: whoever watches must list again.
+    /// Empties the buffer after log entries were missed. Watching clients must then list again.
     pub(crate) fn restart(&self, applied: LogIndex) {
         *self.lock() = Ring { first: applied.0 + 1, kept: VecDeque::new(), count: 0 };
         self.seen.send_replace(applied);
     }
 
-    /// The last position that is told of, as it rises.
+    /// A receiver for the last log index that was dispatched to this buffer.
     pub(crate) fn seen(&self) -> watch::Receiver<LogIndex> {
         self.seen.subscribe()
     }
 
-    /// What happened from a position on: at least one position if there is one, and not many more
-    /// events than `events_max`.
+    /// The events from a log index on. A page ends with the entry that reaches `events_max`, so it
+    /// may exceed that number, and has at least one entry if any exists.
     pub(crate) fn from(&self, index: u64, events_max: usize) -> Page {
         let ring = self.lock();
         if index < ring.first {
             return Page::Compacted(ring.first);
         }
-        let start = ring.kept.partition_point(|happened| happened.index.0 < index);
-        let mut found = Vec::new();
-        let mut count = 0;
-        for happened in ring.kept.iter().skip(start) {
-            if count >= events_max {
-                let next = happened.index.0;
-                return Page::Some(found, next);
+        let start = ring.kept.partition_point(|entry| entry.index.0 < index);
+        let mut entries = Vec::new();
+        let mut event_count = 0;
+        for entry in ring.kept.iter().skip(start) {
+            if event_count >= events_max {
+                let next_index = entry.index.0;
+                return Page::Some(entries, next_index);
             }
-            count += happened.events.len();
-            found.push(happened.clone());
+            event_count += entry.events.len();
+            entries.push(entry.clone());
         }
-        // Read under the lock of the ring: what is pushed later has a higher index.
-        let next = found.last().map_or(index, |last: &Happened| last.index.0 + 1);
-        Page::Some(found, next.max(self.seen.borrow().0.min(u64::MAX - 1) + 1).max(index))
+        let after_page = entries.last().map_or(index, |last: &Happened| last.index.0 + 1);
+        // Read under the lock of the ring, so that any entry pushed later has a higher index.
+        let after_dispatched = self.seen.borrow().0.min(u64::MAX - 1) + 1;
+        Page::Some(entries, after_page.max(after_dispatched).max(index))
     }
 }
 
@@ -113,15 +115,18 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
 
-    fn happened(index: u64, events: usize) -> Happened {
-        let events = vec![Event::Freed(AllocationId(index)); events];
+    fn happened(index: u64, event_count: usize) -> Happened {
+        let events = vec![Event::Freed(AllocationId(index)); event_count];
         Happened { index: LogIndex(index), at: Stamp::default(), events }
     }
 
+    /// The log indices of a page's entries, and the index from which to continue.
     fn indices(page: Page) -> (Vec<u64>, u64) {
         match page {
-            Page::Some(found, next) => (found.iter().map(|one| one.index.0).collect(), next),
-            Page::Compacted(first) => panic!("compacted to {first}"),
+            Page::Some(entries, next_index) => {
+                (entries.iter().map(|entry| entry.index.0).collect(), next_index)
+            }
+            Page::Compacted(first_index) => panic!("compacted to {first_index}"),
         }
     }
 
@@ -142,9 +147,9 @@ mod tests {
     #[test]
     fn what_is_too_old_is_compacted() {
         let recent = Recent::new(LogIndex(0));
-        let half = EVENTS_KEPT_MAX / 2 + 1;
-        recent.push(happened(1, half));
-        recent.push(happened(2, half));
+        let over_half_capacity = EVENTS_KEPT_MAX / 2 + 1;
+        recent.push(happened(1, over_half_capacity));
+        recent.push(happened(2, over_half_capacity));
         assert_eq!(recent.from(1, 1), Page::Compacted(2));
         assert_eq!(indices(recent.from(2, 1)), (vec![2], 3));
         recent.restart(LogIndex(9));

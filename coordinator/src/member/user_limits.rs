@@ -1,8 +1,9 @@
-//! Limits for each user: what one may have going on at a member at a time, so that nobody waits for
-//! another's work.
+//! Per-user concurrency and rate limits on one coordinator, so that no user waits for another
+//! user's work.
 //!
-//! Who asks for more waits for its own calls to be answered. What waits was read before, and is
-//! bounded in bytes: nobody waits for a request that others keep from coming.
+//! A user over the limit waits for their own earlier calls to finish. A request is read completely
+//! before it waits, so that waiting requests cannot block the transfer of one that holds a permit.
+//! The buffered bytes are limited too.
 
 use crate::limits::{
     JOB_FILES_READ_MAX, LONG_FILES_BURST, LONG_FILES_PER_SECOND, USER_CALLS_MAX,
@@ -15,27 +16,29 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use yard_common::id::PrincipalId;
 
-/// Looks of watches that nobody notices.
+/// The processing time that a user's watches may use in a burst, before they are rate-limited.
 const WATCH_BURST: Duration = Duration::from_millis(2);
 
+/// The time that job files of this size take at the per-user rate.
 fn time_of_files(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / LONG_FILES_PER_SECOND
 }
 
-/// What is bounded for each user.
+/// The limits that apply to each user.
 pub(crate) struct UserLimits {
-    /// Calls that are being answered.
+    /// Calls in progress.
     pub(crate) calls: PerUserLimit,
-    /// Bytes of requests that wait for that.
+    /// Bytes of buffered requests that wait for a permit of `calls`.
     waiting: PerUserLimit,
-    /// Watches.
+    /// Open watches.
     pub(crate) watches: PerUserLimit,
-    /// What all watches of a user look at and tell.
+    /// The time that a user's watches spend on scanning and sending events.
     pub(crate) watch_rate: RateLimit,
-    /// Job files that are being read; one at a time of each user.
+    /// Large job files that are being submitted: one at a time for each user.
     files: PerUserLimit,
+    /// The rate at which a user may submit large job files.
     file_rate: RateLimit,
-    /// Those of all users.
+    /// Large job files that are being parsed, for all users together.
     readers: Arc<Semaphore>,
 }
 
@@ -54,30 +57,32 @@ impl Default for UserLimits {
 }
 
 impl UserLimits {
-    /// Room for a request that is about to be read, if there is any. It grows with the request.
+    /// Reserves buffer space for a request that is about to be read; `None` if the user has none
+    /// left. The caller grows the permit as the body arrives.
     pub(crate) fn room(&self, user: PrincipalId) -> Option<UserPermit> {
-        let mut room = self.waiting.try_enter(user)?;
-        room.grow(WAITING_CALL_BYTES).then_some(room)
+        let mut permit = self.waiting.try_enter(user)?;
+        permit.grow(WAITING_CALL_BYTES).then_some(permit)
     }
 
-    /// Waits until a long job file of a user may be taken. Whoever sends many waits behind its own.
+    /// Waits until a user may submit a large job file. It queues only behind that user's own files.
     pub(crate) async fn long_file(&self, user: PrincipalId, bytes: usize) -> UserPermit {
-        let turn = self.files.enter(user).await;
+        let permit = self.files.enter(user).await;
         self.file_rate.pass(user, time_of_files(bytes)).await;
-        turn
+        permit
     }
 
-    /// Waits until a long job file may be read: behind one of each other user at most.
+    /// Waits for a permit to parse a large job file. At most one file of each other user is ahead.
     pub(crate) async fn reader(&self) -> OwnedSemaphorePermit {
-        let reader = Arc::clone(&self.readers).acquire_owned().await;
-        reader.expect("the semaphore is never closed")
+        let permit = Arc::clone(&self.readers).acquire_owned().await;
+        permit.expect("the semaphore is never closed")
     }
 }
 
-/// So much time of each user in as much time, of whatever they have done; a burst of it at once.
+/// A per-user rate limit. Each operation has a cost in time, and a user may spend one second of
+/// cost per second, after an initial `burst`.
 pub(crate) struct RateLimit {
     burst: Duration,
-    /// When what each user has done would have been done at that rate.
+    /// For each user, the instant at which the cost of all admitted operations has elapsed.
     users: Mutex<BTreeMap<PrincipalId, Instant>>,
 }
 
@@ -86,82 +91,85 @@ impl RateLimit {
         RateLimit { burst, users: Mutex::default() }
     }
 
-    /// Waits until more may be done, which takes so much of the user's time.
-    pub(crate) async fn pass(&self, user: PrincipalId, takes: Duration) {
+    /// Waits until the user may start an operation, and charges its `cost`.
+    pub(crate) async fn pass(&self, user: PrincipalId, cost: Duration) {
         let now = Instant::now();
-        let from = self.next(user, takes, now);
-        // A timer rounds up.
-        if from > now {
-            sleep_until(from).await;
+        let start_at = self.next(user, cost, now);
+        // Skip the timer if there is no delay: timers round up.
+        if start_at > now {
+            sleep_until(start_at).await;
         }
     }
 
-    fn next(&self, user: PrincipalId, takes: Duration, now: Instant) -> Instant {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        // Nothing is left of users who do nothing.
-        users.retain(|_, until| *until > now);
-        let until = users.entry(user).or_insert(now);
-        let from = until.checked_sub(self.burst).unwrap_or(now).max(now);
-        *until += takes;
-        from
+    /// Charges `cost` to the user, and returns the instant at which the operation may start.
+    fn next(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
+        let mut busy_until = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        // Drop the entries of idle users.
+        busy_until.retain(|_, until| *until > now);
+        let until = busy_until.entry(user).or_insert(now);
+        let start_at = until.checked_sub(self.burst).unwrap_or(now).max(now);
+        *until += cost;
+        start_at
     }
 }
 
-/// So many places for each user.
+/// A semaphore for each user, all with the same number of permits.
 #[derive(Clone)]
 pub(crate) struct PerUserLimit {
     each: usize,
     users: Arc<Mutex<BTreeMap<PrincipalId, Arc<Semaphore>>>>,
 }
 
-/// The place of a user. It is free again when this is dropped.
+/// One or more permits of a user, released on drop.
 pub(crate) struct UserPermit {
     limit: PerUserLimit,
     user: PrincipalId,
-    /// Taken when it is dropped.
+    /// `None` while the permit is being acquired, and during `drop`.
     place: Option<OwnedSemaphorePermit>,
 }
 
 impl PerUserLimit {
-    pub(crate) fn new(each: usize) -> PerUserLimit {
-        PerUserLimit { each, users: Arc::default() }
+    pub(crate) fn new(permits_per_user: usize) -> PerUserLimit {
+        PerUserLimit { each: permits_per_user, users: Arc::default() }
     }
 
     fn places(&self, user: PrincipalId) -> Arc<Semaphore> {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        let places = users.entry(user).or_insert_with(|| Arc::new(Semaphore::new(self.each)));
-        Arc::clone(places)
+        let mut semaphores = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let semaphore =
+            semaphores.entry(user).or_insert_with(|| Arc::new(Semaphore::new(self.each)));
+        Arc::clone(semaphore)
     }
 
-    /// Waits for a place, in the order of asking.
+    /// Waits for a permit. Callers are served in order.
     pub(crate) async fn enter(&self, user: PrincipalId) -> UserPermit {
-        // If nobody waits for it any more, the turn is dropped with its place, or without one.
-        let mut turn = UserPermit { limit: self.clone(), user, place: None };
-        let place = self.places(user).acquire_owned().await;
-        turn.place = Some(place.expect("the semaphore is never closed"));
-        turn
+        // Create the guard first, so that its `drop` removes the user's entry even if this wait is
+        // cancelled.
+        let mut guard = UserPermit { limit: self.clone(), user, place: None };
+        let permit = self.places(user).acquire_owned().await;
+        guard.place = Some(permit.expect("the semaphore is never closed"));
+        guard
     }
 
-    /// A place, if one is free.
+    /// Takes a permit, if one is available.
     pub(crate) fn try_enter(&self, user: PrincipalId) -> Option<UserPermit> {
-        let place = self.places(user).try_acquire_owned().ok()?;
-        Some(UserPermit { limit: self.clone(), user, place: Some(place) })
+        let permit = self.places(user).try_acquire_owned().ok()?;
+        Some(UserPermit { limit: self.clone(), user, place: Some(permit) })
     }
 }
 
 impl UserPermit {
-    /// How many other places its user has.
+    /// How many permits the user holds in addition to this one.
     pub(crate) fn others(&self) -> usize {
-        let free = self.limit.places(self.user).available_permits();
-        (self.limit.each - free).saturating_sub(1)
+        let available = self.limit.places(self.user).available_permits();
+        (self.limit.each - available).saturating_sub(1)
     }
 
-    /// Takes so many more places, if they are free.
+    /// Adds `count` permits to this one. Returns false if they are not available.
     pub(crate) fn grow(&mut self, count: usize) -> bool {
         let Ok(count) = u32::try_from(count) else { return false };
-        let more = self.limit.places(self.user).try_acquire_many_owned(count);
-        match (&mut self.place, more) {
-            (Some(place), Ok(more)) => place.merge(more),
+        let extra = self.limit.places(self.user).try_acquire_many_owned(count);
+        match (&mut self.place, extra) {
+            (Some(permit), Ok(extra)) => permit.merge(extra),
             (None, _) | (_, Err(_)) => return false,
         }
         true
@@ -170,14 +178,14 @@ impl UserPermit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        let mut users = self.limit.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.limit.users.lock().unwrap_or_else(PoisonError::into_inner);
         drop(self.place.take());
-        // Nothing is left of users who do nothing. Who waits has a copy.
-        let idle = |places: &Arc<Semaphore>| {
-            Arc::strong_count(places) == 1 && places.available_permits() == self.limit.each
+        // Drop the entry of an idle user. A waiting caller holds a clone of the `Arc`.
+        let is_idle = |semaphore: &Arc<Semaphore>| {
+            Arc::strong_count(semaphore) == 1 && semaphore.available_permits() == self.limit.each
         };
-        if users.get(&self.user).is_some_and(idle) {
-            users.remove(&self.user);
+        if semaphores.get(&self.user).is_some_and(is_idle) {
+            semaphores.remove(&self.user);
         }
     }
 }
@@ -200,33 +208,33 @@ mod tests {
         assert!((&mut third).now_or_never().is_none());
         assert!(limit.try_enter(ANN).is_none() && limit.try_enter(BOB).is_some());
         drop(first);
-        let third = third.now_or_never().expect("there is a place");
-        let dropped = limit.enter(ANN).now_or_never();
-        assert!(dropped.is_none());
+        let third = third.now_or_never().expect("a permit was released");
+        let cancelled_acquire = limit.enter(ANN).now_or_never();
+        assert!(cancelled_acquire.is_none());
         drop((second, third));
-        assert!(limit.users.lock().unwrap().is_empty(), "nothing is left of those who do nothing");
+        assert!(limit.users.lock().unwrap().is_empty(), "idle users have no entry");
     }
 
     #[tokio::test]
     async fn files_of_one_user_are_no_queue_for_others() {
-        let users = UserLimits::default();
-        let _taken = users.long_file(ANN, 1).await;
-        let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(users.long_file(ANN, 1))).collect();
+        let limits = UserLimits::default();
+        let _permit = limits.long_file(ANN, 1).await;
+        let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(limits.long_file(ANN, 1))).collect();
         assert!(waiting.iter_mut().all(|file| file.now_or_never().is_none()));
-        assert!(users.long_file(BOB, 1).now_or_never().is_some());
+        assert!(limits.long_file(BOB, 1).now_or_never().is_some());
     }
 
     #[test]
     fn a_user_waits_after_a_burst_at_the_rate_of_all() {
-        let each = Duration::from_secs(1);
-        let rate = RateLimit::new(4 * each);
+        let cost = Duration::from_secs(1);
+        let rate = RateLimit::new(4 * cost);
         let now = Instant::now();
-        let waits = |user, now| rate.next(user, each, now).duration_since(now);
-        assert!((0..5).all(|_| waits(ANN, now).is_zero()), "a burst");
-        assert_eq!([waits(ANN, now), waits(ANN, now)], [each, 2 * each]);
-        assert!(waits(BOB, now).is_zero());
-        assert_eq!(waits(ANN, now + 3 * each), Duration::ZERO);
-        assert!(waits(CAS, now + 20 * each).is_zero());
-        assert_eq!(rate.users.lock().unwrap().len(), 1, "nothing is left of those who do nothing");
+        let delay = |user, now| rate.next(user, cost, now).duration_since(now);
+        assert!((0..5).all(|_| delay(ANN, now).is_zero()), "a burst is not delayed");
+        assert_eq!([delay(ANN, now), delay(ANN, now)], [cost, 2 * cost]);
+        assert!(delay(BOB, now).is_zero());
+        assert_eq!(delay(ANN, now + 3 * cost), Duration::ZERO);
+        assert!(delay(CAS, now + 20 * cost).is_zero());
+        assert_eq!(rate.users.lock().unwrap().len(), 1, "idle users have no entry");
     }
 }
