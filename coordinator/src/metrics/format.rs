@@ -1,9 +1,9 @@
-//! Converts the registry's OpenMetrics text to what a scraper has requested.
+//! Converts the registry's OpenMetrics text to the format that a scraper has requested.
 
 use std::fmt::Write;
 
-/// Released names that break the Prometheus conventions: each with its conforming name, and the
-/// number of its units in the base unit. These metrics have no labels.
+/// Released metrics whose names break the Prometheus conventions, as (old name, conforming name,
+/// divisor that converts a value to the base unit). These metrics have no labels.
 const RENAMED: [(&str, &str, f64); 6] = [
     ("yard_plan_microseconds", "yard_plan_seconds", 1e6),
     ("yard_autoscaler_microseconds", "yard_autoscaler_seconds", 1e6),
@@ -13,7 +13,7 @@ const RENAMED: [(&str, &str, f64); 6] = [
     ("yard_gpu_memory_used_bytes_sum", "yard_gpus_memory_used_bytes", 1.0),
 ];
 
-/// The form of the metrics.
+/// The exposition format that a scraper has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Format {
     /// OpenMetrics, rather than the Prometheus text format, which `promtool` reads.
@@ -23,13 +23,14 @@ pub(crate) struct Format {
 }
 
 impl Format {
-    /// From the `Accept` header, and the parameter `deprecated=false`.
+    /// Reads the format from the `Accept` header and the query parameter `deprecated=false`.
     pub(crate) fn of<B>(request: &http::Request<B>) -> Format {
-        let accepted = request.headers().get_all(http::header::ACCEPT);
-        let mut accepted = accepted.iter().filter_map(|value| value.to_str().ok());
+        let accept_headers = request.headers().get_all(http::header::ACCEPT);
+        let mut accept_headers = accept_headers.iter().filter_map(|value| value.to_str().ok());
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
         Format {
-            is_open_metrics: accepted.any(|types| types.contains("application/openmetrics-text")),
+            is_open_metrics: accept_headers
+                .any(|media_types| media_types.contains("application/openmetrics-text")),
             has_deprecated: !parameters.any(|parameter| parameter == "deprecated=false"),
         }
     }
@@ -42,39 +43,45 @@ impl Format {
         }
     }
 
+    /// Converts OpenMetrics text to this format, and adds the conforming names of renamed metrics.
     pub(super) fn render(self, open_metrics: &str) -> String {
         let mut text = String::new();
-        let all = format!("\n{}", open_metrics.trim_end_matches("# EOF\n").trim_end());
+        let families = format!("\n{}", open_metrics.trim_end_matches("# EOF\n").trim_end());
         // Each family is its name and help, its type, and its samples.
-        for family in all.split("\n# HELP ").skip(1) {
+        for family in families.split("\n# HELP ").skip(1) {
             let name = family.split(' ').next().unwrap_or_default();
-            let renamed = RENAMED.iter().find(|(old, ..)| *old == name);
-            if let Some((_, new, units)) = renamed {
-                let Some((rest, value)) = family.rsplit_once(' ') else { continue };
-                let value = value.parse::<f64>().unwrap_or(f64::NAN) / units;
-                self.push(&mut text, new, &format!("{} {value}", rest.replace(name, new)));
+            let renamed = RENAMED.iter().find(|(old_name, ..)| *old_name == name);
+            if let Some((_, new_name, divisor)) = renamed {
+                let Some((before_value, value)) = family.rsplit_once(' ') else { continue };
+                let value = value.parse::<f64>().unwrap_or(f64::NAN) / divisor;
+                self.push(
+                    &mut text,
+                    new_name,
+                    &format!("{} {value}", before_value.replace(name, new_name)),
+                );
             }
             if renamed.is_none() || self.has_deprecated {
                 self.push(&mut text, name, family);
             }
         }
-        // A comment in the text format.
+        // OpenMetrics requires this terminator, and the Prometheus text format reads it as a
+        // comment.
         text + "# EOF\n"
     }
 
     fn push(self, text: &mut String, name: &str, family: &str) {
-        let counter = format!("\n# TYPE {name} counter");
+        let counter_type_line = format!("\n# TYPE {name} counter");
         // Writing to memory does not fail.
-        let _ = if self.is_open_metrics || !family.contains(&counter) {
+        let _ = if self.is_open_metrics || !family.contains(&counter_type_line) {
             writeln!(text, "# HELP {family}")
         } else {
             // The text format names a counter like its samples.
-            let rest = family[name.len()..].replacen(
-                &counter,
+            let after_name = family[name.len()..].replacen(
+                &counter_type_line,
                 &format!("\n# TYPE {name}_total counter"),
                 1,
             );
-            writeln!(text, "# HELP {name}_total{rest}")
+            writeln!(text, "# HELP {name}_total{after_name}")
         };
     }
 }

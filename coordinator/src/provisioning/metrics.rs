@@ -25,7 +25,7 @@ const PHASES: [(MachinePhase, &str); 5] = [
 /// Gauges with labels.
 type Gauges = Family<Vec<(&'static str, String)>, Gauge>;
 
-/// The counters. Except for `downloads`, only the leader increases them.
+/// The counters of managed pools. Except for `downloads`, only the leader increases them.
 #[derive(Default)]
 pub(crate) struct Metrics {
     rounds: Counter,
@@ -37,24 +37,24 @@ pub(crate) struct Metrics {
     orders: Counter,
     machines_ordered: Counter,
     provider_errors: Family<[(&'static str, &'static str); 1], Counter>,
-    /// Downloads of the program that were started.
+    /// Started downloads of the `yard` executable by new machines.
     pub(crate) downloads: Counter,
 }
 
 impl Metrics {
     /// Counts a round of the autoscaler.
-    pub(crate) fn round(&self, spent: Duration) {
+    pub(crate) fn round(&self, elapsed: Duration) {
         self.rounds.inc();
-        self.round_us.inc_by(u64::try_from(spent.as_micros()).unwrap_or(u64::MAX));
+        self.round_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Counts a committed order.
-    pub(crate) fn order(&self, machines: u32) {
+    pub(crate) fn order(&self, machine_count: u32) {
         self.orders.inc();
-        self.machines_ordered.inc_by(machines.into());
+        self.machines_ordered.inc_by(machine_count.into());
     }
 
-    /// Counts the error of an observation, if it has one.
+    /// Counts the error in a provider's observation, if it has one.
     pub(crate) fn observation(&self, observation: &Observation) {
         let (Observation::CreateFailed(_, error)
         | Observation::Retrying(_, Some(error))
@@ -72,7 +72,7 @@ impl Metrics {
         self.provider_errors.get_or_create(&[("kind", kind)]).inc();
     }
 
-    /// Adds the counters, and the gauges of a state.
+    /// Registers the counters, and gauges that are read from `state`.
     pub(crate) fn register(&self, state: &State, registry: &mut Registry) {
         for (name, help, counter) in [
             ("autoscaler_rounds", "Autoscaler rounds", &self.rounds),
@@ -92,14 +92,15 @@ impl Metrics {
         registry.register("provider_errors", "Errors that providers reported", errors);
         let [phases, failures, paused, active, unknown]: [Gauges; 5] = Default::default();
         for (id, pool) in state.managed_pools.iter() {
-            let name = ("pool", state.pools[*id].name.to_string());
+            let pool_label = ("pool", state.pools[*id].name.to_string());
             for (phase, label) in PHASES {
-                let count = state.machines_of(*id).filter(|(_, one)| one.phase == phase).count();
+                let count =
+                    state.machines_of(*id).filter(|(_, machine)| machine.phase == phase).count();
                 phases
-                    .get_or_create(&vec![name.clone(), ("phase", label.into())])
+                    .get_or_create(&vec![pool_label.clone(), ("phase", label.into())])
                     .set(count as i64);
             }
-            let labels = vec![name];
+            let labels = vec![pool_label];
             failures.get_or_create(&labels).set(pool.failures.into());
             paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
         }
@@ -117,10 +118,10 @@ impl Metrics {
     }
 }
 
-/// Adds the limit and the spending of each budget, in millionths.
+/// Registers the limit and the spending of each budget, in millionths of the currency unit.
 fn register_budgets(state: &State, registry: &mut Registry) {
     let [limits, spending]: [Gauges; 2] = Default::default();
-    let gauge = |micros: u64| i64::try_from(micros).unwrap_or(i64::MAX);
+    let to_i64 = |micros: u64| i64::try_from(micros).unwrap_or(i64::MAX);
     for (key, spent) in state.spent_by_budget(&state.spending.costs, state.clock.wall_ms) {
         let Some(budget) = state.spending.budgets.get(&key) else { continue };
         let period = match key.period {
@@ -128,8 +129,8 @@ fn register_budgets(state: &State, registry: &mut Registry) {
             BudgetPeriod::Month => "month",
         };
         let labels = vec![("scope", state.name_of(key.scope.object())), ("period", period.into())];
-        limits.get_or_create(&labels).set(gauge(budget.settings.limit_micros));
-        spending.get_or_create(&labels).set(gauge(spent.cost_micros));
+        limits.get_or_create(&labels).set(to_i64(budget.settings.limit_micros));
+        spending.get_or_create(&labels).set(to_i64(spent.cost_micros));
     }
     registry.register("budget_limit_micros", "The limit of a budget", limits);
     registry.register("budget_spent_micros", "What was spent in a budget's period", spending);
@@ -137,23 +138,23 @@ fn register_budgets(state: &State, registry: &mut Registry) {
 
 /// The names of the pools that a service provides machines for.
 pub(crate) fn pools_of(state: &State, service: PrincipalId) -> Vec<String> {
-    let own = state.managed_pools.iter().filter(|(_, pool)| pool.settings.provider == service);
-    own.map(|(id, _)| state.pools[*id].name.to_string()).collect()
+    let pools = state.managed_pools.iter().filter(|(_, pool)| pool.settings.provider == service);
+    pools.map(|(id, _)| state.pools[*id].name.to_string()).collect()
 }
 
-/// Providers that are needed but have no instance, and VMs that the cluster has no record of.
+/// Alarms for needed providers without an instance, and for VMs that the cluster has no record of.
 pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
     for (id, service) in state.services.iter() {
         let name = state.name_of(Object::Service(*id));
-        let mut raise = |code: ErrorCode, message| {
+        let mut add_alarm = |code: ErrorCode, message| {
             alarms.push(v1::Alarm { member_id: 0, code: code.to_string(), message });
         };
         let is_needed =
             || !pools_of(state, *id).is_empty() || machines(state, *id).next().is_some();
         if service.active.is_none() && is_needed() {
             let effect = "so its machines are neither created nor deleted; start `yard provider`";
-            raise(ErrorCode::ProviderDown, format!("{name} has no running instance, {effect}"));
+            add_alarm(ErrorCode::ProviderDown, format!("{name} has no running instance, {effect}"));
         }
         if !service.unknown_machines.is_empty() {
             let vms = yard_present::text::count(service.unknown_machines.len() as u64, "VM");
@@ -161,7 +162,7 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
                 "{name} found {vms} with this cluster's tag that the cluster has no record of and \
                  does not delete automatically; `yard service ls` has the names"
             );
-            raise(ErrorCode::UnknownMachines, message);
+            add_alarm(ErrorCode::UnknownMachines, message);
         }
     }
     alarms

@@ -1,10 +1,11 @@
 //! The coordinator's part in managed pools. The decisions are made by `yard-autoscaler`, in the
 //! loop of `leader/autoscaling.rs`.
 //!
-//! - `order`: completes the autoscaler's requests, and derives join tokens
-//! - `provider`: the messages of a provider service
-//! - `program`: serves this coordinator's program to machines that boot
-//! - `metrics`: metrics and alarms
+//! - `order`: turns the autoscaler's requests into orders, and derives join tokens
+//! - `provider`: handles the messages of a provider service
+//! - `program`: serves this coordinator's executable to booting machines
+//! - `metrics`: metrics, and the alarms about providers
+//! - `spending_alarms`: the alarms about wasted spending and budgets
 
 pub(crate) mod metrics;
 pub(crate) mod order;

@@ -1,11 +1,11 @@
-//! Serves this coordinator's program at `/boot/MACHINE/TOKEN_ID/yard`, for first boot.
+//! Serves this coordinator's executable at `/boot/MACHINE/TOKEN_ID/yard`, for first boot.
 //!
-//! A new VM has no certificate and cannot verify the coordinator, so it sends no secret. It shows
-//! the public part of its join token, and checks the program against the digest in its first-boot
-//! data.
+//! A new VM has no certificate and cannot verify the coordinator, so it sends no secret. It
+//! presents the public part of its join token, and checks the executable against the digest in its
+//! first-boot data.
 //!
-//! **Invariant.** Only a machine that has been ordered and has not joined gets the program. No
-//! other request makes the coordinator read the file, or keeps a connection open for longer.
+//! **Invariant.** Only a machine that has been ordered and has not joined gets the executable. No
+//! other request makes the coordinator read the file, or extends the deadline of its connection.
 
 use crate::env::{Env, run_blocking};
 use crate::limits::{
@@ -32,12 +32,12 @@ use yard_runtime::tls::Caller;
 
 /// The paths of downloads begin with this.
 pub(crate) const PATH_PREFIX: &str = "/boot/";
-/// The running program, even after an upgrade has replaced its file.
+/// The running executable, even after an upgrade has replaced its file.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// Bytes that are read at a time.
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// This coordinator's program, and its downloads.
+/// This coordinator's executable, and the downloads of it that are in progress.
 #[derive(Default)]
 pub(crate) struct Program {
     executable: OnceCell<Executable>,
@@ -45,12 +45,12 @@ pub(crate) struct Program {
     downloads: Mutex<Vec<MachineId>>,
 }
 
-/// The opened program.
+/// The opened executable.
 #[derive(Clone)]
 pub(crate) struct Executable {
     file: Arc<File>,
     bytes: u64,
-    /// Its digest.
+    /// The digest of the whole file.
     pub(crate) sha256: Hash,
 }
 
@@ -64,11 +64,11 @@ struct Download {
     deadline: Instant,
 }
 
-/// A status, and a line for the machine's console.
+/// A refused download: the HTTP status, and a message for the machine's console.
 type Denial = (StatusCode, &'static str);
 
 impl Program {
-    /// Opens and hashes the program on first use.
+    /// Returns the executable, which is opened and hashed on first use.
     pub(crate) async fn open(&self, env: &dyn Env) -> io::Result<&Executable> {
         self.executable.get_or_try_init(|| run_blocking(env, Executable::open)).await
     }
@@ -77,19 +77,22 @@ impl Program {
         self.downloads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a download, unless a limit is reached.
+    /// Registers a download. Returns false if a limit is reached.
     fn begin(&self, machine: MachineId) -> bool {
         let mut downloads = self.downloads();
-        let own = downloads.iter().filter(|other| **other == machine).count();
-        let is_free = downloads.len() < PROGRAM_DOWNLOADS_MAX && own < PROGRAM_DOWNLOADS_EACH_MAX;
-        downloads.extend(is_free.then_some(machine));
-        is_free
+        let machine_downloads = downloads.iter().filter(|other| **other == machine).count();
+        let is_allowed = downloads.len() < PROGRAM_DOWNLOADS_MAX
+            && machine_downloads < PROGRAM_DOWNLOADS_EACH_MAX;
+        if is_allowed {
+            downloads.push(machine);
+        }
+        is_allowed
     }
 
     fn finish(&self, machine: MachineId) {
         let mut downloads = self.downloads();
-        if let Some(at) = downloads.iter().position(|other| *other == machine) {
-            downloads.swap_remove(at);
+        if let Some(position) = downloads.iter().position(|other| *other == machine) {
+            downloads.swap_remove(position);
         }
     }
 }
@@ -133,19 +136,19 @@ pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> 
 async fn admit(member: Arc<Member>, path: &str, caller: Caller) -> Result<Download, Denial> {
     let unavailable = |text| (StatusCode::SERVICE_UNAVAILABLE, text);
     if caller.peer.is_some() {
-        // Such a connection has no time limit, so it could hold a download slot for ever.
+        // An authenticated connection has no time limit, so it could hold a download slot forever.
         return Err((StatusCode::FORBIDDEN, "download the program without a client certificate"));
     }
     if !member.caught_up.is_done() {
         return Err(unavailable("this coordinator has not caught up yet"));
     }
-    let (machine, expected) = booting_machine(&member, path)
+    let (machine, expected_sha256) = booting_machine(&member, path)
         .ok_or((StatusCode::NOT_FOUND, "no such machine is expected to boot"))?;
     let executable = member.program.open(&*member.env).await.cloned().map_err(|error| {
         tracing::error!(%error, "cannot read this coordinator's program");
         unavailable("this coordinator cannot read its program")
     })?;
-    if executable.sha256 != expected {
+    if executable.sha256 != expected_sha256 {
         let text = "this coordinator runs another program than the one that the machine expects";
         return Err((StatusCode::CONFLICT, text));
     }
@@ -157,7 +160,7 @@ async fn admit(member: Arc<Member>, path: &str, caller: Caller) -> Result<Downlo
     Ok(Download { member, machine, caller, executable, offset: 0, deadline })
 }
 
-/// The machine that a path identifies and the digest of its program, if it has yet to join.
+/// The machine that a path identifies and the digest that it expects, if it has yet to join.
 fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
     let (name, token) = path.strip_prefix(PATH_PREFIX)?.strip_suffix("/yard")?.split_once('/')?;
     let token = token.parse::<TokenId>().ok()?;
@@ -176,8 +179,8 @@ impl Download {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         // Only progress keeps the connection open, so a stalled download soon frees its slot.
-        let stalled = Instant::now() + Duration::from_millis(UNAUTHENTICATED_MS);
-        self.caller.extend(stalled.min(self.deadline));
+        let stall_deadline = Instant::now() + Duration::from_millis(UNAUTHENTICATED_MS);
+        self.caller.extend(stall_deadline.min(self.deadline));
         let executable = self.executable.clone();
         let offset = self.offset;
         let chunk = run_blocking(&*self.member.env, move || executable.chunk(offset)).await?;
@@ -199,10 +202,11 @@ mod tests {
     #[test]
     fn downloads_are_limited_for_each_machine_and_in_all() {
         let program = Program::default();
-        let own = (0..=PROGRAM_DOWNLOADS_EACH_MAX).filter(|_| program.begin(MachineId(0)));
-        assert_eq!(own.count(), PROGRAM_DOWNLOADS_EACH_MAX);
-        let others = (1..100).filter(|id| program.begin(MachineId(*id)));
-        assert_eq!(others.count(), PROGRAM_DOWNLOADS_MAX - PROGRAM_DOWNLOADS_EACH_MAX);
+        let admitted_for_one_machine =
+            (0..=PROGRAM_DOWNLOADS_EACH_MAX).filter(|_| program.begin(MachineId(0)));
+        assert_eq!(admitted_for_one_machine.count(), PROGRAM_DOWNLOADS_EACH_MAX);
+        let admitted_for_others = (1..100).filter(|id| program.begin(MachineId(*id)));
+        assert_eq!(admitted_for_others.count(), PROGRAM_DOWNLOADS_MAX - PROGRAM_DOWNLOADS_EACH_MAX);
         program.finish(MachineId(0));
         assert!(program.begin(MachineId(100)) && !program.begin(MachineId(101)));
     }

@@ -1,4 +1,5 @@
-//! The messages of a provider service: its hello, its work and its observations.
+//! Handles the messages of a provider service: its hello, the work that it is sent (the VMs to
+//! create and delete), and the observations that it reports.
 
 use super::order::join_token;
 use crate::instances::Close;
@@ -13,15 +14,16 @@ use yard_core::provision::{
 };
 use yard_core::state::State;
 
-/// The instance that a hello describes.
+/// Decodes a hello into the instance that it describes.
 pub(crate) fn instance(hello: &[u8]) -> Result<Instance, Close> {
     Ok(ProviderHello::from_payload(hello).map_err(unreadable)?.instance)
 }
 
 /// The machines of a service that are not deleted.
 pub(crate) fn machines(state: &State, service: PrincipalId) -> impl Iterator<Item = &Machine> {
-    let live = state.machine_index.live.iter().filter_map(|((_, id), ())| state.machines.get(id));
-    live.filter(move |machine| machine.provider == service)
+    let machines_of_all_services =
+        state.machine_index.live.iter().filter_map(|((_, id), ())| state.machines.get(id));
+    machines_of_all_services.filter(move |machine| machine.provider == service)
 }
 
 /// Refuses an instance that cannot see the service's VMs: it would report them as gone while they
@@ -32,10 +34,12 @@ pub(crate) fn check_account(
     instance: &Instance,
 ) -> Result<(), Close> {
     let Some(record) = state.services.get(&service) else { return Ok(()) };
-    let Some(account) = record.account.as_deref().filter(|old| **old != *instance.account) else {
+    let Some(account) =
+        record.account.as_deref().filter(|recorded| **recorded != *instance.account)
+    else {
         return Ok(());
     };
-    let what = if machines(state, service).next().is_some() {
+    let resources = if machines(state, service).next().is_some() {
         "machines"
     } else if !record.unknown_machines.is_empty() {
         "unknown VMs"
@@ -43,18 +47,20 @@ pub(crate) fn check_account(
         return Ok(());
     };
     Err(Close::Refuse(format!(
-        "this instance uses the account {:?}, but the service has {what} in the account \
+        "this instance uses the account {:?}, but the service has {resources} in the account \
          {account:?}; configure that account, or add another service for this one",
         instance.account
     )))
 }
 
-/// The encoded work of a service.
+/// Encodes the work of a service: its machines, with their join tokens.
 pub(crate) fn work(member: &Member, state: &State, service: PrincipalId) -> Result<Bytes, Close> {
-    let no_keys = "this coordinator does not have the certificate authority's keys";
-    let authority = member.authority.as_ref().ok_or_else(|| Close::Redirect(no_keys.into()))?;
-    let token = |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
-    work_for(state, service, token).to_payload().map_err(|error| {
+    let no_keys_message = "this coordinator does not have the certificate authority's keys";
+    let authority =
+        member.authority.as_ref().ok_or_else(|| Close::Redirect(no_keys_message.into()))?;
+    let token_for =
+        |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
+    work_for(state, service, token_for).to_payload().map_err(|error| {
         tracing::error!(%error, "cannot send a provider its work");
         Close::Redirect(error.to_string())
     })
@@ -69,16 +75,21 @@ pub(crate) async fn record(
     let observations = Vec::<Observation>::from_payload(report).map_err(unreadable)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::Observe(chunk.to_vec()));
-        let why = match member.raft.propose(Actor::User(service), None, &command).await {
+        let reason = match member.raft.propose(Actor::User(service), None, &command).await {
             Ok(Ok(_)) => {
-                chunk.iter().for_each(|one| member.metrics.provisioning.observation(one));
+                chunk
+                    .iter()
+                    .for_each(|observation| member.metrics.provisioning.observation(observation));
                 continue;
             }
-            Ok(Err(rejection)) => rejection.describe(&member.raft.state().1),
+            Ok(Err(rejection)) => {
+                let (_, state) = member.raft.state();
+                rejection.describe(&state)
+            }
             Err(error) => error.to_string(),
         };
-        // With a new stream, the instance observes everything again.
-        return Err(Close::Redirect(format!("observations were not committed: {why}")));
+        // Nothing is lost: on its next stream, the instance reports all observations again.
+        return Err(Close::Redirect(format!("observations were not committed: {reason}")));
     }
     Ok(())
 }

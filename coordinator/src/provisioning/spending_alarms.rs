@@ -1,4 +1,5 @@
-//! The alarms about money: pools that spend in vain, images without GPUs, and budgets.
+//! Alarms about spending: pools whose machines do no work, VM images on which GPUs are missing, and
+//! budgets.
 
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
@@ -12,7 +13,7 @@ use yard_proto::v1;
 /// The alarms at `now`, without the budgets of workspaces that `user` may not see.
 pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Vec<v1::Alarm> {
     let mut alarms = Vec::new();
-    let mut raise = |code: ErrorCode, subject: &str, findings: Vec<Finding>| {
+    let mut add_alarms = |code: ErrorCode, subject: &str, findings: Vec<Finding>| {
         alarms.extend(findings.into_iter().map(|Finding { problem, fix }| v1::Alarm {
             member_id: 0,
             code: code.to_string(),
@@ -23,16 +24,16 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
         let Some(pool) = yard_convert::managed_pool(state, *id, now.cluster_ms) else { continue };
         let name = &state.pools[*id].name;
         let subject = format!("pool {name}: ");
-        raise(ErrorCode::PoolFailing, &subject, pool_waste::findings(name, &pool));
-        raise(ErrorCode::MissingGpus, &subject, pool_waste::image_faults(name, &pool));
+        add_alarms(ErrorCode::PoolFailing, &subject, pool_waste::findings(name, &pool));
+        add_alarms(ErrorCode::MissingGpus, &subject, pool_waste::image_faults(name, &pool));
     }
     let user = user.and_then(|id| state.principals.get(id));
     let is_visible = |scope| match scope {
         BudgetScope::Pool(_) => true,
         BudgetScope::Workspace(id) => user.is_some_and(|user| user.has(Role::Viewer, Some(id))),
     };
-    for one in yard_convert::budgets(state, now, is_visible) {
-        raise(ErrorCode::Budget, "", budget::findings(&one, now.wall_ms));
+    for budget_status in yard_convert::budgets(state, now, is_visible) {
+        add_alarms(ErrorCode::Budget, "", budget::findings(&budget_status, now.wall_ms));
     }
     alarms
 }
