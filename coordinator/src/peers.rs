@@ -1,8 +1,8 @@
-//! Calls to the other members, over connections that are kept.
+//! Calls to the other coordinators, over persistent connections.
 //!
-//! **Invariants.** The other end has proved to be the member that is meant before a byte is sent.
-//! Every question has a deadline. Questions of different kinds have connections of their own: a
-//! heartbeat never waits behind a piece of a snapshot.
+//! **Invariants.** The peer has proved that it is the intended coordinator before any request is
+//! sent. Every call has a deadline. Each kind of traffic has its own connection, so a heartbeat
+//! never waits behind a snapshot chunk.
 
 mod connections;
 mod stream_pool;
@@ -47,52 +47,52 @@ use yard_proto::internal::{
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect, channel_over};
 
-/// How long a member may take to write the files of a job to its disk.
+/// How long a coordinator may take to write a code bundle to its disk.
 const PUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long the leader may take for a forwarded read. An explanation queries agents.
+/// How long the leader may take for a forwarded read. To explain a job, it has to query agents.
 const FORWARDED_READ: Duration = Duration::from_secs(15);
 
 /// How long a piece of a stored file may take in the background. The coordinator may have to read
 /// a large file first, to verify it.
 const PULL: Duration = Duration::from_secs(60);
-/// How long a coordinator may take to pull all that it lacks. Pings detect one that has died.
+/// How long a coordinator may take to pull all its missing items. Pings detect a dead coordinator.
 const REPAIR: Duration = Duration::from_secs(24 * 3_600);
 
-/// An answer that only a leader gives.
+/// The reply to a call that only the leader can serve.
 #[derive(Debug)]
 pub(crate) enum Asked<T> {
-    /// It.
+    /// The leader's answer.
     Answer(T),
-    /// Whoever was asked does not lead.
+    /// The called coordinator is not the leader.
     NotLeader,
 }
 
-/// Why a member gave no answer.
+/// Why a call to another coordinator failed.
 #[derive(Debug, Error)]
 pub(crate) enum PeerError {
-    /// Its address.
+    /// The coordinator's address is invalid.
     #[error("the coordinator's address is invalid")]
     Address(#[from] ConnectError),
-    /// The question or the answer is not within its bounds.
+    /// The request or the response is malformed or too large.
     #[error("a message is invalid")]
     Payload(#[from] PayloadError),
-    /// It, or the way to it.
+    /// The coordinator returned an error, or the connection failed.
     #[error("the call failed: {}", .0.message())]
     Call(Box<Status>),
-    /// It is of another incarnation of the cluster.
+    /// The coordinator belongs to another cluster incarnation.
     #[error("the coordinator belongs to cluster incarnation {0}")]
     OtherIncarnation(Incarnation),
-    /// It has as much to do as it takes. Nothing was done.
+    /// The coordinator is overloaded, and did not process the request.
     #[error("the coordinator is busy")]
     Busy {
-        /// When to ask again.
+        /// The delay before a retry.
         retry_after_ms: u64,
     },
-    /// It took too long.
+    /// The call timed out.
     #[error("the coordinator did not answer in time")]
     Late,
-    /// It answered nothing that this version knows.
+    /// This version cannot interpret the response.
     #[error("the coordinator's response has an unknown format")]
     Unknown,
 }
@@ -104,7 +104,7 @@ impl PeerError {
     }
 }
 
-/// Connections to the other members.
+/// Connections to the other coordinators.
 pub(crate) struct Peers {
     tls: Arc<ClientTls>,
     env: Arc<dyn Env>,
@@ -118,7 +118,7 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Connections of a member of this incarnation of the cluster.
+    /// Creates the connection pool of a coordinator in this cluster incarnation.
     pub(crate) fn new(
         tls: Arc<ClientTls>,
         env: Arc<dyn Env>,
@@ -138,23 +138,24 @@ impl Peers {
         }
     }
 
-    /// A follower has forwarded a client's request to this leader.
+    /// Records that a follower has just forwarded a client's request to this leader.
     pub(crate) fn note_forwarded(&self, follower: MemberId) {
-        let mut forwarded_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        forwarded_ms.insert(follower, self.env.boot_ms());
+        let mut last_forwarded_at_ms =
+            self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        last_forwarded_at_ms.insert(follower, self.env.boot_ms());
     }
 
-    /// Where members are that the log has not followed yet.
+    /// The new addresses of coordinators that are not in the Raft log yet.
     pub(crate) fn moves(&self) -> &AddressChanges {
         &self.moves
     }
 
-    /// Waits until another member says that this one was removed. Returns who does.
+    /// Waits until another coordinator reports that this one was removed, and returns the reporter.
     pub(crate) async fn shut_out(&self) -> MemberId {
         self.shut_out.wait().await
     }
 
-    /// Makes new connections from now on: the certificate of this member is another one.
+    /// Uses new connections from now on, because this coordinator's certificate was replaced.
     pub(crate) fn reconnect(&self) {
         self.connections.clear();
     }
@@ -163,24 +164,25 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        line: Purpose,
+        purpose: Purpose,
     ) -> Result<MemberServiceClient<Channel>, ConnectError> {
-        Ok(self.connection(to, address, line)?.0)
+        let (client, _streams) = self.connection(to, address, purpose)?;
+        Ok(client)
     }
 
     fn connection(
         &self,
         to: MemberId,
         address: &str,
-        line: Purpose,
+        purpose: Purpose,
     ) -> Result<(MemberServiceClient<Channel>, Arc<Streams>), ConnectError> {
-        let address = &match line {
+        let address = &match purpose {
             Purpose::Search => address.to_string(),
             Purpose::Control | Purpose::Log | Purpose::Snapshot | Purpose::Work | Purpose::Code => {
                 self.moves.address(to, address)
             }
         };
-        let (channel, streams) = self.connections.channel((to, line), address, || {
+        let (channel, streams) = self.connections.channel((to, purpose), address, || {
             let env = Arc::clone(&self.env);
             let dial = move |host, port| env.dial(host, port);
             channel_over(address, &self.tls, Expect::Only(Principal::Member(to)), dial)
@@ -191,48 +193,50 @@ impl Peers {
         Ok((client, streams))
     }
 
-    /// A question, with the incarnation of the cluster that it is asked in.
+    /// Wraps a message in a request that carries this coordinator's cluster incarnation.
     fn request<T>(&self, message: T) -> Request<T> {
         with_incarnation(self.incarnation, message)
     }
 
-    /// A question on the line for work; whether anything comes back is kept in mind.
+    /// Awaits a call on the general-purpose connection. Timeouts count toward replacing that
+    /// connection.
     async fn work<T>(
         &self,
         to: MemberId,
-        wait: Duration,
+        call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, PeerError> {
-        let question = self.connections.ask((to, Purpose::Work));
-        let answer = self.within(to, wait, call).await;
-        match &answer {
-            Err(PeerError::Late) => drop(question),
-            Ok(_) | Err(_) => question.heard(),
+        let pending_call = self.connections.ask((to, Purpose::Work));
+        let result = self.within(to, call_timeout, call).await;
+        match &result {
+            Err(PeerError::Late) => drop(pending_call),
+            Ok(_) | Err(_) => pending_call.heard(),
         }
-        answer
+        result
     }
 
+    /// Awaits a call, and checks the reply for another incarnation or this coordinator's removal.
     async fn within<T>(
         &self,
         to: MemberId,
-        wait: Duration,
+        call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, PeerError> {
-        let answer = timeout(wait, call).await.map_err(|_| PeerError::Late)?;
-        let head = match &answer {
+        let result = timeout(call_timeout, call).await.map_err(|_| PeerError::Late)?;
+        let metadata = match &result {
             Ok(response) => response.metadata(),
             Err(status) => status.metadata(),
         };
-        if let Some(other) = other_incarnation(self.incarnation, head) {
+        if let Some(other) = other_incarnation(self.incarnation, metadata) {
             return Err(PeerError::OtherIncarnation(other));
         }
-        answer.map(Response::into_inner).map_err(|status| {
+        result.map(Response::into_inner).map_err(|status| {
             self.shut_out.look(to, &status);
             PeerError::Call(Box::new(status))
         })
     }
 
-    /// A position of the log, from the leader.
+    /// Requests a read index from the leader.
     pub(crate) async fn read_index(
         &self,
         to: MemberId,
@@ -257,10 +261,10 @@ impl Peers {
         let (mut client, streams) = self.connection(to, address, Purpose::Work)?;
         let request = ForwardRequest { payload: forward.to_payload()? };
         let call = async {
-            let streamed = streams
+            let streamed_call = streams
                 .forwards
-                .call(&request, |it| client.forward_stream(self.request(it)).boxed());
-            match streamed.await {
+                .call(&request, |requests| client.forward_stream(self.request(requests)).boxed());
+            match streamed_call.await {
                 Some(response) => response,
                 None => client.forward(self.request(request)).boxed().await,
             }
@@ -277,7 +281,7 @@ impl Peers {
         }
     }
 
-    /// The leader asks how silent nodes are.
+    /// Sends the leader's request for the heartbeat ages of nodes, and for lease promises.
     pub(crate) async fn sweep(
         &self,
         to: MemberId,
@@ -290,7 +294,7 @@ impl Peers {
         Ok(Swept::from_payload(&response.payload)?)
     }
 
-    /// How a member is.
+    /// Fetches a coordinator's status, such as its applied index.
     pub(crate) async fn about(
         &self,
         to: MemberId,
@@ -301,7 +305,8 @@ impl Peers {
         self.within(to, self.timeouts.answer(), call).await
     }
 
-    /// Looks whether a member is at this very address, and tells it who has moved.
+    /// Checks whether a coordinator is at exactly this address, and sends it the known address
+    /// changes.
     pub(crate) async fn search(
         &self,
         to: MemberId,
@@ -313,7 +318,7 @@ impl Peers {
         self.within(to, self.timeouts.search(), call).await.map(drop)
     }
 
-    /// A piece of what a member has copied of a rank's output.
+    /// Reads a chunk of a log replica from a coordinator.
     pub(crate) async fn log_copy(
         &self,
         to: MemberId,
@@ -325,7 +330,8 @@ impl Peers {
         self.within(to, self.timeouts.search(), call).await
     }
 
-    /// What a member lacks of the files of a job.
+    /// Asks which files of a job's code a coordinator lacks. It keeps those that it has for an
+    /// hour.
     pub(crate) async fn hold_tree(
         &self,
         to: MemberId,
@@ -334,11 +340,11 @@ impl Peers {
     ) -> Result<HoldTreeResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
-        let wait = if request.list.is_empty() { self.timeouts.search() } else { PULL };
-        self.within(to, wait, client.hold_tree(self.request(request))).await
+        let call_timeout = if request.list.is_empty() { self.timeouts.search() } else { PULL };
+        self.within(to, call_timeout, client.hold_tree(self.request(request))).await
     }
 
-    /// Brings a member what it lacks of them.
+    /// Uploads the missing files of a job's code to a coordinator.
     pub(crate) async fn put_pack(
         &self,
         to: MemberId,
@@ -350,7 +356,7 @@ impl Peers {
         self.within(to, PUT, call).await.map(drop)
     }
 
-    /// A piece of the copy that a member has of what a job left.
+    /// Reads a chunk of an output copy from a coordinator.
     pub(crate) async fn read_output(
         &self,
         to: MemberId,
@@ -397,7 +403,7 @@ impl Peers {
         self.within(to, PULL, client.fetch_history(self.request(request))).await
     }
 
-    /// Has the leader answer a user's read.
+    /// Forwards a user's read to the leader.
     pub(crate) async fn forward_read(
         &self,
         to: MemberId,
@@ -408,20 +414,21 @@ impl Peers {
         self.within(to, FORWARDED_READ, client.forward_read(self.request(request))).await
     }
 
-    /// Opens the inventory of a coordinator. It answers before it has listed anything.
+    /// Opens the stream of a coordinator's stored items. The response starts before they are
+    /// listed.
     pub(crate) async fn inventory(
         &self,
         to: MemberId,
         address: &str,
         request: InventoryRequest,
-        wait: Duration,
+        call_timeout: Duration,
     ) -> Result<Streaming<InventoryPage>, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.inventory(self.request(request));
-        self.within(to, wait, call).await
+        self.within(to, call_timeout, call).await
     }
 
-    /// Has a coordinator pull the items that it lacks.
+    /// Asks a coordinator to pull the items that it lacks.
     pub(crate) async fn repair(
         &self,
         to: MemberId,
@@ -429,12 +436,12 @@ impl Peers {
         request: RepairRequest,
     ) -> Result<RepairResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let wait = if request.in_background { self.timeouts.search() } else { REPAIR };
+        let call_timeout = if request.in_background { self.timeouts.search() } else { REPAIR };
         let call = client.repair(self.request(request));
-        self.within(to, wait, call).await
+        self.within(to, call_timeout, call).await
     }
 
-    /// What a member remembers of attempts, from an allocation on.
+    /// Reads one page of a coordinator's attempt records, starting at the allocation `from`.
     pub(crate) async fn recall(
         &self,
         to: MemberId,
@@ -447,7 +454,7 @@ impl Peers {
         Ok(Page::from_payload(&response.payload)?)
     }
 
-    /// A key that seals secrets, asked of a member or handed to it.
+    /// Fetches a sealing key from a coordinator, or sends it one if the request contains the key.
     pub(crate) async fn sealing_key(
         &self,
         to: MemberId,
@@ -459,7 +466,8 @@ impl Peers {
         self.within(to, self.timeouts.search(), call).await
     }
 
-    /// The leader shall tell an agent to dial back. Whether its stream is open.
+    /// Asks the leader to pass a data call to an agent, which then connects to this coordinator.
+    /// The answer says whether the node's control stream accepted the call.
     pub(crate) async fn call_agent(
         &self,
         to: MemberId,
@@ -477,25 +485,27 @@ impl Peers {
     }
 }
 
-/// Whether another member said that this one was removed. Clones are the same.
+/// Holds the coordinator that reported this one as removed, if any. Clones share the value.
 #[derive(Clone, Default)]
 struct ShutOut(watch::Sender<Option<MemberId>>);
 
 impl ShutOut {
-    /// Looks at a refusal of a member of the same incarnation.
-    fn look(&self, by: MemberId, status: &Status) {
-        let removed = status.code() == Code::Unauthenticated
+    /// Raises the signal if `status`, from a peer of the same incarnation, says that this
+    /// coordinator is no longer a member.
+    fn look(&self, reporter: MemberId, status: &Status) {
+        let is_removed = status.code() == Code::Unauthenticated
             && Refused::read(status).reason == ErrorCode::NotAMember.to_string();
-        if removed {
-            self.0.send_replace(Some(by));
+        if is_removed {
+            self.0.send_replace(Some(reporter));
         }
     }
 
     async fn wait(&self) -> MemberId {
-        let mut said = self.0.subscribe();
-        let by = said.wait_for(Option::is_some).await.ok().and_then(|by| *by);
-        match by {
-            Some(by) => by,
+        let mut reporter_rx = self.0.subscribe();
+        let reporter =
+            reporter_rx.wait_for(Option::is_some).await.ok().and_then(|reporter| *reporter);
+        match reporter {
+            Some(reporter) => reporter,
             // The sender lives as long as `self`.
             None => std::future::pending().await,
         }
@@ -508,10 +518,11 @@ fn with_incarnation<T>(incarnation: Incarnation, message: T) -> Request<T> {
     request
 }
 
-/// The life of whoever answers, if it is another one than this.
-fn other_incarnation(own: Incarnation, head: &MetadataMap) -> Option<Incarnation> {
-    let told = head.get(INCARNATION)?.to_str().ok()?.parse().ok().map(Incarnation)?;
-    (told != own).then_some(told)
+/// The incarnation in a response's metadata, if it differs from `own_incarnation`.
+fn other_incarnation(own_incarnation: Incarnation, metadata: &MetadataMap) -> Option<Incarnation> {
+    let peer_incarnation =
+        metadata.get(INCARNATION)?.to_str().ok()?.parse().ok().map(Incarnation)?;
+    (peer_incarnation != own_incarnation).then_some(peer_incarnation)
 }
 
 /// A follower counts as having waiting clients for this long after it forwarded a request.
@@ -519,31 +530,33 @@ const FORWARDING_MS: u64 = 100;
 
 impl Transport for Peers {
     fn awaits_commits(&self, follower: MemberId) -> bool {
-        let forwarded_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        forwarded_ms.get(&follower).is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_MS)
+        let last_forwarded_at_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        last_forwarded_at_ms
+            .get(&follower)
+            .is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_MS)
     }
 
     fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let Letter { to, peer, lane, question, body, deadline } = letter;
-        let line = match lane {
+        let purpose = match lane {
             Lane::Control => Purpose::Control,
             Lane::Log => Purpose::Log,
             Lane::Snapshot => Purpose::Snapshot,
         };
-        let connection = self.connection(to, &peer.address, line);
+        let connection = self.connection(to, &peer.address, purpose);
         let connections = self.connections.clone();
-        let end = (to, line);
+        let connection_key = (to, purpose);
         let incarnation = self.incarnation;
-        let shut_out = self.shut_out.clone();
+        let removal_signal = self.shut_out.clone();
         let message = RaftMessage { payload: body };
-        let ask = async move {
-            let unreachable =
+        let exchange = async move {
+            let unreachable_error =
                 |error: ConnectError| TransportError::Unreachable(to, error.to_string());
-            let (mut client, streams) = connection.map_err(unreachable)?;
-            let answer = async move {
+            let (mut client, streams) = connection.map_err(unreachable_error)?;
+            let call = async move {
                 if matches!(question, Question::Append) {
-                    let streamed = streams.appends.call(&message, |it| {
-                        client.append_stream(with_incarnation(incarnation, it)).boxed()
+                    let streamed = streams.appends.call(&message, |requests| {
+                        client.append_stream(with_incarnation(incarnation, requests)).boxed()
                     });
                     if let Some(response) = streamed.await {
                         return response;
@@ -559,33 +572,33 @@ impl Transport for Peers {
                     Question::Compare => client.compare(message).await,
                 }
             };
-            let question = connections.ask(end);
-            let answer = timeout(deadline, answer).await;
-            if answer.is_ok() {
-                question.heard();
+            let pending_call = connections.ask(connection_key);
+            let result = timeout(deadline, call).await;
+            if result.is_ok() {
+                pending_call.heard();
             }
-            let answer = answer.map_err(|_| TransportError::Timeout(to))?;
-            let head = match &answer {
+            let result = result.map_err(|_| TransportError::Timeout(to))?;
+            let metadata = match &result {
                 Ok(response) => response.metadata(),
                 Err(status) => status.metadata(),
             };
-            if let Some(other) = other_incarnation(incarnation, head) {
+            if let Some(other) = other_incarnation(incarnation, metadata) {
                 return Err(TransportError::Failed(
                     to,
                     PeerError::OtherIncarnation(other).to_string(),
                 ));
             }
-            match answer {
+            match result {
                 Ok(response) => Ok(response.into_inner().payload),
                 Err(status) if status.code() == Code::Unavailable => {
                     Err(TransportError::Unreachable(to, status.message().to_string()))
                 }
                 Err(status) => {
-                    shut_out.look(to, &status);
+                    removal_signal.look(to, &status);
                     Err(TransportError::Failed(to, status.message().to_string()))
                 }
             }
         };
-        ask.boxed()
+        exchange.boxed()
     }
 }

@@ -1,8 +1,8 @@
-//! Connections that are kept, and given up when nothing comes back.
+//! Caches the connections to other coordinators, and replaces those that stop responding.
 //!
-//! A network that loses what was sent, such as one whose router forgot its connections, leaves both
-//! ends waiting: pings find out after ten seconds. Whoever asks knows sooner. As long as a member
-//! does not get the log, the others must not fail.
+//! If the network silently drops packets, for example after a router lost its connection table,
+//! pings detect that only after ten seconds. Unanswered calls reveal it sooner. That matters
+//! because the cluster tolerates one failure fewer while a coordinator does not receive the log.
 
 use super::stream_pool::StreamPool;
 use std::collections::BTreeMap;
@@ -15,23 +15,27 @@ use yard_common::limits::MEMBERS_MAX;
 use yard_proto::internal::{ForwardRequest, ForwardResponse, RaftMessage};
 use yard_runtime::tls::ConnectError;
 
-/// Connections that are kept: a few to each member.
+/// The limit on cached connections: one for each of the six purposes and each coordinator.
 const CHANNELS_MAX: usize = 6 * MEMBERS_MAX;
 
-/// What a connection is for.
+/// The kind of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
+    /// Raft's small, urgent messages, such as votes.
     Control,
+    /// Raft log entries.
     Log,
+    /// Raft snapshots.
     Snapshot,
+    /// Short calls outside Raft, such as forwarded commands.
     Work,
-    /// The files of jobs.
+    /// Slow or large transfers, such as job code, output copies and history records.
     Code,
-    /// For looking whether a member is at an address.
+    /// Probes of whether a coordinator is at a given address.
     Search,
 }
 
-/// The other end of a connection, and what it is for.
+/// The peer of a connection, and its purpose.
 pub(super) type ConnectionKey = (MemberId, Purpose);
 
 /// The reusable streams of a connection.
@@ -41,70 +45,69 @@ pub(super) struct Streams {
     pub(super) forwards: StreamPool<ForwardRequest, ForwardResponse>,
 }
 
-/// A connection.
 struct Known {
     address: String,
     channel: Channel,
     streams: Arc<Streams>,
-    /// Since when something was asked and nothing was answered.
+    /// When the first call since the last response was made; `None` if there was no such call.
     silent_since: Option<Instant>,
 }
 
-/// Connections by their ends. Clones are the same ones.
+/// The cache of connections, by peer and purpose. Clones share it.
 #[derive(Clone)]
 pub(super) struct Connections {
     all: Arc<Mutex<BTreeMap<ConnectionKey, Known>>>,
-    /// How long questions may go without any answer until the next one takes a new connection.
+    /// How long calls may remain unanswered before the connection is replaced.
     silent: Duration,
 }
 
 impl Connections {
-    pub(super) fn new(silent: Duration) -> Connections {
-        Connections { all: Arc::default(), silent }
+    pub(super) fn new(unresponsive_timeout: Duration) -> Connections {
+        Connections { all: Arc::default(), silent: unresponsive_timeout }
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<ConnectionKey, Known>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes new connections from now on.
+    /// Drops all cached connections, so that later calls open new ones.
     pub(super) fn clear(&self) {
         self.all().clear();
     }
 
-    /// The connection to ask over.
+    /// Returns the cached connection, or calls `open` if there is none to this address.
     pub(super) fn channel(
         &self,
-        end: ConnectionKey,
+        key: ConnectionKey,
         address: &str,
         open: impl FnOnce() -> Result<Channel, ConnectError>,
     ) -> Result<(Channel, Arc<Streams>), ConnectError> {
-        let mut all = self.all();
-        if let Some(known) = all.get(&end).filter(|known| known.address == address) {
-            return Ok((known.channel.clone(), Arc::clone(&known.streams)));
+        let mut cache = self.all();
+        if let Some(cached) = cache.get(&key).filter(|cached| cached.address == address) {
+            return Ok((cached.channel.clone(), Arc::clone(&cached.streams)));
         }
-        if all.len() >= CHANNELS_MAX {
-            // Of members that are gone; those that are there connect again.
-            all.clear();
+        if cache.len() >= CHANNELS_MAX {
+            // Some entries belong to removed coordinators. Clear all; the others will reconnect.
+            cache.clear();
         }
         let channel = open()?;
         let address = address.to_string();
         let streams = Arc::default();
         let connection = (channel.clone(), Arc::clone(&streams));
-        all.insert(end, Known { address, channel, streams, silent_since: None });
+        cache.insert(key, Known { address, channel, streams, silent_since: None });
         Ok(connection)
     }
 
-    /// Something is asked.
-    pub(super) fn ask(&self, end: ConnectionKey) -> Question {
-        if let Some(known) = self.all().get_mut(&end) {
-            known.silent_since.get_or_insert_with(Instant::now);
+    /// Records the start of a call on a connection.
+    pub(super) fn ask(&self, key: ConnectionKey) -> Question {
+        if let Some(cached) = self.all().get_mut(&key) {
+            cached.silent_since.get_or_insert_with(Instant::now);
         }
-        Question { connections: self.clone(), end }
+        Question { connections: self.clone(), end: key }
     }
 }
 
-/// A question under way. To drop it means that nobody waits for the answer any more.
+/// A call in progress. Dropping it without [`PendingCall::mark_answered`] counts as a timeout.
 #[must_use]
 pub(super) struct Question {
     connections: Connections,
@@ -112,24 +115,28 @@ pub(super) struct Question {
 }
 
 impl Question {
-    /// The other end said something, or the connection is known to be broken: then it is opened
-    /// again anyway.
+    /// Records that the peer responded, or that the connection failed visibly, in which case it
+    /// reconnects automatically.
     pub(super) fn heard(self) {
-        if let Some(known) = self.connections.all().get_mut(&self.end) {
-            known.silent_since = None;
+        if let Some(cached) = self.connections.all().get_mut(&self.end) {
+            cached.silent_since = None;
         }
     }
 }
 
 impl Drop for Question {
     fn drop(&mut self) {
-        let mut all = self.connections.all();
-        let silent = all.get(&self.end).and_then(|known| known.silent_since);
-        if silent.is_some_and(|since| since.elapsed() >= self.connections.silent) {
-            let (member, line) = self.end;
-            tracing::debug!(%member, ?line, "coordinator connection is unresponsive; reconnecting");
-            // Who waits on it yet keeps it.
-            all.remove(&self.end);
+        let mut cache = self.connections.all();
+        let unanswered_since = cache.get(&self.end).and_then(|cached| cached.silent_since);
+        if unanswered_since.is_some_and(|since| since.elapsed() >= self.connections.silent) {
+            let (member, purpose) = self.end;
+            tracing::debug!(
+                %member,
+                line = ?purpose,
+                "coordinator connection is unresponsive; reconnecting"
+            );
+            // Calls that still wait on the connection keep their clones of it.
+            cache.remove(&self.end);
         }
     }
 }
@@ -143,37 +150,37 @@ mod tests {
     const SILENT: Duration = Duration::from_secs(1);
     const END: ConnectionKey = (MemberId(2), Purpose::Log);
 
-    /// Whether the next question takes a new connection.
+    /// Requests the connection, and returns whether a new one was opened.
     fn connects_anew(connections: &Connections) -> bool {
-        let mut opened = false;
+        let mut was_opened = false;
         let channel = connections.channel(END, "a:1", || {
-            opened = true;
+            was_opened = true;
             Ok(Endpoint::from_static("http://a:1").connect_lazy())
         });
         channel.unwrap();
-        opened
+        was_opened
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_given_up_when_nothing_comes_back_for_long() {
         let connections = Connections::new(SILENT);
         assert!(connects_anew(&connections) && !connects_anew(&connections));
-        let question = connections.ask(END);
+        let call = connections.ask(END);
         advance(SILENT / 2).await;
-        drop(question);
-        assert!(!connects_anew(&connections), "not at the first answer that is late");
-        let question = connections.ask(END);
+        drop(call);
+        assert!(!connects_anew(&connections), "one late response is tolerated");
+        let call = connections.ask(END);
         advance(SILENT / 2).await;
-        drop(question);
+        drop(call);
         assert!(connects_anew(&connections));
-        let question = connections.ask(END);
+        let call = connections.ask(END);
         advance(SILENT / 2).await;
-        question.heard();
+        call.heard();
         advance(SILENT).await;
-        let question = connections.ask(END);
+        let call = connections.ask(END);
         advance(SILENT / 2).await;
-        drop(question);
-        assert!(!connects_anew(&connections), "time in which nothing is asked does not count");
+        drop(call);
+        assert!(!connects_anew(&connections), "idle time does not count");
     }
 
     #[tokio::test]
@@ -182,7 +189,7 @@ mod tests {
         assert!(connects_anew(&connections));
         let open = || Ok(Endpoint::from_static("http://b:1").connect_lazy());
         connections.channel(END, "b:1", open).unwrap();
-        assert!(connects_anew(&connections), "the last one is kept");
+        assert!(connects_anew(&connections), "only the latest address is cached");
         connections.clear();
         assert!(connects_anew(&connections));
     }

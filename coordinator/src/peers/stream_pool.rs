@@ -12,16 +12,18 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-/// How long to wait before checking whether a peer without streams was upgraded.
+/// How long to wait before checking whether a peer without the streaming method was upgraded.
 const RECHECK: Duration = Duration::from_secs(60);
 
-/// The idle streams of one method on one connection.
+/// The idle streams of one method on one connection. `Q` is the request type, `A` the response
+/// type.
 #[derive(Default)]
 pub(super) struct StreamPool<Q, A>(Mutex<Pool<Q, A>>);
 
 #[derive(Default)]
 struct Pool<Q, A> {
     idle: Vec<OpenStream<Q, A>>,
+    /// Until then, the peer is assumed to lack the streaming method.
     unsupported_until: Option<Instant>,
 }
 
@@ -35,7 +37,7 @@ pub(super) type Requests<Q> = tokio_stream::wrappers::ReceiverStream<Q>;
 
 impl<Q: Message + Clone, A> StreamPool<Q, A> {
     /// Makes a call, which must be idempotent: if an idle stream fails, the request is sent again
-    /// on one from `open`. None: nothing was done, and the caller must use the unary method.
+    /// on a new stream from `open`. On `None`, the caller must use the unary method instead.
     pub(super) async fn call<F, S>(
         &self,
         request: &Q,
@@ -50,8 +52,8 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
         {
             return None;
         }
-        let idle = self.lock().idle.pop();
-        if let Some(stream) = idle
+        let idle_stream = self.lock().idle.pop();
+        if let Some(stream) = idle_stream
             && stream.requests.try_send(request.clone()).is_ok()
             && let Ok(response) = self.receive(stream).await
         {
@@ -63,7 +65,7 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
             Ok((headers, responses, extensions)) => {
                 let stream = OpenStream { requests, responses: responses.boxed() };
                 let response = self.receive(stream).await;
-                Some(response.map(|it| Response::from_parts(headers, it, extensions)))
+                Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 self.lock().unsupported_until = Some(Instant::now() + RECHECK);
@@ -122,8 +124,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_is_reused_until_it_closes() {
         let peer = Peer::default();
-        for (text, opened) in [("a", 1), ("b", 1), ("c", 1), ("d", 2)] {
-            assert_eq!((peer.call(text).await.unwrap(), peer.opened.get()), (text.into(), opened));
+        for (text, expected_streams) in [("a", 1), ("b", 1), ("c", 1), ("d", 2)] {
+            assert_eq!(
+                (peer.call(text).await.unwrap(), peer.opened.get()),
+                (text.into(), expected_streams)
+            );
         }
     }
 
