@@ -1,4 +1,5 @@
-//! Lists the items that one coordinator has.
+//! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
+//! coordinators.
 
 use super::item::{self, EVACUATED, Item, Need};
 use super::source::address;
@@ -34,8 +35,9 @@ const LIST: Duration = Duration::from_secs(20);
 pub(super) struct Entry {
     #[n(0)]
     pub(super) item: Item,
-    /// A copy with a higher version has more, and replaces the others. Pulling a copy raises the
-    /// local version to at least its version. Keys and code never change, and have version 0.
+    /// A copy with a higher version has more data, and replaces the others. Pulling a copy raises
+    /// the local version to at least that of the source. Keys and code never change, and have
+    /// version 0.
     #[n(1)]
     pub(super) version: u64,
     #[n(2)]
@@ -44,37 +46,38 @@ pub(super) struct Entry {
     pub(super) used_wall_ms: u64,
     #[n(4)]
     pub(super) expires_wall_ms: u64,
-    /// It is no source, and only shows that the item should exist.
+    /// A damaged copy cannot be pulled; it only shows that the item should exist.
     #[n(5)]
     pub(super) is_damaged: bool,
 }
 
-/// The prefix of the kind of each problem of the history database.
+/// Prefixes the keys of [`Inventory::problems`] that concern the history database.
 pub(super) const HISTORY_KIND: &str = "history";
 
 /// All copies of one coordinator.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) entries: Vec<Entry>,
-    /// Why its last repair has failed, by the name of the kind.
+    /// Why the coordinator's last repair failed, by the name of the item kind; also the problems of
+    /// its history database.
     pub(super) problems: BTreeMap<String, String>,
-    /// It was assembled by [`legacy`], and is incomplete.
+    /// Whether the inventory was assembled by [`legacy`], and so is incomplete.
     pub(super) is_legacy: bool,
 }
 
-/// What a survey asks of each coordinator.
+/// The parameters with which a survey requests each coordinator's inventory.
 pub(super) struct Query<'a> {
     /// The log index of the survey's state.
     pub(super) index: LogIndex,
     pub(super) scope: Scope,
     /// How long the coordinator may take to begin its answer.
     pub(super) wait: Duration,
-    /// The keys and code in that state.
+    /// The keys and code that the survey's state references.
     pub(super) named: &'a BTreeMap<Item, Need>,
 }
 
 impl Entry {
-    /// A copy that has one version, and never expires.
+    /// An entry with version 0 that never expires.
     pub(super) fn new(item: Item) -> Entry {
         Entry {
             item,
@@ -86,16 +89,18 @@ impl Entry {
         }
     }
 
-    /// Records are only merged, so the one with more facts is newer. The store evicts them in the
-    /// order of their ids, which therefore take the place of the time.
+    /// The entry for an attempt record. Records only grow by merging, so the version is the number
+    /// of facts in the record. The store evicts records in id order, so the id serves as the time
+    /// of last use.
     pub(super) fn of_attempt(id: AllocationId, record: &Kept) -> Entry {
-        let facts = record.links.len() + record.starts.len() + record.ends.len();
-        let version = (facts + record.faults.len()) as u64;
+        let fact_count = record.links.len() + record.starts.len() + record.ends.len();
+        let version = (fact_count + record.faults.len()) as u64;
         Entry { version, used_wall_ms: id.0, ..Entry::new(Item::Attempt(record.job, id)) }
     }
 }
 
-/// How much of a log stream a copy has. Its version orders by the end, then by the head.
+/// How much of a log stream a replica has. A replica keeps the stream's head and its tail. The
+/// extent is encoded as a version, which orders by `end_offset` and then by `head_len`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogExtent {
     pub(super) head_len: u64,
@@ -103,6 +108,7 @@ pub(super) struct LogExtent {
 }
 
 impl LogExtent {
+    /// The number of values that `head_len` can have.
     const HEADS: u64 = LOG_REPLICA_HEAD_BYTES + 1;
 
     fn version(self) -> u64 {
@@ -114,7 +120,7 @@ impl LogExtent {
     }
 }
 
-/// The inventory of a coordinator, which may be this one.
+/// Fetches the inventory of coordinator `id`, which may be this one.
 pub(super) async fn of(
     member: &Arc<Member>,
     id: MemberId,
@@ -144,7 +150,9 @@ async fn receive(
 ) -> Result<Inventory, PeerError> {
     let mut inventory = Inventory::default();
     while let Some(page) = pages.message().await.map_err(|status| PeerError::Call(status.into()))? {
-        inventory.problems.extend(page.problems.into_iter().map(|one| (one.kind, one.message)));
+        inventory
+            .problems
+            .extend(page.problems.into_iter().map(|problem| (problem.kind, problem.message)));
         let entries = run_blocking(&*member.env, move || decode(&page.entries)).await;
         inventory.entries.extend(entries.map_err(|_| PeerError::Unknown)?);
         if inventory.entries.len() > INVENTORY_ITEMS_MAX {
@@ -154,20 +162,20 @@ async fn receive(
     Ok(inventory)
 }
 
-/// Answers another coordinator's request. The stream begins before the items are listed.
+/// Serves another coordinator's inventory request. The response starts before the items are listed.
 pub(crate) fn serve_inventory(
     member: &Arc<Member>,
     request: InventoryRequest,
 ) -> Answers<InventoryPage> {
     let member = Arc::clone(member);
-    let pages = async move {
-        let pages: Vec<Result<InventoryPage, Status>> = match pages(&member, request).await {
+    let page_stream = async move {
+        let results: Vec<Result<InventoryPage, Status>> = match pages(&member, request).await {
             Ok(pages) => pages.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(Status::unavailable(error.to_string()))],
         };
-        stream::iter(pages)
+        stream::iter(results)
     };
-    Box::pin(stream::once(pages).flatten())
+    Box::pin(stream::once(page_stream).flatten())
 }
 
 async fn pages(
@@ -176,13 +184,14 @@ async fn pages(
 ) -> Result<Vec<InventoryPage>, ReplicationError> {
     wait_for_index(member, LogIndex(request.applied_index)).await?;
     let scope = if request.required_only { Scope::Required } else { Scope::All };
-    let named = item::scan(member, member.raft.state().1, scope).await?;
+    let (_, state) = member.raft.state();
+    let referenced_items = item::scan(member, state, scope).await?;
     let Inventory { entries, problems, .. } =
-        list(member, named.into_keys().collect(), scope).await?;
+        list(member, referenced_items.into_keys().collect(), scope).await?;
     let problems = problems.into_iter().map(|(kind, message)| RepairProblem { kind, message });
-    let first = InventoryPage { entries: encode(&[])?.into(), problems: problems.collect() };
+    let first_page = InventoryPage { entries: encode(&[])?.into(), problems: problems.collect() };
     let paginate = move || {
-        let mut pages = vec![first];
+        let mut pages = vec![first_page];
         for entries in entries.chunks(INVENTORY_PAGE_ITEMS) {
             pages.push(InventoryPage { entries: encode(entries)?.into(), problems: Vec::new() });
         }
@@ -191,7 +200,7 @@ async fn pages(
     Ok(run_blocking(&*member.env, paginate).await?)
 }
 
-/// Waits briefly until the state here is at least as new as that of the caller.
+/// Waits briefly until this coordinator has applied `index`, the position of the caller's state.
 pub(super) async fn wait_for_index(
     member: &Member,
     index: LogIndex,
@@ -202,34 +211,35 @@ pub(super) async fn wait_for_index(
     }
 }
 
-/// The local copies, sorted by item. Of keys and code, it checks only the `named` ones.
+/// Lists the local copies, sorted by item. Keys and code are listed only if they are in
+/// `referenced_items`.
 async fn list(
     member: &Arc<Member>,
-    named: Vec<Item>,
+    referenced_items: Vec<Item>,
     scope: Scope,
 ) -> Result<Inventory, ReplicationError> {
     let mut entries = Vec::new();
-    let mut trees = BTreeSet::new();
-    for item in named {
+    let mut code_trees = BTreeSet::new();
+    for item in referenced_items {
         match item {
             Item::Key(id) => {
                 let is_stored = secrets::is_stored(member, id).await;
                 entries.extend(is_stored.then(|| Entry::new(Item::Key(id))));
             }
-            Item::Code(owner, tree) => drop(trees.insert((owner, tree))),
+            Item::Code(owner, tree) => drop(code_trees.insert((owner, tree))),
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
-    let code = member.packs.whole_trees(trees).await?;
+    let code = member.packs.whole_trees(code_trees).await?;
     let (outputs, logs) = match scope {
         Scope::All => (member.outputs.inventory().await?, member.log_replicas.inventory().await?),
         Scope::Required => (Vec::new(), Vec::new()),
     };
     let damaged = if scope == Scope::All { member.outputs.damaged().await? } else { Vec::new() };
-    let own = Arc::clone(member);
-    let convert = move || {
+    let shared_member = Arc::clone(member);
+    let build_entries = move || {
         if scope == Scope::All {
-            entries.extend(own.attempts.map(Entry::of_attempt));
+            entries.extend(shared_member.attempts.map(Entry::of_attempt));
         }
         entries.extend(code.into_iter().map(|((owner, tree), used_wall_ms)| Entry {
             used_wall_ms,
@@ -255,24 +265,31 @@ async fn list(
         entries.sort_by(|a, b| a.item.cmp(&b.item));
         Ok::<_, io::Error>(entries)
     };
-    let entries = run_blocking(&*member.env, convert).await?;
+    let entries = run_blocking(&*member.env, build_entries).await?;
     let problems = lock(&member.replication.problems).clone();
-    let problems = problems.into_iter().map(|(kind, why)| (kind.name().to_string(), why));
-    let history = member.history.health().problems(member.raft.time_ms()).into_iter();
-    let history = history.enumerate().map(|(at, why)| (format!("{HISTORY_KIND}.{at}"), why));
-    Ok(Inventory { entries, problems: problems.chain(history).collect(), is_legacy: false })
+    let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
+    let history_problems = member.history.health().problems(member.raft.time_ms()).into_iter();
+    let history_problems = history_problems
+        .enumerate()
+        .map(|(position, message)| (format!("{HISTORY_KIND}.{position}"), message));
+    Ok(Inventory {
+        entries,
+        problems: problems.chain(history_problems).collect(),
+        is_legacy: false,
+    })
 }
 
-/// Each entry is encoded separately, so that a later version can add kinds.
+/// Encodes each entry separately, so that an older version can skip entries of unknown kinds.
 fn encode(entries: &[Entry]) -> io::Result<Vec<u8>> {
-    let each = entries.iter().map(|entry| minicbor::to_vec(entry).map(ByteVec::from));
-    let each: Vec<ByteVec> = each.collect::<Result<_, _>>().map_err(io::Error::other)?;
-    minicbor::to_vec(each).map_err(io::Error::other)
+    let encoded_entries = entries.iter().map(|entry| minicbor::to_vec(entry).map(ByteVec::from));
+    let encoded_entries: Vec<ByteVec> =
+        encoded_entries.collect::<Result<_, _>>().map_err(io::Error::other)?;
+    minicbor::to_vec(encoded_entries).map_err(io::Error::other)
 }
 
 fn decode(bytes: &[u8]) -> io::Result<Vec<Entry>> {
-    let each: Vec<ByteVec> = minicbor::decode(bytes).map_err(io::Error::other)?;
-    Ok(each.iter().filter_map(|entry| minicbor::decode::<Entry>(entry).ok()).collect())
+    let encoded_entries: Vec<ByteVec> = minicbor::decode(bytes).map_err(io::Error::other)?;
+    Ok(encoded_entries.iter().filter_map(|entry| minicbor::decode::<Entry>(entry).ok()).collect())
 }
 
 #[cfg(test)]
@@ -282,19 +299,26 @@ mod tests {
     #[test]
     fn entries_of_an_unknown_kind_are_skipped() {
         let entries = [Entry::new(Item::Key(1)), Entry::new(Item::Key(2))];
-        let mut each: Vec<ByteVec> = minicbor::decode(&encode(&entries).unwrap()).unwrap();
-        let later = minicbor::to_vec(((99, [7]), 0, 0, 0, 0, false)).unwrap();
-        each.insert(1, later.into());
-        assert_eq!(decode(&minicbor::to_vec(each).unwrap()).unwrap(), entries);
+        let mut encoded_entries: Vec<ByteVec> =
+            minicbor::decode(&encode(&entries).unwrap()).unwrap();
+        let unknown_entry = minicbor::to_vec(((99, [7]), 0, 0, 0, 0, false)).unwrap();
+        encoded_entries.insert(1, unknown_entry.into());
+        assert_eq!(decode(&minicbor::to_vec(encoded_entries).unwrap()).unwrap(), entries);
     }
 
     #[test]
     fn a_longer_log_has_a_higher_version() {
-        let full = LOG_REPLICA_HEAD_BYTES;
-        let extents = [(5, 5), (full, full), (0, full + 1), (full, full + 1), (0, 1 << 40)];
+        let full_head = LOG_REPLICA_HEAD_BYTES;
+        let extents = [
+            (5, 5),
+            (full_head, full_head),
+            (0, full_head + 1),
+            (full_head, full_head + 1),
+            (0, 1 << 40),
+        ];
         let extents = extents.map(|(head_len, end)| LogExtent { head_len, end });
         assert!(extents.windows(2).all(|pair| pair[0].version() < pair[1].version()));
         assert_eq!(extents.map(|extent| LogExtent::of_version(extent.version())), extents);
-        assert!(LogExtent { head_len: full, end: u64::MAX }.version() > extents[4].version());
+        assert!(LogExtent { head_len: full_head, end: u64::MAX }.version() > extents[4].version());
     }
 }

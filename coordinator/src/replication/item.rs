@@ -1,4 +1,4 @@
-//! The kinds of stored items, and what the state needs of each.
+//! The kinds of stored items, and the replication requirements that the state gives each item.
 
 use super::survey::Scope;
 use crate::env::run_blocking;
@@ -19,7 +19,7 @@ use yard_runtime::seal::sealing_key_of;
 /// The version of an evacuated output copy. It replaces an ordinary copy, whose version is 0.
 pub(crate) const EVACUATED: u64 = 1;
 
-/// A kind of item.
+/// The kind of an [`Item`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Key,
@@ -33,7 +33,7 @@ impl Kind {
     pub(crate) const ALL: [Kind; 5] =
         [Kind::Key, Kind::Attempt, Kind::Code, Kind::Output, Kind::Log];
 
-    /// Its stable name in the API.
+    /// The kind's stable name in the API.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Key => "keys",
@@ -44,7 +44,7 @@ impl Kind {
         }
     }
 
-    /// What one item is called in messages. The plural adds an s.
+    /// The singular noun for this kind in messages. Callers add an "s" for the plural.
     pub(crate) fn noun(self) -> &'static str {
         match self {
             Kind::Key => "encryption key",
@@ -56,7 +56,7 @@ impl Kind {
     }
 }
 
-/// Something that coordinators store outside of the log.
+/// A unit of data that coordinators store outside the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) enum Item {
     /// The sealing key with this id.
@@ -88,76 +88,79 @@ impl Item {
     }
 }
 
-/// What the state needs of an item.
+/// Who uses an item, and how important it is, according to the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// The user who is charged for it. Keys and attempt records have none.
+    /// The user whose quota the item counts toward. Keys and attempt records have none.
     pub(crate) owner: Option<PrincipalId>,
-    /// The jobs that it belongs to, in order.
+    /// The jobs that the item belongs to, in id order.
     pub(crate) jobs: Vec<JobId>,
-    /// The secrets that it decrypts, as `workspace/name`.
+    /// For a key, the secrets that it decrypts, as `workspace/name`.
     pub(crate) secrets: Vec<String>,
-    /// Jobs cannot start without it. It counts as lost if no coordinator has it, and a learner
-    /// needs it before it votes.
+    /// Whether jobs cannot start without the item. Such an item counts as lost if no coordinator
+    /// has it, and a learner must have it before it votes.
     pub(crate) is_required: bool,
-    /// Its attempt is running, so the copies differ for a moment whenever it changes.
+    /// Whether the item's attempt is still running, so that its copies may differ briefly.
     pub(crate) is_changing: bool,
-    /// Its size, if the state has it.
+    /// The item's size; 0 if the state does not record it.
     pub(crate) bytes: u64,
 }
 
-/// How many coordinators must have an item; none: all of them.
-pub(super) fn copies(kind: Kind, need: &Need) -> Option<usize> {
+/// How many coordinators must have an item; `None` means all of them.
+pub(super) fn copies(kind: Kind, requirement: &Need) -> Option<usize> {
     match kind {
         Kind::Key | Kind::Attempt => None,
-        Kind::Code if need.is_required => None,
+        Kind::Code if requirement.is_required => None,
         Kind::Code | Kind::Output | Kind::Log => Some(REPLICATION_COPIES),
     }
 }
 
-/// The items that the state itself names: keys and code. This scans all jobs, on a thread that may
-/// block.
+/// The items that the state references directly: keys and code. This scans all jobs, on a blocking
+/// thread.
 pub(super) async fn scan(
     member: &Member,
     state: Arc<State>,
     scope: Scope,
 ) -> io::Result<BTreeMap<Item, Need>> {
-    let scan = move || {
-        let mut named = named(&state);
-        named.retain(|_, need| scope == Scope::All || need.is_required);
-        Ok::<_, io::Error>(named)
+    let scan_state = move || {
+        let mut items = named(&state);
+        items.retain(|_, requirement| scope == Scope::All || requirement.is_required);
+        Ok::<_, io::Error>(items)
     };
-    run_blocking(&*member.env, scan).await
+    run_blocking(&*member.env, scan_state).await
 }
 
 fn named(state: &State) -> BTreeMap<Item, Need> {
-    let mut named: BTreeMap<Item, Need> = BTreeMap::new();
+    let mut items: BTreeMap<Item, Need> = BTreeMap::new();
     for (name, secret) in state.secrets.iter() {
         let Ok(id) = sealing_key_of(&secret.ciphertext) else { continue };
-        let need = named.entry(Item::Key(id)).or_default();
-        need.secrets.push(secret_name(state, name));
-        need.is_required = true;
+        let requirement = items.entry(Item::Key(id)).or_default();
+        requirement.secrets.push(secret_name(state, name));
+        requirement.is_required = true;
     }
     for (id, job) in state.jobs.iter() {
         let Some(code) = &job.plan.code else { continue };
-        let need = named.entry(Item::Code(job.owner, code.tree)).or_default();
-        need.owner = Some(job.owner);
-        need.jobs.push(id);
-        need.is_required |= !job.state.is_terminal();
-        need.bytes = code.bytes;
+        let requirement = items.entry(Item::Code(job.owner, code.tree)).or_default();
+        requirement.owner = Some(job.owner);
+        requirement.jobs.push(id);
+        requirement.is_required |= !job.state.is_terminal();
+        requirement.bytes = code.bytes;
     }
-    named
+    items
 }
 
-/// The need for an item that [`scan`] does not list. None: the state has no use for it.
+/// The requirement for an item that [`scan_referenced_items`] does not list, derived from the
+/// item's job. `None` if the state has no use for the item.
 pub(super) fn derived(state: &State, item: &Item) -> Option<Need> {
     let (job, is_changing) = match item {
         Item::Key(_) | Item::Code(..) => return None,
         Item::Attempt(job, id) => {
             (*job, *id >= state.allocations.next_id() || state.allocations.get(*id).is_some())
         }
-        Item::Output(of) => (of.job, is_running(state, of.job, of.task, of.attempt)),
-        Item::Log(of) => (of.job, is_running(state, of.job, of.task, of.attempt)),
+        Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),
+        Item::Log(stream) => {
+            (stream.job, is_running(state, stream.job, stream.task, stream.attempt))
+        }
     };
     let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != Kind::Attempt);
     Some(Need { owner, jobs: vec![job], is_changing, ..Need::default() })
@@ -175,10 +178,10 @@ fn secret_name(state: &State, secret: &SecretName) -> String {
     }
 }
 
-/// The code of all unfinished jobs.
+/// The code bundles of all unfinished jobs.
 pub(crate) fn live_code(state: &State) -> BTreeSet<TreeId> {
-    let live = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    live.filter_map(|(_, job)| Some((job.owner, job.plan.code.as_ref()?.tree))).collect()
+    let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
+    unfinished_jobs.filter_map(|(_, job)| Some((job.owner, job.plan.code.as_ref()?.tree))).collect()
 }
 
 /// The nodes from which outputs can be downloaded.

@@ -1,5 +1,5 @@
-//! The inventory of a coordinator of version 0.4.0, which has no call for it. Its other calls
-//! reveal keys, attempt records, evacuated copies and the code of unfinished jobs.
+//! Assembles the inventory of a coordinator of version 0.4.0, which has no inventory RPC. Its other
+//! RPCs reveal keys, attempt records, evacuated copies and the code of unfinished jobs.
 
 use super::inventory::{Entry, Inventory, Query};
 use super::item::{EVACUATED, Item};
@@ -11,33 +11,33 @@ use yard_common::id::{AllocationId, MemberId};
 use yard_proto::internal::SealingKeyRequest;
 use zeroize::Zeroizing;
 
-/// Lists what can be listed.
+/// Lists those items of coordinator `id` that its RPCs reveal.
 pub(super) async fn inventory(
     member: &Member,
     id: MemberId,
     query: &Query<'_>,
 ) -> Result<Inventory, ReplicationError> {
     let mut entries = Vec::new();
-    for (item, need) in query.named {
-        if need.is_required && has(member, id, item).await? {
+    for (item, requirement) in query.named {
+        if requirement.is_required && has(member, id, item).await? {
             entries.push(Entry::new(item.clone()));
         }
     }
     if query.scope == Scope::All {
-        let mut from = Some(AllocationId(0));
-        while let Some(first) = from {
-            let (records, next) = pull::attempt_page(member, id, first).await?;
+        let mut next_page = Some(AllocationId(0));
+        while let Some(page_start) = next_page {
+            let (records, following_page) = pull::attempt_page(member, id, page_start).await?;
             entries.extend(records.iter().map(|(id, record)| Entry::of_attempt(*id, record)));
-            from = next;
+            next_page = following_page;
         }
-        let mut after = None;
+        let mut after_label = None;
         loop {
-            let page = evacuated(member, id, after.clone()).await?;
-            let last = page.last().map(|copy| copy.label.clone());
-            if last <= after {
+            let page = evacuated(member, id, after_label.clone()).await?;
+            let last_label = page.last().map(|copy| copy.label.clone());
+            if last_label <= after_label {
                 break;
             }
-            after = last;
+            after_label = last_label;
             entries.extend(page.into_iter().map(|copy| Entry {
                 version: EVACUATED,
                 used_wall_ms: member.env.wall_ms(),
@@ -51,10 +51,10 @@ pub(super) async fn inventory(
 
 async fn has(member: &Member, id: MemberId, item: &Item) -> Result<bool, ReplicationError> {
     match item {
-        Item::Key(key) => {
-            let request = SealingKeyRequest { id: *key, key: None };
-            let answer = member.peers.sealing_key(id, &address(member, id)?, request).await;
-            let key = answer.map_err(|error| ReplicationError::Peer(id, error))?.key;
+        Item::Key(key_id) => {
+            let request = SealingKeyRequest { id: *key_id, key: None };
+            let response = member.peers.sealing_key(id, &address(member, id)?, request).await;
+            let key = response.map_err(|error| ReplicationError::Peer(id, error))?.key;
             Ok(key.map(|key| Zeroizing::new(key.text)).is_some())
         }
         Item::Code(owner, tree) => quorum::holds_code(member, id, (*owner, *tree)).await,

@@ -1,20 +1,22 @@
-//! Replicates everything that coordinators store outside of the Raft log (docs/adr/0065).
+//! Replicates everything that coordinators store outside the Raft log (docs/adr/0065).
 //!
-//! A *survey* compares what the state needs with the *inventories* of all coordinators. The *plan*
-//! says which coordinator must add which copy, and that coordinator *pulls* it.
+//! An *item* is a sealing key, an attempt record, a code bundle, an output copy or a log replica. A
+//! *survey* compares the items that the state needs with the *inventories* of all coordinators. The
+//! *replication plan* assigns each missing copy to a coordinator, which *pulls* it in a *repair*.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
 //! | `item` | the kinds of items, and how many copies each needs |
-//! | `inventory`, `legacy` | what one coordinator has; the same for one of version 0.4.0 |
+//! | `inventory`, `legacy` | the items of one coordinator; the same for version 0.4.0 |
 //! | `survey`, `plan` | all inventories in one table; the copies to add, as pure functions |
-//! | `pull`, `source` | copies one item from another coordinator |
-//! | `repair` | carries out the plan: after a start, a change or damage, and periodically |
-//! | `uncopied`, `recopy` | what only nodes have; has them copy again what was lost |
-//! | `quorum` | stores a new item on a majority before it is acknowledged |
+//! | `pull`, `source` | copying one item from another coordinator |
+//! | `repair` | executing the plan: after a start, a change or damage, and periodically |
+//! | `uncopied`, `recopy` | finding data that only nodes have; requesting lost copies from nodes |
+//! | `quorum` | storing a new item on a majority before it is acknowledged |
 //! | `promotion`, `removal` | the checks before a coordinator gains or loses its vote |
+//! | `report` | the summary for `yard cluster status` |
 //!
-//! To add a kind, add it to [`Kind`] and [`Item`]. The compiler then asks for its policy in `item`,
+//! To add a kind, add it to [`Kind`] and [`Item`]. The compiler then requires its policy in `item`,
 //! its listing in `inventory`, and its transfer in `pull`.
 //!
 //! **Invariants.** Replication only adds copies: retention and eviction belong to the stores. A
@@ -60,31 +62,31 @@ use yard_common::id::MemberId;
 /// Why an item cannot be listed, read or stored.
 #[derive(Debug, Error)]
 pub(crate) enum ReplicationError {
-    /// The local store of code or outputs.
+    /// The local store of code or outputs failed.
     #[error(transparent)]
     Store(#[from] PacksError),
-    /// The local store of keys.
+    /// A sealing key cannot be fetched or stored.
     #[error(transparent)]
     Key(#[from] SecretError),
-    /// The local disk.
+    /// The local disk failed.
     #[error("cannot access the stored files: {0}")]
     Disk(#[from] io::Error),
-    /// The call to another coordinator.
+    /// A call to another coordinator failed.
     #[error("coordinator {0}: {1}")]
     Peer(MemberId, PeerError),
-    /// The coordinator lacks the item, or sent something else.
+    /// The coordinator lacks the item, or sent invalid data.
     #[error("coordinator {0} has no intact copy")]
     NoCopy(MemberId),
     /// The coordinator is not part of the cluster.
     #[error("coordinator {0} was removed")]
     Removed(MemberId),
-    /// The state here is too old to say what is needed.
+    /// The coordinator's state is too old to determine which items are needed.
     #[error("coordinator {0} has not caught up with the log")]
     Behind(MemberId),
     /// The coordinators that may have a required item cannot be queried.
     #[error("a majority of the voting coordinators is unreachable")]
     NoQuorum,
-    /// An earlier step, or the repair on another coordinator, has failed with this message.
+    /// An earlier step, or the repair on another coordinator, failed with this message.
     #[error("{0}")]
     Remote(String),
 }
@@ -94,16 +96,16 @@ pub(crate) enum ReplicationError {
 pub(crate) struct Replication {
     /// Starts a background repair.
     wake: Notify,
-    /// Signals that an output copy was found damaged, for [`recopy`].
+    /// Signals to [`recopy`] that an output copy was found damaged.
     damage: Notify,
-    /// The turn to pull an item, for each kind.
+    /// One lock per item kind, held while an item of that kind is pulled.
     lanes: [tokio::sync::Mutex<()>; Kind::ALL.len()],
-    /// Why the last repair of a kind has failed here.
+    /// Why this coordinator's last repair of each kind failed.
     problems: Mutex<BTreeMap<Kind, String>>,
     memory: Mutex<survey::Memory>,
     pushes: quorum::Pushes,
     status: report::Cache,
-    /// The removal that this leader is preparing.
+    /// The removal of a coordinator that this leader is preparing.
     pub(crate) removal: tokio::sync::Mutex<removal::Removal>,
 }
 

@@ -1,5 +1,5 @@
-//! Decides which copies to add, and which are at risk. Every coordinator computes the same plan
-//! from the same survey, so they need no further agreement.
+//! Decides which copies to add, and which items are at risk. Every coordinator computes the same
+//! replication plan from the same survey, so they need no further agreement.
 
 use super::item::{Kind, copies};
 use super::survey::{Presence, Row, Site, Sites};
@@ -11,44 +11,52 @@ use yard_core::agent::log_replica_members;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Replicated,
-    /// It can be read, but has too few copies.
+    /// The item can be read, but has too few copies.
     UnderReplicated,
-    /// No reachable coordinator has it, and an unreachable one may.
+    /// No reachable coordinator has the item, but an unreachable one may.
     Unavailable,
-    /// No coordinator has it.
+    /// No coordinator has the item.
     Lost,
 }
 
 /// The coordinators that must add a copy of an item. `leaving` is about to be removed.
 ///
-/// Candidates come in the order in which agents choose them. One that is restarting, or too old
-/// to list the item, keeps its place, because it probably has a copy; a removal relies on no such
-/// guess. One whose last repair has failed tries again, and so does the next one.
+/// Candidates are taken in the order in which agents choose coordinators for log replicas. A
+/// candidate that is restarting, or whose version cannot list the item, counts as having a copy,
+/// because it probably does; during a removal it does not count. A candidate whose last repair
+/// failed is a target but does not count, so the next candidate becomes a target too.
 pub(super) fn targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
-    // The node of a running attempt is still sending its logs to the coordinator that lags.
+    // An outdated log replica of a running attempt needs no repair: the node is still sending to
+    // it.
     let is_arriving = row.item.kind() == Kind::Log && row.need.is_changing && leaving.is_none();
     if row.holders.is_empty() || (is_arriving && !row.outdated.is_empty()) {
         return Vec::new();
     }
-    let stays = |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|s| !s.leaves);
+    let stays =
+        |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.leaves);
     let kind = row.item.kind();
-    let wanted = copies(kind, &row.need).unwrap_or(usize::MAX);
-    let mut missing = wanted.saturating_sub(row.holders.iter().filter(|id| stays(id)).count());
-    if missing == 0 {
+    let required_count = copies(kind, &row.need).unwrap_or(usize::MAX);
+    let mut missing_count =
+        required_count.saturating_sub(row.holders.iter().filter(|id| stays(id)).count());
+    if missing_count == 0 {
         return Vec::new();
     }
     let candidates = sites.keys().copied().filter(|id| stays(id) && !row.holders.contains(id));
     let job = row.need.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
     for id in log_replica_members(job, candidates) {
-        let Some(site) = sites.get(&id).filter(|_| missing > 0) else { break };
-        let (pulls, counts) = match site.presence {
+        let Some(site) = sites.get(&id).filter(|_| missing_count > 0) else { break };
+        let (should_pull, counts_as_copy) = match site.presence {
             Presence::Listed => (true, !site.problems.contains_key(kind.name())),
             Presence::Legacy => (row.need.is_required, leaving.is_none()),
             Presence::Unreachable { is_overdue, .. } => (false, leaving.is_none() && !is_overdue),
         };
-        targets.extend(pulls.then_some(id));
-        missing -= usize::from(counts);
+        if should_pull {
+            targets.push(id);
+        }
+        if counts_as_copy {
+            missing_count -= 1;
+        }
     }
     targets
 }
@@ -56,13 +64,13 @@ pub(super) fn targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Ve
 /// How well an item is replicated on the reachable coordinators.
 pub(super) fn health(row: &Row, sites: &Sites) -> Health {
     if row.holders.is_empty() {
-        let is_certain = sites.values().all(Site::is_reachable);
-        return if is_certain { Health::Lost } else { Health::Unavailable };
+        let are_all_reachable = sites.values().all(Site::is_reachable);
+        return if are_all_reachable { Health::Lost } else { Health::Unavailable };
     }
     let stays = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.leaves);
-    let wanted = copies(row.item.kind(), &row.need).unwrap_or(usize::MAX);
-    let wanted = wanted.min(sites.keys().filter(stays).count());
-    if row.need.is_changing || row.holders.iter().filter(stays).count() >= wanted {
+    let required_count = copies(row.item.kind(), &row.need).unwrap_or(usize::MAX);
+    let required_count = required_count.min(sites.keys().filter(stays).count());
+    if row.need.is_changing || row.holders.iter().filter(stays).count() >= required_count {
         Health::Replicated
     } else {
         Health::UnderReplicated
@@ -72,20 +80,21 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
 /// A coordinator that is about to be removed.
 pub(super) struct Departure {
     pub(super) id: MemberId,
-    /// It is unreachable, and has voted: it may have any required item.
+    /// Whether it is an unreachable voter, which may have any required item.
     pub(super) may_have_required: bool,
     /// The remaining coordinators whose copies count.
     pub(super) trusted: BTreeSet<MemberId>,
 }
 
-/// Whether the last copy of an item would go with a coordinator.
+/// Whether removing the departing coordinator would lose the last copy of an item.
 pub(super) fn is_last_copy(row: &Row, departure: &Departure) -> bool {
-    let has_it = row.holders.contains(&departure.id)
+    let may_have_copy = row.holders.contains(&departure.id)
         || row.unreachable.contains(&departure.id)
         || (departure.may_have_required && row.need.is_required);
-    // Parts of a damaged copy are readable.
-    let has_rest = row.holders.is_empty() && row.damaged == [departure.id];
-    (has_it || has_rest) && !row.holders.iter().any(|id| departure.trusted.contains(id))
+    // A damaged copy counts if there is no other, because parts of it are readable.
+    let has_only_damaged_copy = row.holders.is_empty() && row.damaged == [departure.id];
+    (may_have_copy || has_only_damaged_copy)
+        && !row.holders.iter().any(|id| departure.trusted.contains(id))
 }
 
 #[cfg(test)]
@@ -98,19 +107,20 @@ mod tests {
         ids.iter().copied().map(MemberId).collect()
     }
 
-    fn sites(all: &[u64]) -> Sites {
-        ids(all).into_iter().map(|id| (id, Site::default())).collect()
+    fn sites(member_ids: &[u64]) -> Sites {
+        ids(member_ids).into_iter().map(|id| (id, Site::default())).collect()
     }
 
     /// The code of a finished job, which needs two copies.
     fn row(job: u64, holders: &[u64]) -> Row {
-        let need = Need { jobs: vec![JobId(job)], ..Need::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), need) }
+        let requirement = Need { jobs: vec![JobId(job)], ..Need::default() };
+        Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), requirement) }
     }
 
+    /// A sealing key, which every coordinator needs.
     fn key(holders: &[u64]) -> Row {
-        let need = Need { is_required: true, ..Need::default() };
-        Row { holders: ids(holders), ..Row::new(Item::Key(7), need) }
+        let requirement = Need { is_required: true, ..Need::default() };
+        Row { holders: ids(holders), ..Row::new(Item::Key(7), requirement) }
     }
 
     fn unreachable(is_overdue: bool) -> Site {
@@ -125,16 +135,24 @@ mod tests {
 
     #[test]
     fn one_round_gives_every_item_its_copies_and_no_more() {
-        let all = [1, 3, 4, 6, 7];
-        let sites = sites(&all);
-        for (job, mask) in (0..8).flat_map(|job| (1..32u32).map(move |mask| (job, mask))) {
-            let holders: Vec<u64> =
-                (0..5usize).filter(|at| mask & (1u32 << *at) != 0).map(|at| all[at]).collect();
+        let member_ids = [1, 3, 4, 6, 7];
+        let sites = sites(&member_ids);
+        for (job, holder_mask) in
+            (0..8).flat_map(|job| (1..32u32).map(move |holder_mask| (job, holder_mask)))
+        {
+            let holders: Vec<u64> = (0..5usize)
+                .filter(|bit| holder_mask & (1u32 << *bit) != 0)
+                .map(|bit| member_ids[bit])
+                .collect();
             for leaving in [None, Some(MemberId(3))] {
                 let mut row = row(job, &holders);
-                let kept = row.holders.iter().filter(|id| Some(**id) != leaving).count();
+                let staying_holders = row.holders.iter().filter(|id| Some(**id) != leaving).count();
                 let added = targets(&row, &sites, leaving);
-                assert_eq!(added.len(), 2usize.saturating_sub(kept), "{holders:?} {leaving:?}");
+                assert_eq!(
+                    added.len(),
+                    2usize.saturating_sub(staying_holders),
+                    "{holders:?} {leaving:?}"
+                );
                 assert!(added.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
                 row.holders.extend(added);
                 assert_eq!(targets(&row, &sites, leaving), []);
@@ -156,29 +174,30 @@ mod tests {
     fn a_restart_moves_no_data_but_a_long_outage_and_a_removal_do() {
         let row = row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first = targets(&row, &sites, None)[0];
-        let second = [MemberId(5 - first.0)];
+        let first_target = targets(&row, &sites, None)[0];
+        // Whichever of the coordinators 2 and 3 is not the first target.
+        let second_target = [if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) }];
         for site in [unreachable(false), Site { presence: Presence::Legacy, ..Site::default() }] {
-            sites.insert(first, site);
+            sites.insert(first_target, site);
             assert_eq!(targets(&row, &sites, None), []);
-            assert_eq!(targets(&row, &sites, Some(MemberId(1))), second);
+            assert_eq!(targets(&row, &sites, Some(MemberId(1))), second_target);
         }
-        sites.insert(first, unreachable(true));
-        assert_eq!(targets(&row, &sites, None), second);
+        sites.insert(first_target, unreachable(true));
+        assert_eq!(targets(&row, &sites, None), second_target);
     }
 
     #[test]
     fn the_next_coordinator_steps_in_for_one_that_cannot_store() {
         let row = row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first = targets(&row, &sites, None)[0];
-        let full = |kind: &str| Site {
+        let first_target = targets(&row, &sites, None)[0];
+        let site_with_full_store = |kind: &str| Site {
             problems: [(kind.to_string(), "full".to_string())].into(),
             ..Site::default()
         };
-        sites.insert(first, full("logs"));
-        assert_eq!(targets(&row, &sites, None), [first]);
-        sites.insert(first, full("code"));
+        sites.insert(first_target, site_with_full_store("logs"));
+        assert_eq!(targets(&row, &sites, None), [first_target]);
+        sites.insert(first_target, site_with_full_store("code"));
         assert_eq!(sorted(targets(&row, &sites, None)), ids(&[2, 3]));
     }
 

@@ -1,5 +1,5 @@
-//! The check before a learner votes: it must have every required item that still exists. With its
-//! vote, it may be the only member of a majority that has one.
+//! The check before a learner becomes a voter: it must have every required item that still exists.
+//! Otherwise a later majority that includes it might have no copy of such an item.
 
 use super::repair::request_repair;
 use super::{ReplicationError, live_code};
@@ -15,11 +15,11 @@ use yard_proto::internal::RepairRequest;
 
 /// How long a successful check is valid. Learners that are promoted together need one each.
 const VALID: Duration = Duration::from_secs(5);
-/// The pause after a failed check.
+/// The delay before a failed check is repeated.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The checks of one leader. They run in the background, so that a slow learner delays no other
-/// membership change.
+/// The leader's checks of its learners. They run in the background, so that a slow learner delays
+/// no other membership change.
 #[derive(Default)]
 pub(crate) struct Promotions {
     checks: BTreeMap<MemberId, Check>,
@@ -28,27 +28,38 @@ pub(crate) struct Promotions {
 }
 
 enum Check {
-    Running { outcome: oneshot::Receiver<(Result<(), String>, Instant)>, _cancel: DropGuard },
-    Done { is_passed: bool, until: Instant },
+    /// The receiver gets the result, and the time at which the check finished.
+    Running {
+        outcome: oneshot::Receiver<(Result<(), String>, Instant)>,
+        _cancel: DropGuard,
+    },
+    Done {
+        is_passed: bool,
+        until: Instant,
+    },
 }
 
 impl Promotions {
-    /// Whether a learner may vote now. If not, it fetches what it lacks; call this again.
+    /// Returns whether a learner may vote now. If no result is valid, starts a check that makes the
+    /// learner pull the items that it lacks; call this again for the result.
     pub(crate) fn may_vote(&mut self, member: &Arc<Member>, id: MemberId) -> bool {
-        if let Some(Check::Running { outcome, .. }) = self.checks.get_mut(&id) {
-            let Ok((outcome, at)) = outcome.try_recv() else { return false };
-            let (is_passed, pause) = if outcome.is_ok() { (true, VALID) } else { (false, RETRY) };
-            self.checks.insert(id, Check::Done { is_passed, until: at + pause });
-            if let Err(problem) = outcome
+        if let Some(Check::Running { outcome: result_rx, .. }) = self.checks.get_mut(&id) {
+            let Ok((result, finished_at)) = result_rx.try_recv() else { return false };
+            let has_passed = result.is_ok();
+            let lifetime = if has_passed { VALID } else { RETRY };
+            self.checks
+                .insert(id, Check::Done { is_passed: has_passed, until: finished_at + lifetime });
+            if let Err(problem) = result
                 && self.logged.insert(id, problem.clone()).as_ref() != Some(&problem)
             {
                 tracing::warn!(%id, problem, "a learner cannot vote: it lacks keys or code");
             }
         }
-        if let Some(Check::Done { is_passed, until }) = self.checks.get(&id)
-            && Instant::now() < *until
+        if let Some(Check::Done { is_passed: has_passed, until: valid_until }) =
+            self.checks.get(&id)
+            && Instant::now() < *valid_until
         {
-            return *is_passed;
+            return *has_passed;
         }
         let (_, state) = member.raft.state();
         if state.secrets.is_empty() && live_code(&state).is_empty() {
@@ -58,12 +69,12 @@ impl Promotions {
         self.logged.retain(|id, _| state.members.contains(id));
         let member = Arc::clone(member);
         let cancel = CancellationToken::new();
-        let (done, outcome) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let outcome = check(&member, id).await.map_err(|error| error.to_string());
-            let _ = done.send((outcome, Instant::now()));
+            let result = check(&member, id).await.map_err(|error| error.to_string());
+            let _ = result_tx.send((result, Instant::now()));
         }));
-        self.checks.insert(id, Check::Running { outcome, _cancel: cancel.drop_guard() });
+        self.checks.insert(id, Check::Running { outcome: result_rx, _cancel: cancel.drop_guard() });
         false
     }
 }

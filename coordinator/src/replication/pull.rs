@@ -1,7 +1,7 @@
 //! Copies one item from another coordinator to this one.
 //!
-//! Repairs may overlap. So a pull takes the turn of its kind, and first checks what is still
-//! missing: files that several code bundles share are transferred once.
+//! Repairs may overlap. So a pull takes the lock of its item kind, and then checks what is still
+//! missing: files that several code bundles share are transferred only once.
 
 use super::ReplicationError;
 use super::inventory::{Entry, LogExtent};
@@ -19,13 +19,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_common::id::{AllocationId, MemberId};
 
-/// What one repair has learned about its sources.
+/// The state that one repair keeps about the coordinators that it pulls from.
 #[derive(Default)]
 pub(super) struct Pass {
     pins: Pins,
     /// The coordinators whose attempt records were merged.
     merged: BTreeSet<MemberId>,
-    /// Consecutive failed calls. A coordinator that hangs must not cost a timeout for each item.
+    /// Consecutive failed calls to each source. A hung source must not cost a timeout for every
+    /// item.
     failures: BTreeMap<MemberId, usize>,
 }
 
@@ -45,26 +46,28 @@ pub(super) async fn item(
     member: &Member,
     survey: &Survey,
     row: &Row,
-    pass: &mut Pass,
+    sources: &mut Pass,
 ) -> Result<(), ReplicationError> {
-    let _turn = member.replication.lanes[row.item.kind() as usize].lock().await;
+    let _pull_lock = member.replication.lanes[row.item.kind() as usize].lock().await;
     let mut outcome = Ok(());
-    for from in row.holders.iter().copied() {
-        if pass.is_down(from) {
-            outcome = Err(ReplicationError::Peer(from, PeerError::Late));
+    for holder in row.holders.iter().copied() {
+        if sources.is_down(holder) {
+            outcome = Err(ReplicationError::Peer(holder, PeerError::Late));
             continue;
         }
         outcome = match &row.item {
             Item::Key(id) => secrets::fetch(member, *id).await.map(drop).map_err(Into::into),
-            Item::Attempt(_, id) => attempt(member, from, (*id, row.version), pass).await,
+            Item::Attempt(_, id) => attempt(member, holder, (*id, row.version), sources).await,
             Item::Code(owner, tree) => {
                 let used_wall_ms = (!row.need.is_required).then_some(row.used_wall_ms);
-                code(member, from, (*owner, *tree), used_wall_ms).await
+                code(member, holder, (*owner, *tree), used_wall_ms).await
             }
-            Item::Output(label) => output(member, from, survey, (row, label), &mut pass.pins).await,
-            Item::Log(stream) => log(member, from, (row, *stream), survey.own_version(row)).await,
+            Item::Output(label) => {
+                output(member, holder, survey, (row, label), &mut sources.pins).await
+            }
+            Item::Log(stream) => log(member, holder, (row, *stream), survey.own_version(row)).await,
         };
-        pass.record(from, &outcome);
+        sources.record(holder, &outcome);
         if outcome.is_ok() {
             break;
         }
@@ -78,10 +81,10 @@ pub(super) async fn required_code(
     tree: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
-    let _turn = member.replication.lanes[Kind::Code as usize].lock().await;
+    let _pull_lock = member.replication.lanes[Kind::Code as usize].lock().await;
     let mut outcome = Ok(());
-    for from in holders {
-        outcome = code(member, *from, tree, None).await;
+    for holder in holders {
+        outcome = code(member, *holder, tree, None).await;
         if outcome.is_ok() {
             break;
         }
@@ -89,35 +92,40 @@ pub(super) async fn required_code(
     outcome
 }
 
-/// With a time of use, the code belongs to finished jobs: it keeps that time, and evicts nothing.
+/// Pulls a code bundle. `used_wall_ms` is given for the code of finished jobs: the copy then keeps
+/// that time of last use, and evicts no other bundle.
 async fn code(
     member: &Member,
     from: MemberId,
     (owner, tree): TreeId,
     used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
-    let packs = &member.packs;
-    if !packs.whole_trees([(owner, tree)].into()).await?.is_empty() {
+    let bundles = &member.packs;
+    if !bundles.whole_trees([(owner, tree)].into()).await?.is_empty() {
         return Ok(());
     }
     let item = Item::Code(owner, tree);
     let mut archive = Archive::new(member, from, &item);
-    let Head { list, contents, ranges } = archive.head().await?;
-    let missing = match used_wall_ms {
-        Some(_) => packs.absent(owner, contents.clone()).await?,
-        None => packs.missing(owner, contents.clone()).await?,
+    let Head { list: file_list, contents, ranges } = archive.head().await?;
+    let missing_positions = match used_wall_ms {
+        Some(_) => bundles.absent(owner, contents.clone()).await?,
+        None => bundles.missing(owner, contents.clone()).await?,
     };
-    let mut wanted = Vec::new();
-    let mut wanted_ranges = Vec::new();
-    for at in missing {
-        wanted.push(contents[at as usize]);
-        wanted_ranges.push(ranges[at as usize].clone());
+    let mut missing_contents = Vec::new();
+    let mut missing_ranges = Vec::new();
+    for position in missing_positions {
+        missing_contents.push(contents[position as usize]);
+        missing_ranges.push(ranges[position as usize].clone());
     }
     let upload = match used_wall_ms {
-        Some(used) => packs.begin_replica(owner, list, wanted, None, None, used).await?,
-        None => packs.begin(owner, list, wanted, None).await?,
+        Some(last_used_wall_ms) => {
+            bundles
+                .begin_replica(owner, file_list, missing_contents, None, None, last_used_wall_ms)
+                .await?
+        }
+        None => bundles.begin(owner, file_list, missing_contents, None).await?,
     };
-    archive.copy(wanted_ranges, upload).await
+    archive.copy(missing_ranges, upload).await
 }
 
 async fn output(
@@ -128,81 +136,91 @@ async fn output(
     pins: &mut Pins,
 ) -> Result<(), ReplicationError> {
     let is_evacuated = row.version == EVACUATED;
-    let own = member.outputs.describe(label.clone()).await?;
-    if own.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
+    let local_copy = member.outputs.describe(label.clone()).await?;
+    if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
         return Ok(());
     }
     // The job may have been removed since the survey.
-    let is_wanted = member.raft.state().1.jobs.contains(label.job);
+    let job_exists = {
+        let (_, state) = member.raft.state();
+        state.jobs.contains(label.job)
+    };
     let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
-    let Some(owner) = owner.filter(|_| is_wanted) else { return Ok(()) };
+    let Some(owner) = owner.filter(|_| job_exists) else { return Ok(()) };
     let pin = if is_evacuated {
         Some(pins.get(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?)
     } else {
         None
     };
     let mut archive = Archive::new(member, from, &row.item);
-    let Head { list, contents, ranges } = archive.head().await?;
+    let Head { list: file_list, contents, ranges } = archive.head().await?;
     let label = Some(label.clone());
-    let used = row.used_wall_ms;
-    let upload = member.outputs.begin_replica(owner, list, contents, label, pin, used).await?;
+    let last_used_wall_ms = row.used_wall_ms;
+    let upload = member
+        .outputs
+        .begin_replica(owner, file_list, contents, label, pin, last_used_wall_ms)
+        .await?;
     archive.copy(ranges, upload).await
 }
 
-/// Continues the local copy, whose version is `own`, up to the end that the survey has found.
+/// Extends the local replica of a log stream up to the end offset that the survey found.
 async fn log(
     member: &Member,
     from: MemberId,
     (row, stream): (&Row, StreamId),
-    own: u64,
+    local_version: u64,
 ) -> Result<(), ReplicationError> {
-    let own = LogExtent::of_version(own);
-    let wanted = LogExtent::of_version(row.version);
-    let mut at = if own.head_len < wanted.head_len { own.head_len } else { own.end };
-    while at < wanted.end {
-        let chunk = source::read(member, from, &row.item, at).await?;
-        if chunk.data.is_empty() || chunk.offset < at {
+    let local = LogExtent::of_version(local_version);
+    let target = LogExtent::of_version(row.version);
+    let mut offset = if local.head_len < target.head_len { local.head_len } else { local.end };
+    while offset < target.end {
+        let chunk = source::read(member, from, &row.item, offset).await?;
+        if chunk.data.is_empty() || chunk.offset < offset {
             return Err(ReplicationError::NoCopy(from));
         }
-        at = chunk.offset.saturating_add(chunk.data.len() as u64);
+        offset = chunk.offset.saturating_add(chunk.data.len() as u64);
         let piece = Piece { stream, offset: chunk.offset, data: chunk.data };
         if !member.log_replicas.take_replica(piece, row.used_wall_ms).await {
             return Err(io::Error::other("the disk for log copies is full or has failed").into());
         }
     }
-    if let Some(end) = source::read(member, from, &row.item, at).await?.end {
+    if let Some(end) = source::read(member, from, &row.item, offset).await?.end {
         member.log_replicas.finish(vec![(stream, end)]).await;
     }
     Ok(())
 }
 
-/// Fetches all records of a coordinator, including those that are too old for the survey. It does
-/// so only once: the record may still be absent afterwards, because its job was removed.
+/// Pulls an attempt record by merging all records of the source, including those that are too old
+/// for the survey. Each source is merged only once per repair, because the record stays absent if
+/// its job was removed.
 async fn attempt(
     member: &Member,
     from: MemberId,
     (id, version): (AllocationId, u64),
-    pass: &mut Pass,
+    sources: &mut Pass,
 ) -> Result<(), ReplicationError> {
-    let own = member.attempts.record(id).map(|record| Entry::of_attempt(id, &record).version);
-    if own.is_none_or(|own| own < version) && !pass.merged.contains(&from) {
+    let local_version =
+        member.attempts.record(id).map(|record| Entry::of_attempt(id, &record).version);
+    if local_version.is_none_or(|local_version| local_version < version)
+        && !sources.merged.contains(&from)
+    {
         merge_attempts(member, from).await?;
-        pass.merged.insert(from);
+        sources.merged.insert(from);
     }
     Ok(())
 }
 
-/// Fetches the names of removed nodes that the attempt records lack. The version of a record does
-/// not count names, because coordinators of all releases must compute the same one.
+/// Fetches the names of removed nodes that the local attempt records lack. The version of a record
+/// cannot reveal missing names, because coordinators of all releases must compute the same version.
 pub(super) async fn node_names(member: &Member, survey: &Survey) {
-    let Some(unnamed) = member.attempts.unnamed() else { return };
+    let Some(last_unnamed_allocation) = member.attempts.unnamed() else { return };
     let mut is_complete = true;
     for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
         let is_reachable = !matches!(site.presence, Presence::Unreachable { .. });
         is_complete &= is_reachable && merge_attempts(member, *id).await.is_ok();
     }
     if is_complete {
-        member.attempts.names_were_fetched(unnamed);
+        member.attempts.names_were_fetched(last_unnamed_allocation);
     }
 }
 
@@ -211,11 +229,11 @@ pub(crate) async fn merge_attempts(
     member: &Member,
     from: MemberId,
 ) -> Result<(), ReplicationError> {
-    let mut next = Some(AllocationId(0));
-    while let Some(first) = next {
+    let mut next_page = Some(AllocationId(0));
+    while let Some(page_start) = next_page {
         let mut records;
-        (records, next) = attempt_page(member, from, first).await?;
-        // The records of a removed job must not come back.
+        (records, next_page) = attempt_page(member, from, page_start).await?;
+        // Do not resurrect the records of a removed job.
         let (_, state) = member.raft.state();
         records.retain(|(_, record)| state.jobs.contains(record.job));
         member.attempts.told(records);
@@ -223,16 +241,20 @@ pub(crate) async fn merge_attempts(
     Ok(())
 }
 
-/// One page of another coordinator's attempt records, and where the next one begins.
+/// Fetches one page of another coordinator's attempt records, and the start of the next page.
 pub(super) async fn attempt_page(
     member: &Member,
     from: MemberId,
-    first: AllocationId,
+    page_start: AllocationId,
 ) -> Result<(Vec<Noted>, Option<AllocationId>), ReplicationError> {
-    let page = member.peers.recall(from, &address(member, from)?, first).await;
+    let page = member.peers.recall(from, &address(member, from)?, page_start).await;
     let page = page.map_err(|error| ReplicationError::Peer(from, error))?;
-    let last = page.noted.last().map(|(id, _)| *id).filter(|last| page.has_more && *last >= first);
-    Ok((page.noted, last.map(|last| AllocationId(last.0 + 1))))
+    let last_id = page
+        .noted
+        .last()
+        .map(|(id, _)| *id)
+        .filter(|last_id| page.has_more && *last_id >= page_start);
+    Ok((page.noted, last_id.map(|last_id| AllocationId(last_id.0 + 1))))
 }
 
 #[cfg(test)]
@@ -241,15 +263,15 @@ mod tests {
 
     #[test]
     fn only_consecutive_failed_calls_rule_out_a_source() {
-        let mut pass = Pass::default();
+        let mut sources = Pass::default();
         let id = MemberId(2);
-        let late = Err(ReplicationError::Peer(id, PeerError::Late));
+        let timed_out = Err(ReplicationError::Peer(id, PeerError::Late));
         for answer in [Ok(()), Err(ReplicationError::NoCopy(id))] {
-            (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| pass.record(id, &late));
-            pass.record(id, &answer);
-            assert!(!pass.is_down(id));
+            (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record(id, &timed_out));
+            sources.record(id, &answer);
+            assert!(!sources.is_down(id));
         }
-        (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| pass.record(id, &late));
-        assert!(pass.is_down(id) && !pass.is_down(MemberId(3)));
+        (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record(id, &timed_out));
+        assert!(sources.is_down(id) && !sources.is_down(MemberId(3)));
     }
 }

@@ -1,5 +1,6 @@
 //! Stores a new key or new code on a majority of the voters, before the secret or the job that
-//! needs it is committed. The state does not name the item yet, so its holder pushes it.
+//! needs it is committed. The state does not reference the item yet, so no coordinator would pull
+//! it; the one that has it pushes it instead.
 
 use super::source::address;
 use super::{Item, ReplicationError, lock, pull};
@@ -17,31 +18,31 @@ use yard_proto::internal::put_pack_request::What;
 use yard_proto::internal::{HoldTreeRequest, PackHead, PutPackRequest, SealingKeyRequest};
 use yard_runtime::archive::{Content, Manifest};
 
-/// Which coordinators have the code of a job.
+/// The result of replicating a job's code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Spread {
-    /// A majority of the voters.
+    /// A majority of the voters has the code.
     Held,
-    /// None that answers.
+    /// No reachable coordinator has the code.
     Missing,
-    /// Too few; why the last of the others did not store it.
+    /// Only a minority has the code. The text is the error of the last coordinator that failed.
     TooFew(String),
 }
 
 type Turn = tokio::sync::Mutex<()>;
 
-/// The turns to push code. Only the uploads of one user share files, so those take turns: each
-/// then finds the files that the previous one has sent.
+/// One lock per destination and code owner. Only the bundles of one user share files, so those are
+/// pushed one at a time: each push then skips the files that the previous one has sent.
 #[derive(Default)]
 pub(super) struct Pushes(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<Turn>>>);
 
 impl Pushes {
     fn turn(&self, to: MemberId, owner: PrincipalId) -> Arc<Turn> {
-        let mut turns = lock(&self.0);
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns.get(&(to, owner)).and_then(Weak::upgrade).unwrap_or_default();
-        turns.insert((to, owner), Arc::downgrade(&turn));
-        turn
+        let mut locks = lock(&self.0);
+        locks.retain(|_, push_lock| push_lock.strong_count() > 0);
+        let push_lock = locks.get(&(to, owner)).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert((to, owner), Arc::downgrade(&push_lock));
+        push_lock
     }
 }
 
@@ -53,59 +54,72 @@ struct Minority {
 
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters.
 pub(crate) async fn spread(member: &Arc<Member>, tree: TreeId) -> Result<Spread, PacksError> {
-    let item = Item::Code(tree.0, tree.1);
-    let is_here = member.packs.list(tree).await?.is_some();
-    let Err(Minority { holders, why }) = push_to_all(member, &item, is_here).await else {
+    let (owner, tree_hash) = tree;
+    let item = Item::Code(owner, tree_hash);
+    let is_stored_locally = member.packs.list(tree).await?.is_some();
+    let Err(Minority { holders, why: last_error }) =
+        push_to_all(member, &item, is_stored_locally).await
+    else {
         return Ok(Spread::Held);
     };
-    if is_here {
-        return Ok(Spread::TooFew(why));
+    if is_stored_locally {
+        return Ok(Spread::TooFew(last_error));
     }
     if holders.is_empty() {
         return Ok(Spread::Missing);
     }
-    // A finished job is retried: its code may be on a minority only.
+    // This happens when a finished job is retried: its code may be on a minority only. Pull it from
+    // there, and push again.
     let holders: Vec<MemberId> = holders.into_iter().collect();
     if let Err(error) = pull::required_code(member, tree, &holders).await {
         return Ok(Spread::TooFew(error.to_string()));
     }
-    let pushed = push_to_all(member, &item, true).await;
-    Ok(pushed.map_or_else(|minority| Spread::TooFew(minority.why), |()| Spread::Held))
+    let is_stored_locally = true;
+    let push_result = push_to_all(member, &item, is_stored_locally).await;
+    Ok(push_result.map_or_else(|minority| Spread::TooFew(minority.why), |()| Spread::Held))
 }
 
 /// Sends a key to all coordinators, and waits for a majority of the current voters.
 pub(crate) async fn spread_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
-    let is_here = secrets::is_stored(member, id).await;
-    let pushed = push_to_all(member, &Item::Key(id), is_here).await;
-    pushed.map_err(|minority| SecretError::Spread(minority.why))
+    let is_stored_locally = secrets::is_stored(member, id).await;
+    let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
+    push_result.map_err(|minority| SecretError::Spread(minority.why))
 }
 
-async fn push_to_all(member: &Arc<Member>, item: &Item, is_here: bool) -> Result<(), Minority> {
+/// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
+/// it.
+async fn push_to_all(
+    member: &Arc<Member>,
+    item: &Item,
+    is_stored_locally: bool,
+) -> Result<(), Minority> {
     let (_, state) = member.raft.state();
-    let mut holders: BTreeSet<MemberId> = is_here.then_some(member.id).into_iter().collect();
-    let start = |id: MemberId| {
+    let mut holders: BTreeSet<MemberId> =
+        is_stored_locally.then_some(member.id).into_iter().collect();
+    let start_push = |id: MemberId| {
         let member = Arc::clone(member);
         let item = item.clone();
         async move { (id, push(&member, id, &item).await) }
     };
     let others = member.raft.peers().into_keys().filter(|id| *id != member.id);
-    let mut pushes: FuturesUnordered<_> = others.map(start).collect();
-    let mut why = format!("coordinator {} cannot store it; see its log", member.id);
+    let mut pushes: FuturesUnordered<_> = others.map(start_push).collect();
+    let mut last_error = format!("coordinator {} cannot store it; see its log", member.id);
     while !state.membership.is_majority(|id| holders.contains(&id)) {
         match pushes.next().await {
             Some((id, Ok(true))) => drop(holders.insert(id)),
             Some((_, Ok(false))) => {}
-            Some((_, Err(error))) => why = error.to_string(),
-            None => return Err(Minority { holders, why }),
+            Some((_, Err(error))) => last_error = error.to_string(),
+            None => return Err(Minority { holders, why: last_error }),
         }
     }
     // The caller does not wait for the minority. A repair covers the pushes that fail.
-    let rest = async move { while pushes.next().await.is_some() {} };
-    tokio::spawn(member.stop.clone().run_until_cancelled_owned(rest));
+    let remaining_pushes = async move { while pushes.next().await.is_some() {} };
+    tokio::spawn(member.stop.clone().run_until_cancelled_owned(remaining_pushes));
     Ok(())
 }
 
-/// Sends a key or code to a coordinator, if this one has it. Returns whether that one has it now.
+/// Sends a key or code to coordinator `to`, if it is stored locally. Returns whether `to` has it
+/// now.
 pub(super) async fn push(
     member: &Member,
     to: MemberId,
@@ -116,51 +130,56 @@ pub(super) async fn push(
             let Some(key) = member.sealing_keys.get(*id) else { return Ok(false) };
             let key = Some(yard_proto::v1::Secret::from(key.to_text().to_string()));
             let request = SealingKeyRequest { id: *id, key };
-            let answer = member.peers.sealing_key(to, &address(member, to)?, request).await;
-            answer.map(|_| true).map_err(|error| ReplicationError::Peer(to, error))
+            let response = member.peers.sealing_key(to, &address(member, to)?, request).await;
+            response.map(|_| true).map_err(|error| ReplicationError::Peer(to, error))
         }
         Item::Code(owner, tree) => push_code(member, to, (*owner, *tree)).await,
         Item::Attempt(..) | Item::Output(_) | Item::Log(_) => Ok(false),
     }
 }
 
-/// Whether another coordinator has all of the code. It then keeps it for at least an hour.
+/// Whether coordinator `id` has all files of a code bundle. It then keeps them for at least an
+/// hour.
 pub(super) async fn holds_code(
     member: &Member,
     id: MemberId,
     tree: TreeId,
 ) -> Result<bool, ReplicationError> {
     let request = hold_request(tree, Bytes::new());
-    let answer = member.peers.hold_tree(id, &address(member, id)?, request).await;
-    Ok(answer.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
+    let response = member.peers.hold_tree(id, &address(member, id)?, request).await;
+    Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
 }
 
-fn hold_request((owner, tree): TreeId, list: Bytes) -> HoldTreeRequest {
-    HoldTreeRequest { owner_id: owner.0, tree: tree.to_vec().into(), list }
+fn hold_request((owner, tree): TreeId, file_list: Bytes) -> HoldTreeRequest {
+    HoldTreeRequest { owner_id: owner.0, tree: tree.to_vec().into(), list: file_list }
 }
 
 async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, ReplicationError> {
-    // Before the turn, so that pushes to an unreachable coordinator do not queue up.
+    // Check before taking the lock, so that pushes to an unreachable coordinator do not queue up.
     if holds_code(member, to, tree).await? {
         return Ok(true);
     }
-    let turn = member.replication.pushes.turn(to, tree.0);
-    let _turn = turn.lock().await;
-    let Some(list) = member.packs.list(tree).await? else { return Ok(false) };
-    let (address, failed) = (address(member, to)?, |error| ReplicationError::Peer(to, error));
-    let answer = member.peers.hold_tree(to, &address, hold_request(tree, list.clone())).await;
-    let answer = answer.map_err(failed)?;
-    if answer.is_whole {
+    let (owner, _) = tree;
+    let push_lock = member.replication.pushes.turn(to, owner);
+    let _guard = push_lock.lock().await;
+    let Some(file_list) = member.packs.list(tree).await? else { return Ok(false) };
+    let address = address(member, to)?;
+    let peer_error = |error| ReplicationError::Peer(to, error);
+    let response =
+        member.peers.hold_tree(to, &address, hold_request(tree, file_list.clone())).await;
+    let response = response.map_err(peer_error)?;
+    if response.is_whole {
         return Ok(true);
     }
-    let gone = || ReplicationError::NoCopy(member.id);
-    let contents = Manifest::from_bytes(&list).map_err(|_| gone())?.contents();
-    let missing = answer.missing.iter().filter_map(|at| contents.get(*at as usize).copied());
-    let missing: Vec<Content> = missing.collect();
-    let reader = member.packs.contents(tree.0, missing).await?.ok_or_else(gone)?;
-    let head = PackHead { owner_id: tree.0.0, list, positions: answer.missing };
-    let pieces = pieces(Arc::clone(&member.env), reader, head);
-    member.peers.put_pack(to, &address, pieces).await.map_err(failed)?;
+    let no_local_copy = || ReplicationError::NoCopy(member.id);
+    let contents = Manifest::from_bytes(&file_list).map_err(|_| no_local_copy())?.contents();
+    let missing_contents =
+        response.missing.iter().filter_map(|position| contents.get(*position as usize).copied());
+    let missing_contents: Vec<Content> = missing_contents.collect();
+    let reader = member.packs.contents(owner, missing_contents).await?.ok_or_else(no_local_copy)?;
+    let head = PackHead { owner_id: owner.0, list: file_list, positions: response.missing };
+    let messages = pieces(Arc::clone(&member.env), reader, head);
+    member.peers.put_pack(to, &address, messages).await.map_err(peer_error)?;
     Ok(true)
 }
 
@@ -171,11 +190,11 @@ fn pieces(
     head: PackHead,
 ) -> impl Stream<Item = PutPackRequest> + Send + 'static {
     let head = PutPackRequest { what: Some(What::Head(head)) };
-    let data = stream::unfold((env, Arc::new(reader), 0), |(env, reader, at)| async move {
-        let data = reader.piece(&*env, at).await.unwrap_or_default();
-        let next = at + data.len() as u64;
-        let piece = PutPackRequest { what: Some(What::Data(data)) };
-        (next > at).then_some((piece, (env, reader, next)))
+    let data = stream::unfold((env, Arc::new(reader), 0), |(env, reader, offset)| async move {
+        let data = reader.piece(&*env, offset).await.unwrap_or_default();
+        let next_offset = offset + data.len() as u64;
+        let message = PutPackRequest { what: Some(What::Data(data)) };
+        (next_offset > offset).then_some((message, (env, reader, next_offset)))
     });
     stream::iter([head]).chain(data)
 }

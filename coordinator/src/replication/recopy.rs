@@ -1,5 +1,5 @@
-//! Has nodes send outputs and logs again when the coordinators have lost them: to damage, or in a
-//! restore.
+//! Asks nodes to send outputs and logs again when the coordinators have lost their copies, through
+//! damage or in a restore.
 //!
 //! **Invariant.** A copy that was evicted is not requested again, except once after a restore.
 //! Otherwise copies would evict each other forever.
@@ -22,30 +22,33 @@ use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
 pub(super) async fn run(member: &Arc<Member>) {
-    let mut waiting = restored_nodes(member);
-    let mut retry = RETRY;
+    let mut pending_nodes = restored_nodes(member);
+    let mut backoff = RETRY;
     loop {
-        let is_complete = request_copies(member, &mut waiting).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot determine the copies that nodes must send again");
-            false
-        });
-        let pause = if is_complete {
+        let is_complete =
+            request_copies(member, &mut pending_nodes).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot determine the copies that nodes must send again");
+                false
+            });
+        let delay = if is_complete {
             Duration::from_millis(PERIOD_MS)
         } else {
-            retry.next(member.env.random())
+            backoff.next(member.env.random())
         };
-        if timeout(pause, member.replication.damage.notified()).await.is_ok() || is_complete {
-            retry = RETRY;
+        if timeout(delay, member.replication.damage.notified()).await.is_ok() || is_complete {
+            backoff = RETRY;
         }
     }
 }
 
-/// All nodes, if jobs that ran before a restore can still exist.
+/// All nodes, if the cluster was restored so recently that jobs from before the restore can still
+/// exist. Otherwise no node.
 fn restored_nodes(member: &Member) -> BTreeSet<NodeId> {
     let (_, state) = member.raft.state();
-    // A later incarnation is the time of its restore, in seconds.
-    let restored_ms = u64::from(state.incarnation.0) * 1_000;
-    let is_recent = state.incarnation.0 > 1 && member.env.wall_ms() < restored_ms + ENDED_LIFE_MS;
+    // Every incarnation after the first is the Unix time of its restore, in seconds.
+    let restored_wall_ms = u64::from(state.incarnation.0) * 1_000;
+    let is_recent =
+        state.incarnation.0 > 1 && member.env.wall_ms() < restored_wall_ms + ENDED_LIFE_MS;
     state.nodes.iter().filter(|_| is_recent).map(|(id, _)| id).collect()
 }
 
@@ -53,43 +56,47 @@ fn exists(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed)
 }
 
-/// `waiting` has the nodes that were not asked since the restore. Returns false if this should soon
-/// be repeated.
+/// Requests lost copies from the nodes that are up. `pending_nodes` are those that have not been
+/// queried since the restore. Returns false if the call should soon be repeated.
 async fn request_copies(
     member: &Arc<Member>,
-    waiting: &mut BTreeSet<NodeId>,
+    pending_nodes: &mut BTreeSet<NodeId>,
 ) -> Result<bool, ReplicationError> {
     let (_, state) = member.raft.state();
-    waiting.retain(|node| exists(&state, *node));
-    let damaged = member.outputs.damaged().await?.into_iter().map(|label| label.node);
-    let mut nodes: BTreeSet<NodeId> = damaged.filter(|node| exists(&state, *node)).collect();
-    nodes.extend(waiting.iter().copied());
-    let up: Vec<NodeId> = nodes.intersection(&serving(&state)).copied().collect();
+    pending_nodes.retain(|node| exists(&state, *node));
+    let nodes_of_damaged_copies =
+        member.outputs.damaged().await?.into_iter().map(|label| label.node);
+    let mut nodes: BTreeSet<NodeId> =
+        nodes_of_damaged_copies.filter(|node| exists(&state, *node)).collect();
+    nodes.extend(pending_nodes.iter().copied());
+    let up_nodes: Vec<NodeId> = nodes.intersection(&serving(&state)).copied().collect();
     drop(state);
-    let mut is_complete = up.len() == nodes.len();
-    if up.is_empty() {
+    let mut is_complete = up_nodes.len() == nodes.len();
+    if up_nodes.is_empty() {
         return Ok(is_complete);
     }
     let survey = survey(member).await?;
-    // Otherwise a coordinator may have the copies that seem to be missing.
-    let is_listed = survey.unreachable().next().is_none() && survey.unlisted().next().is_none();
-    let search = Search { node: None, with_logs: !waiting.is_empty() };
-    let mut found = find(member, &survey, search).await?;
+    // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
+    let is_survey_complete =
+        survey.unreachable().next().is_none() && survey.unlisted().next().is_none();
+    let search = Search { node: None, with_logs: !pending_nodes.is_empty() };
+    let mut uncopied_by_node = find(member, &survey, search).await?;
     drop(survey);
-    for node in up {
-        let is_due = is_listed && waiting.contains(&node);
-        let mut items = found.remove(&node).unwrap_or_default();
-        items.retain(|item| item.is_damaged || (is_due && item.is_restored));
-        let Some(present) = query(member, node, &items, true).await else {
+    for node in up_nodes {
+        let needs_restore_query = is_survey_complete && pending_nodes.contains(&node);
+        let mut items = uncopied_by_node.remove(&node).unwrap_or_default();
+        items.retain(|item| item.is_damaged || (needs_restore_query && item.is_restored));
+        let copy_again = true;
+        let Some(present_items) = query(member, node, &items, copy_again).await else {
             is_complete = false;
             continue;
         };
-        if !present.is_empty() {
-            tracing::info!(%node, items = present.len(), "requested lost copies from a node");
+        if !present_items.is_empty() {
+            tracing::info!(%node, items = present_items.len(), "requested lost copies from a node");
         }
-        if is_due {
-            waiting.remove(&node);
+        if needs_restore_query {
+            pending_nodes.remove(&node);
         }
     }
-    Ok(is_complete && waiting.is_empty())
+    Ok(is_complete && pending_nodes.is_empty())
 }

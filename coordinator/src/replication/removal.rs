@@ -20,26 +20,31 @@ use yard_present::text::count;
 use yard_present::view::replication::affected_text;
 use yard_proto::internal::RepairRequest;
 
-/// Rounds of repairs. In the second, other coordinators step in for those that have failed.
+/// The most repair rounds of one drain. In later rounds, other coordinators take over from those
+/// that failed.
 const ROUNDS: usize = 3;
 /// How long a call waits for the drain before it reports the progress.
 const REPORT: Duration = Duration::from_secs(1);
-/// How long an outcome is valid, and a drain that no client polls blocks other removals.
+/// How long a drain's outcome stays valid, and how long a drain that no client polls still blocks
+/// other removals.
 const VALID: Duration = Duration::from_secs(5);
-/// How long a coordinator that answers heartbeats may fail to list its items.
+/// How long to retry the inventory of a leaving coordinator that still answers heartbeats.
 const LIST: Duration = Duration::from_secs(10);
-/// The pause between two tries to list them.
+/// The delay between those retries.
 const LIST_AGAIN: Duration = Duration::from_millis(200);
 
 /// The drain that is in progress. There is only one: two leaving coordinators must not rely on
 /// each other's copies. The caller holds the lock on it until the removal is committed.
 #[derive(Default)]
-pub(crate) struct Removal(Option<Drain>);
+pub(crate) struct Removal {
+    drain: Option<Drain>,
+}
 
 struct Drain {
     leaving: MemberId,
     polled: Instant,
     progress: Arc<Mutex<Progress>>,
+    /// Receives the outcome, and the time at which the drain finished.
     outcome: oneshot::Receiver<(Result<Outcome, ReplicationError>, Instant)>,
     _cancel: DropGuard,
 }
@@ -51,22 +56,22 @@ struct Progress {
     bytes: u64,
 }
 
-/// How far a drain is.
+/// The status of a drain.
 pub(crate) enum Drained {
-    /// So many copies are left to make.
+    /// The drain is in progress; the fields count the copies that remain to be made.
     Moving { items: u64, bytes: u64 },
     /// Another coordinator is being drained.
     Busy(MemberId),
-    /// Everything was moved that can be.
+    /// The drain has finished: every item that can be moved was moved.
     Done(Outcome),
 }
 
-/// What a removal would mean now.
+/// The consequences of removing the coordinator now.
 #[derive(Default)]
 pub(crate) struct Outcome {
-    /// What would be lost, and why it was not moved. Empty: nothing.
+    /// Descriptions of the data that would be lost.
     pub(crate) losses: Vec<String>,
-    /// What else the operator should know.
+    /// Other messages for the operator, such as the reasons why data was not moved.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -77,23 +82,25 @@ impl Removal {
         member: &Arc<Member>,
         leaving: MemberId,
     ) -> Result<Drained, ReplicationError> {
-        if let Some(other) = self.0.as_ref().filter(|drain| drain.leaving != leaving) {
+        if let Some(other) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
             if other.polled.elapsed() < VALID {
                 return Ok(Drained::Busy(other.leaving));
             }
-            self.0 = None;
+            self.drain = None;
         }
         loop {
-            let drain = self.0.get_or_insert_with(|| Drain::start(member, leaving));
+            let drain = self.drain.get_or_insert_with(|| Drain::start(member, leaving));
             let Ok(outcome) = timeout(REPORT, &mut drain.outcome).await else {
                 drain.polled = Instant::now();
                 let Progress { items, bytes } = *lock(&drain.progress);
                 return Ok(Drained::Moving { items, bytes });
             };
-            self.0 = None;
+            self.drain = None;
             match outcome {
-                Ok((outcome, at)) if at.elapsed() < VALID => return outcome.map(Drained::Done),
-                // It belongs to a command that was interrupted.
+                Ok((outcome, finished_at)) if finished_at.elapsed() < VALID => {
+                    return outcome.map(Drained::Done);
+                }
+                // The outcome is stale, left by an interrupted command. Start a new drain.
                 Ok(_) => {}
                 Err(_) => {
                     return Err(ReplicationError::Remote("the coordinator is stopping".into()));
@@ -107,14 +114,20 @@ impl Drain {
     fn start(member: &Arc<Member>, leaving: MemberId) -> Drain {
         let cancel = member.stop.child_token();
         let progress = Arc::<Mutex<Progress>>::default();
-        let (done, outcome) = oneshot::channel();
+        let (outcome_tx, outcome_rx) = oneshot::channel();
         let member = Arc::clone(member);
-        let shared = Arc::clone(&progress);
+        let shared_progress = Arc::clone(&progress);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let outcome = drain(&member, leaving, &shared).await;
-            let _ = done.send((outcome, Instant::now()));
+            let outcome = drain(&member, leaving, &shared_progress).await;
+            let _ = outcome_tx.send((outcome, Instant::now()));
         }));
-        Drain { leaving, polled: Instant::now(), progress, outcome, _cancel: cancel.drop_guard() }
+        Drain {
+            leaving,
+            polled: Instant::now(),
+            progress,
+            outcome: outcome_rx,
+            _cancel: cancel.drop_guard(),
+        }
     }
 }
 
@@ -123,51 +136,63 @@ async fn drain(
     leaving: MemberId,
     progress: &Mutex<Progress>,
 ) -> Result<Outcome, ReplicationError> {
-    let mut now = survey_with(member, leaving).await?;
-    if !is_reachable(&now, leaving) {
-        // Nothing can be moved, and its replacement must not wait for the repair.
-        let departure = departure(&now, leaving, remaining(&now, leaving));
-        let lost: Vec<&Row> = now.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        return Ok(outcome(member, &now, leaving, &lost, BTreeMap::new()));
+    let mut current_survey = survey_with(member, leaving).await?;
+    if !is_reachable(&current_survey, leaving) {
+        // Nothing can be moved from an unreachable coordinator, and replacing it must not wait for
+        // a repair.
+        let departure = departure(&current_survey, leaving, remaining(&current_survey, leaving));
+        let lost_rows: Vec<&Row> =
+            current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
+        return Ok(outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
     }
     let mut verified = BTreeSet::new();
     let mut round = 1;
     loop {
-        *lock(progress) = left(&now, leaving);
+        *lock(progress) = left(&current_survey, leaving);
         let problems = tokio::select! {
-            problems = repair_all(member, &now, leaving, &mut verified) => problems,
+            problems = repair_all(member, &current_survey, leaving, &mut verified) => problems,
             () = track(member, leaving, progress) => BTreeMap::new(),
         };
-        let before = std::mem::replace(&mut now, survey_with(member, leaving).await?);
-        let trusted = remaining(&now, leaving).intersection(&verified).copied().collect();
-        let departure = departure(&now, leaving, trusted);
-        let mut lost: Vec<&Row> =
-            now.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        if round == ROUNDS || (lost.is_empty() && left(&now, leaving).items == 0) {
-            // A node is still sending what has changed during this round to a second coordinator.
-            lost.retain(|row| {
-                let old = before.row(&row.item);
-                old.is_some_and(|old| old.version >= row.version || !old.unreachable.is_empty())
+        let previous_survey =
+            std::mem::replace(&mut current_survey, survey_with(member, leaving).await?);
+        let trusted =
+            remaining(&current_survey, leaving).intersection(&verified).copied().collect();
+        let departure = departure(&current_survey, leaving, trusted);
+        let mut lost_rows: Vec<&Row> =
+            current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
+        if round == ROUNDS || (lost_rows.is_empty() && left(&current_survey, leaving).items == 0) {
+            // An item that changed during this round is not lost: its node is still sending it to a
+            // second coordinator.
+            lost_rows.retain(|row| {
+                let previous_row = previous_survey.row(&row.item);
+                previous_row.is_some_and(|previous_row| {
+                    previous_row.version >= row.version || !previous_row.unreachable.is_empty()
+                })
             });
-            return Ok(outcome(member, &now, leaving, &lost, problems));
+            return Ok(outcome(member, &current_survey, leaving, &lost_rows, problems));
         }
         round += 1;
     }
 }
 
-/// A survey. It is repeated while the leaving coordinator is alive but has not listed its items.
+/// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its
+/// items.
 async fn survey_with(member: &Arc<Member>, leaving: MemberId) -> Result<Survey, ReplicationError> {
-    let until = Instant::now() + LIST;
+    let deadline = Instant::now() + LIST;
     loop {
         let survey = survey(member).await?;
-        if is_reachable(&survey, leaving) || !is_alive(member, leaving) || Instant::now() >= until {
+        if is_reachable(&survey, leaving)
+            || !is_alive(member, leaving)
+            || Instant::now() >= deadline
+        {
             return Ok(survey);
         }
         sleep(LIST_AGAIN).await;
     }
 }
 
-/// Has all remaining coordinators repair their copies. Returns their problems.
+/// Runs a repair on all remaining coordinators, and returns their errors. Adds those that have
+/// verified their copies to `verified`.
 async fn repair_all(
     member: &Arc<Member>,
     survey: &Survey,
@@ -178,46 +203,53 @@ async fn repair_all(
     let mut repairs = Vec::new();
     for id in &ids {
         let leaving_member_id = leaving.0;
-        let verify = !verified.contains(id);
-        let request = RepairRequest { leaving_member_id, verify, ..RepairRequest::default() };
+        let should_verify = !verified.contains(id);
+        let request =
+            RepairRequest { leaving_member_id, verify: should_verify, ..RepairRequest::default() };
         repairs.push(request_repair(member, *id, request));
     }
     let mut problems = BTreeMap::new();
-    for (id, answer) in ids.into_iter().zip(join_all(repairs).await) {
-        verified.extend(answer.as_ref().is_ok_and(|answer| answer.is_verified).then_some(id));
-        let problem = answer.map_or_else(|error| error.to_string(), |answer| answer.problem);
-        problems.extend((!problem.is_empty()).then_some((id, problem)));
+    for (id, response) in ids.into_iter().zip(join_all(repairs).await) {
+        if response.as_ref().is_ok_and(|response| response.is_verified) {
+            verified.insert(id);
+        }
+        let problem = response.map_or_else(|error| error.to_string(), |response| response.problem);
+        if !problem.is_empty() {
+            problems.insert(id, problem);
+        }
     }
     problems
 }
 
-/// Updates the progress until it is dropped.
+/// Updates `progress` periodically. Never returns; drop the future to stop it.
 async fn track(member: &Arc<Member>, leaving: MemberId, progress: &Mutex<Progress>) {
-    let mut pause = REPORT;
+    let mut delay = REPORT;
     loop {
-        sleep(pause).await;
-        let began = Instant::now();
+        sleep(delay).await;
+        let started_at = Instant::now();
         if let Ok(survey) = survey(member).await {
             *lock(progress) = left(&survey, leaving);
         }
-        pause = REPORT.max(began.elapsed() * SURVEY_PAUSE_FACTOR);
+        delay = REPORT.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
     }
 }
 
 fn left(survey: &Survey, leaving: MemberId) -> Progress {
-    let mut left = Progress::default();
+    let mut progress = Progress::default();
     for row in survey.rows.iter().filter(|row| !row.need.is_changing) {
-        let copies = targets(row, &survey.sites, Some(leaving)).len() as u64;
-        left.items += copies;
-        left.bytes = left.bytes.saturating_add(row.bytes.saturating_mul(copies));
+        let copy_count = targets(row, &survey.sites, Some(leaving)).len() as u64;
+        progress.items += copy_count;
+        progress.bytes = progress.bytes.saturating_add(row.bytes.saturating_mul(copy_count));
     }
-    left
+    progress
 }
 
+/// Whether a coordinator answers the leader's heartbeats.
 fn is_alive(member: &Member, id: MemberId) -> bool {
     member.raft.view().is_some_and(|view| view.standing.answers.contains(&id))
 }
 
+/// Whether a coordinator has responded to the survey.
 fn is_reachable(survey: &Survey, id: MemberId) -> bool {
     survey.sites.get(&id).is_some_and(|site| site.is_reachable())
 }
@@ -237,30 +269,35 @@ fn outcome(
     member: &Member,
     survey: &Survey,
     leaving: MemberId,
-    lost: &[&Row],
+    lost_rows: &[&Row],
     problems: BTreeMap<MemberId, String>,
 ) -> Outcome {
     let mut outcome = Outcome::default();
     for kind in Kind::ALL {
-        let rows: Vec<&Row> = lost.iter().copied().filter(|row| row.item.kind() == kind).collect();
+        let rows: Vec<&Row> =
+            lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
-            let items = count(rows.len() as u64, kind.noun());
-            let of = affected(&rows);
-            outcome.losses.push(format!("the last copy of {items} ({})", affected_text(&of)));
+            let item_count = count(rows.len() as u64, kind.noun());
+            let affected_data = affected(&rows);
+            outcome
+                .losses
+                .push(format!("the last copy of {item_count} ({})", affected_text(&affected_data)));
         }
     }
-    let mut causes: Vec<String> = Vec::new();
+    let mut warnings: Vec<String> = Vec::new();
     let excess: Vec<&Row> = survey.excess.iter().filter(|row| row.holders == [leaving]).collect();
     if !excess.is_empty() {
-        let of = affected_text(&affected(&excess));
-        causes.push(format!("the oldest log copies exceed the limits, and are not moved ({of})"));
+        let affected_names = affected_text(&affected(&excess));
+        warnings.push(format!(
+            "the oldest log copies exceed the limits, and are not moved ({affected_names})"
+        ));
     }
     for (id, problem) in problems {
-        causes.push(format!("coordinator {id} cannot store its copies: {problem}"));
+        warnings.push(format!("coordinator {id} cannot store its copies: {problem}"));
     }
     for id in survey.unlisted() {
         if id != leaving {
-            causes.push(format!("coordinator {id} cannot take over copies until it is upgraded"));
+            warnings.push(format!("coordinator {id} cannot take over copies until it is upgraded"));
         } else if !survey.state.jobs.is_empty() {
             outcome.losses.push(format!(
                 "any outputs and logs that only coordinator {id} has: its version cannot list \
@@ -268,17 +305,17 @@ fn outcome(
             ));
         }
     }
-    for (id, why) in survey.unreachable() {
+    for (id, reason) in survey.unreachable() {
         if id != leaving {
-            causes.push(format!("coordinator {id} is unreachable"));
+            warnings.push(format!("coordinator {id} is unreachable"));
         } else if is_alive(member, id) {
-            outcome.losses.push(format!("any data that only coordinator {id} has: {why}"));
+            outcome.losses.push(format!("any data that only coordinator {id} has: {reason}"));
         } else {
-            causes.push(format!(
+            warnings.push(format!(
                 "coordinator {id} is unreachable, so its data was neither checked nor moved"
             ));
         }
     }
-    outcome.warnings = causes;
+    outcome.warnings = warnings;
     outcome
 }

@@ -1,4 +1,4 @@
-//! Carries out this coordinator's part of the plan: in the background, and when the leader asks.
+//! Executes this coordinator's part of the replication plan: in the background, and on request.
 
 use super::inventory::wait_for_index;
 use super::item::{Item, Kind, live_code, scan, serving};
@@ -23,7 +23,7 @@ use yard_runtime::backoff::Backoff;
 
 /// The time between two repairs when nothing triggers one, in milliseconds.
 pub(super) const PERIOD_MS: u64 = 5 * 60 * 1_000;
-/// The pauses after repairs that have failed, or could not reach a coordinator.
+/// The delays after repairs that failed, or that could not reach a coordinator.
 pub(super) const RETRY: Backoff = Backoff::new(1_000, PERIOD_MS);
 /// How often the set of coordinators is compared with that of the last repair.
 const POLL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 /// Repairs in the background, and applies the stores' retention, until the coordinator stops.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let work = async {
-        // Until then, the state does not say what is needed.
+        // Before the coordinator has caught up, its state may lack items that are needed.
         if member.caught_up.changes().wait_for(|is_done| *is_done).await.is_err() {
             return;
         }
@@ -53,61 +53,62 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Reports to the stores what must stay, so that they can delete the rest.
+/// Passes the items that must be retained to the stores, which then delete their expired ones.
 async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
-    let in_use = move || Ok::<_, io::Error>((live_code(&state), serving(&state)));
-    let (code, nodes) = run_blocking(&*member.env, in_use).await?;
-    member.packs.keep(code).await?;
-    member.outputs.set_serving(nodes).await?;
+    let find_in_use = move || Ok::<_, io::Error>((live_code(&state), serving(&state)));
+    let (needed_code, up_nodes) = run_blocking(&*member.env, find_in_use).await?;
+    member.packs.keep(needed_code).await?;
+    member.outputs.set_serving(up_nodes).await?;
     Ok(member.outputs.keep(BTreeSet::new()).await?)
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
-    let code = member.packs.discarded();
-    let outputs = member.outputs.discarded();
-    let logs = member.log_replicas.discarded();
-    let mut gaps = member.attempts.gaps();
-    let mut retry = RETRY;
-    let mut wakes_others = true;
+    let code_discarded = member.packs.discarded();
+    let output_discarded = member.outputs.discarded();
+    let log_discarded = member.log_replicas.discarded();
+    let mut attempt_gaps = member.attempts.gaps();
+    let mut backoff = RETRY;
+    let mut should_wake_others = true;
     loop {
-        let roster = member.raft.roster_index();
-        let is_complete = repair_in_background(member, wakes_others).await;
-        let pause = if is_complete {
-            retry = RETRY;
+        let membership_index = member.raft.roster_index();
+        let is_complete = repair_in_background(member, should_wake_others).await;
+        let delay = if is_complete {
+            backoff = RETRY;
             Duration::from_millis(PERIOD_MS)
         } else {
-            retry.next(member.env.random())
+            backoff.next(member.env.random())
         };
-        let roster_changed = async {
-            while member.raft.roster_index() == roster {
+        let membership_changed = async {
+            while member.raft.roster_index() == membership_index {
                 sleep(POLL).await;
             }
         };
-        wakes_others = tokio::select! {
+        should_wake_others = tokio::select! {
             biased;
-            () = code.notified() => true,
-            () = outputs.notified() => {
+            () = code_discarded.notified() => true,
+            () = output_discarded.notified() => {
                 member.replication.damage.notify_one();
                 true
             }
-            () = logs.notified() => true,
-            Ok(()) = gaps.changed() => true,
-            () = roster_changed => true,
-            () = sleep(pause) => true,
-            // Otherwise two coordinators that cannot store an item would wake each other forever.
+            () = log_discarded.notified() => true,
+            Ok(()) = attempt_gaps.changed() => true,
+            () = membership_changed => true,
+            () = sleep(delay) => true,
+            // A requested repair wakes no others. Otherwise two coordinators that cannot store an
+            // item would wake each other forever.
             () = member.replication.wake.notified() => false,
         };
     }
 }
 
-/// Returns false if the repair should soon be repeated.
-async fn repair_in_background(member: &Arc<Member>, wakes_others: bool) -> bool {
+/// Runs one survey and repair. Returns false if that should soon be repeated.
+async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) -> bool {
     if member.raft.peers().len() < 2 {
         lock(&member.replication.problems).clear();
         return true;
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let survey = match survey(member).await {
         Ok(survey) => survey,
         Err(error) => {
@@ -115,27 +116,27 @@ async fn repair_in_background(member: &Arc<Member>, wakes_others: bool) -> bool 
             return false;
         }
     };
-    let pause = began.elapsed() * SURVEY_PAUSE_FACTOR;
-    let others = async {
-        if wakes_others {
+    let pause = started_at.elapsed() * SURVEY_PAUSE_FACTOR;
+    let wake_if_requested = async {
+        if should_wake_others {
             wake_others(member, &survey).await;
         }
     };
-    let (pulled, ()) = join(pull_share(member, &survey, None), others).await;
-    let is_complete = pulled.is_ok() && survey.unreachable().next().is_none();
+    let (pull_result, ()) = join(pull_share(member, &survey, None), wake_if_requested).await;
+    let is_complete = pull_result.is_ok() && survey.unreachable().next().is_none();
     drop(survey);
     sleep(pause.min(Duration::from_millis(PERIOD_MS))).await;
     is_complete
 }
 
-/// Starts a repair on the other coordinators that lack something.
+/// Starts a repair on each other coordinator that has copies to pull.
 async fn wake_others(member: &Arc<Member>, survey: &Survey) {
-    let mut lacking = BTreeSet::new();
+    let mut target_ids = BTreeSet::new();
     for row in survey.rows.iter().filter(|row| !row.need.is_changing) {
-        lacking.extend(targets(row, &survey.sites, None));
+        target_ids.extend(targets(row, &survey.sites, None));
     }
-    lacking.remove(&member.id);
-    for id in lacking {
+    target_ids.remove(&member.id);
+    for id in target_ids {
         let request = RepairRequest { in_background: true, ..RepairRequest::default() };
         if let Err(error) = request_repair(member, id, request).await {
             tracing::debug!(%id, %error, "cannot start a repair on a coordinator");
@@ -149,8 +150,8 @@ async fn pull_share(
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
-    let lanes = Kind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
-    let (results, ()) = join(join_all(lanes), pull::node_names(member, survey)).await;
+    let pulls_by_kind = Kind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
+    let (results, ()) = join(join_all(pulls_by_kind), pull::node_names(member, survey)).await;
     results.into_iter().collect()
 }
 
@@ -160,40 +161,43 @@ async fn pull_kind(
     leaving: Option<MemberId>,
     kind: Kind,
 ) -> Result<(), ReplicationError> {
-    let mut share: Vec<&Row> = Vec::new();
+    let mut assigned_rows: Vec<&Row> = Vec::new();
     for row in &survey.rows {
         if row.item.kind() == kind && targets(row, &survey.sites, leaving).contains(&member.id) {
-            share.push(row);
+            assigned_rows.push(row);
         }
     }
-    // If space runs out, the most important items have it: required ones, then last copies.
-    share.sort_by_key(|row| {
+    // Pull the most important items first, in case space runs out: required ones, then last copies.
+    assigned_rows.sort_by_key(|row| {
         let has_other_copy = row.holders.iter().any(|id| Some(*id) != leaving);
         (!row.need.is_required, has_other_copy)
     });
-    let mut pass = Pass::default();
-    let mut pulled = 0;
-    let mut first = None;
-    // By owner: the items of a user whose quota is full must not keep those of others from moving.
-    let mut failures: BTreeMap<_, usize> = BTreeMap::new();
-    for row in share {
-        let failures = failures.entry(row.need.owner).or_default();
+    let mut sources = Pass::default();
+    let mut pulled_count = 0;
+    let mut first_error = None;
+    // Count failures per owner, so that one user's full quota does not block the items of others.
+    let mut failures_by_owner: BTreeMap<_, usize> = BTreeMap::new();
+    for row in assigned_rows {
+        let failures = failures_by_owner.entry(row.need.owner).or_default();
         if *failures >= REPAIR_FAILURES_MAX {
             continue;
         }
-        match pull::item(member, survey, row, &mut pass).await {
-            Ok(()) => (pulled, *failures) = (pulled + 1, 0),
+        match pull::item(member, survey, row, &mut sources).await {
+            Ok(()) => {
+                pulled_count += 1;
+                *failures = 0;
+            }
             Err(error) => {
-                first.get_or_insert(error);
+                first_error.get_or_insert(error);
                 *failures += 1;
             }
         }
     }
-    if pulled > 0 {
-        tracing::info!(kind = kind.name(), items = pulled, "replicated stored data");
+    if pulled_count > 0 {
+        tracing::info!(kind = kind.name(), items = pulled_count, "replicated stored data");
     }
     let mut problems = lock(&member.replication.problems);
-    let Some(error) = first else {
+    let Some(error) = first_error else {
         problems.remove(&kind);
         return Ok(());
     };
@@ -203,23 +207,25 @@ async fn pull_kind(
     Err(error)
 }
 
-/// Has a coordinator repair its copies, and waits for that unless it is `in_background`.
+/// Asks a coordinator to repair its copies, and waits for that unless `request.in_background` is
+/// set.
 pub(super) async fn request_repair(
     member: &Arc<Member>,
     id: MemberId,
     mut request: RepairRequest,
 ) -> Result<RepairResponse, ReplicationError> {
-    request.applied_index = member.raft.state().0.0;
+    let (applied_index, _) = member.raft.state();
+    request.applied_index = applied_index.0;
     if id == member.id {
         return Ok(serve_repair(member, request).await);
     }
     match member.peers.repair(id, &address(member, id)?, request).await {
         Err(error) if error.is_unimplemented() => {
             let problem = supply(member, id).await.err().map(|error| error.to_string());
-            // It cannot verify its copies, so they have to be trusted.
+            // Version 0.4.0 cannot verify its copies, so they have to be trusted.
             Ok(RepairResponse { problem: problem.unwrap_or_default(), is_verified: true })
         }
-        answer => answer.map_err(|error| ReplicationError::Peer(id, error)),
+        response => response.map_err(|error| ReplicationError::Peer(id, error)),
     }
 }
 
@@ -232,7 +238,7 @@ async fn supply(member: &Member, id: MemberId) -> Result<(), ReplicationError> {
     Ok(())
 }
 
-/// Answers a request for a repair.
+/// Serves a repair request.
 pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -> RepairResponse {
     let mut response = RepairResponse::default();
     if request.in_background {
@@ -243,6 +249,8 @@ pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -
     response
 }
 
+/// Runs a requested repair. Sets `is_verified` once the local copies are verified, even if a later
+/// step fails.
 async fn repair(
     member: &Arc<Member>,
     request: &RepairRequest,
@@ -260,39 +268,43 @@ async fn repair(
             survey = survey_within(member, scope, member.timeouts.search()).await?;
         }
     }
-    // The plan assigns nothing to a coordinator without an inventory, although it may lack all.
-    if let Some((_, why)) = survey.unreachable().find(|(id, _)| *id == member.id) {
-        return Err(ReplicationError::Remote(why.into()));
+    // Fail if the local inventory could not be listed. The plan would then assign nothing to this
+    // coordinator, although it may lack every item.
+    if let Some((_, reason)) = survey.unreachable().find(|(id, _)| *id == member.id) {
+        return Err(ReplicationError::Remote(reason.into()));
     }
     pull_share(member, &survey, leaving).await?;
-    // A required item is on a majority, so only a majority can show that it is lost.
-    let answered = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
-    let lacks = survey.rows.iter().any(|row| row.need.is_required && row.holders.is_empty());
-    if lacks && !survey.state.membership.is_majority(answered) {
+    // A required item was stored on a majority, so it takes a majority to prove that it is lost.
+    let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
+    let is_required_item_missing =
+        survey.rows.iter().any(|row| row.need.is_required && row.holders.is_empty());
+    if is_required_item_missing && !survey.state.membership.is_majority(has_responded) {
         Err(ReplicationError::NoQuorum)
     } else {
         Ok(())
     }
 }
 
-/// Reads the copies that this coordinator shares with a leaving one, which may be the only intact
-/// ones. Damaged ones then count as missing. Returns whether everything was intact.
+/// Verifies the local copies of the items that a leaving coordinator also has, because they may
+/// become the only ones. Damaged copies then count as missing. Returns whether all were intact.
 async fn verify(
     member: &Member,
     survey: &Survey,
     leaving: MemberId,
 ) -> Result<bool, ReplicationError> {
-    let is_listed = survey.sites.get(&leaving).is_some_and(|site| site.is_reachable());
+    let is_leaving_reachable = survey.sites.get(&leaving).is_some_and(|site| site.is_reachable());
     let mut is_intact = true;
     for row in &survey.rows {
-        if !row.holders.contains(&member.id) || (is_listed && !row.holders.contains(&leaving)) {
+        if !row.holders.contains(&member.id)
+            || (is_leaving_reachable && !row.holders.contains(&leaving))
+        {
             continue;
         }
         is_intact &= match &row.item {
             Item::Code(owner, tree) => member.packs.verify_tree((*owner, *tree)).await?,
             Item::Output(label) => member.outputs.verify_copy(label.clone()).await?,
             Item::Log(stream) => member.log_replicas.verify(*stream).await,
-            // The inventory has read the keys, and records are in memory.
+            // Listing the inventory has already read the keys, and attempt records are in memory.
             Item::Key(_) | Item::Attempt(..) => true,
         };
     }

@@ -21,42 +21,43 @@ const CACHED_ROWS_MIN: usize = 5_000;
 /// The longest time for which a summary is reused.
 const CACHED_MAX: Duration = Duration::from_secs(30);
 
-/// The last summary, and until when it is reused. This limits the share of time that a polling
-/// client makes a large cluster spend on surveys.
+/// The expiry time of the last summary, and the summary. Caching limits the fraction of time that a
+/// polling client can make a large cluster spend on surveys.
 #[derive(Default)]
 pub(super) struct Cache(tokio::sync::Mutex<Option<(Instant, v1::ReplicationStatusResponse)>>);
 
-/// How well the stored data is replicated.
+/// Reports how well the stored data is replicated.
 pub(crate) async fn status(
     member: &Arc<Member>,
 ) -> Result<v1::ReplicationStatusResponse, ReplicationError> {
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     let mut cache = member.replication.status.0.lock().await;
-    if let Some((_, status)) = cache.as_ref().filter(|(until, _)| asked < *until) {
+    if let Some((_, status)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
         return Ok(status.clone());
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let survey = survey_within(member, Scope::All, member.timeouts.answer()).await?;
     let is_large = survey.rows.len() >= CACHED_ROWS_MIN;
-    let uncopied = uncopied::suspected(member, &survey).await?;
-    let summarize = move || Ok::<_, ReplicationError>(summary(&survey, &uncopied));
+    let uncopied_jobs = uncopied::suspected(member, &survey).await?;
+    let summarize = move || Ok::<_, ReplicationError>(summary(&survey, &uncopied_jobs));
     let status = run_blocking(&*member.env, summarize).await?;
-    let pause = if is_large { began.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
-    *cache = Some((Instant::now() + pause.min(CACHED_MAX), status.clone()));
+    let cache_lifetime =
+        if is_large { started_at.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
+    *cache = Some((Instant::now() + cache_lifetime.min(CACHED_MAX), status.clone()));
     Ok(status)
 }
 
-fn summary(survey: &Survey, uncopied: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
-    let kind = |kind: Kind| {
-        let mut items = 0;
-        let mut under = vec![];
+fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationStatusResponse {
+    let summarize_kind = |kind: Kind| {
+        let mut item_count = 0;
+        let mut under_replicated = vec![];
         let mut unavailable = vec![];
         let mut lost = vec![];
         for row in survey.rows.iter().filter(|row| row.item.kind() == kind) {
-            items += 1;
+            item_count += 1;
             match health(row, &survey.sites) {
                 Health::Replicated => {}
-                Health::UnderReplicated => under.push(row),
+                Health::UnderReplicated => under_replicated.push(row),
                 Health::Unavailable => unavailable.push(row),
                 Health::Lost => lost.push(row),
             }
@@ -64,42 +65,42 @@ fn summary(survey: &Survey, uncopied: &BTreeSet<JobId>) -> v1::ReplicationStatus
         v1::StoredKind {
             name: kind.name().into(),
             noun: kind.noun().into(),
-            items,
-            under_replicated: Some(affected(&under)),
+            items: item_count,
+            under_replicated: Some(affected(&under_replicated)),
             unavailable: Some(affected(&unavailable)),
             lost: Some(affected(&lost)),
         }
     };
     let members = survey.sites.iter().map(|(id, site)| storage(survey, *id, site));
     v1::ReplicationStatusResponse {
-        kinds: Kind::ALL.map(kind).into(),
+        kinds: Kind::ALL.map(summarize_kind).into(),
         members: members.collect(),
-        uncopied: Some(affected_jobs(uncopied)),
+        uncopied: Some(affected_jobs(uncopied_jobs)),
         ..v1::ReplicationStatusResponse::default()
     }
 }
 
 fn storage(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
-    let lacks = |row: &&Row| {
-        let exists = row.need.is_required && !row.holders.is_empty();
-        exists && site.is_reachable() && !row.holders.contains(&id)
+    let is_missing = |row: &&Row| {
+        let is_required_and_available = row.need.is_required && !row.holders.is_empty();
+        is_required_and_available && site.is_reachable() && !row.holders.contains(&id)
     };
-    let lacking: Vec<&Row> = survey.rows.iter().filter(lacks).collect();
-    let history = site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_KIND));
+    let missing_rows: Vec<&Row> = survey.rows.iter().filter(is_missing).collect();
+    let history_problems = site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_KIND));
     v1::MemberStorage {
         member_id: id.0,
         unreachable: match &site.presence {
-            Presence::Unreachable { why, .. } => why.clone(),
+            Presence::Unreachable { why: reason, .. } => reason.clone(),
             Presence::Listed | Presence::Legacy => String::new(),
         },
         is_partly_listed: site.presence == Presence::Legacy,
-        lacks_required: Some(affected(&lacking)),
+        lacks_required: Some(affected(&missing_rows)),
         problems: site.problems.values().cloned().collect(),
-        history_problems: history.map(|(_, problem)| problem.clone()).collect(),
+        history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
 }
 
-/// Counts jobs, and names the first of them.
+/// Counts jobs, and lists the ids of the first [`AFFECTED_NAMES_MAX`].
 pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
     v1::AffectedData {
         jobs: jobs.len() as u64,
@@ -108,7 +109,7 @@ pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
     }
 }
 
-/// Counts items, and names the first of their jobs and secrets.
+/// Counts items with their jobs and secrets, and lists the first [`AFFECTED_NAMES_MAX`] of both.
 pub(super) fn affected(rows: &[&Row]) -> v1::AffectedData {
     let jobs: BTreeSet<u64> = rows.iter().flat_map(|row| &row.need.jobs).map(|id| id.0).collect();
     let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.need.secrets).collect();

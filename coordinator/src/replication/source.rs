@@ -23,9 +23,10 @@ use yard_runtime::archive::{Content, Manifest, list_range};
 pub(crate) struct Chunk {
     /// Whether the coordinator has a copy.
     pub(crate) is_found: bool,
-    /// The offset of the data. For a log, it is later than requested if there is a gap.
+    /// The offset of `data`. For a log, it is greater than requested if the replica has a gap
+    /// there.
     pub(crate) offset: u64,
-    /// Empty: the item ends here, or the coordinator has no intact copy.
+    /// Empty if the item ends at this offset, or if the coordinator has no intact copy.
     pub(crate) data: Bytes,
     /// For code and outputs: the hash of the file list.
     pub(crate) tree: Bytes,
@@ -35,10 +36,11 @@ pub(crate) struct Chunk {
 
 /// The address of a coordinator.
 pub(super) fn address(member: &Member, id: MemberId) -> Result<String, ReplicationError> {
-    member.address_of(id).map(|found| found.address).ok_or(ReplicationError::Removed(id))
+    member.address_of(id).map(|entry| entry.address).ok_or(ReplicationError::Removed(id))
 }
 
-/// Reads a log, or the archive stream of code or an output. Other kinds have no stream.
+/// Reads one chunk of a log, or of the archive stream of code or an output. Other kinds return an
+/// empty chunk.
 pub(crate) async fn read(
     member: &Member,
     from: MemberId,
@@ -49,43 +51,47 @@ pub(crate) async fn read(
         return read_own(member, item, offset).await;
     }
     let address = address(member, from)?;
-    let failed = |error| ReplicationError::Peer(from, error);
+    let peer_error = |error| ReplicationError::Peer(from, error);
     let mut request = ReadOutputRequest { offset, ..ReadOutputRequest::default() };
     match item {
         Item::Key(_) | Item::Attempt(..) => return Ok(Chunk::default()),
         Item::Code(owner, tree) => {
-            (request.code_owner_id, request.code_tree) = (owner.0, tree.to_vec().into());
+            request.code_owner_id = owner.0;
+            request.code_tree = tree.to_vec().into();
         }
         Item::Output(label) => {
-            (request.job_id, request.task_index) = (label.job.0, label.task);
-            (request.attempt, request.node_id) = (label.attempt.0, label.node.0);
+            request.job_id = label.job.0;
+            request.task_index = label.task;
+            request.attempt = label.attempt.0;
+            request.node_id = label.node.0;
             request.name.clone_from(&label.name);
         }
-        Item::Log(of) => {
+        Item::Log(stream_id) => {
             let request = ReadLogCopyRequest {
-                job_id: of.job.0,
-                task_index: of.task,
-                attempt: of.attempt.0,
-                rank: of.rank,
-                stream: if of.is_err { LogStream::Stderr } else { LogStream::Stdout }.into(),
+                job_id: stream_id.job.0,
+                task_index: stream_id.task,
+                attempt: stream_id.attempt.0,
+                rank: stream_id.rank,
+                stream: if stream_id.is_err { LogStream::Stderr } else { LogStream::Stdout }.into(),
                 offset,
             };
-            let answer = member.peers.log_copy(from, &address, request).await.map_err(failed)?;
-            let end = End { size: answer.final_size, other_is_empty: answer.other_is_empty };
+            let response =
+                member.peers.log_copy(from, &address, request).await.map_err(peer_error)?;
+            let end = End { size: response.final_size, other_is_empty: response.other_is_empty };
             let end = Some(end).filter(|end| end.size > 0);
-            let is_found = answer.found;
-            let offset = answer.offset;
-            let data = answer.data;
+            let is_found = response.found;
+            let offset = response.offset;
+            let data = response.data;
             return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
         }
     }
-    let answer = member.peers.pull_output(from, &address, request).await.map_err(failed)?;
-    let is_found = !answer.data.is_empty() || !answer.tree.is_empty();
-    Ok(Chunk { is_found, offset, data: answer.data, tree: answer.tree, end: None })
+    let response = member.peers.pull_output(from, &address, request).await.map_err(peer_error)?;
+    let is_found = !response.data.is_empty() || !response.tree.is_empty();
+    Ok(Chunk { is_found, offset, data: response.data, tree: response.tree, end: None })
 }
 
 async fn read_own(member: &Member, item: &Item, offset: u64) -> Result<Chunk, ReplicationError> {
-    let found = match item {
+    let archive = match item {
         Item::Key(_) | Item::Attempt(..) => None,
         Item::Code(owner, tree) => {
             member.packs.tree((*owner, *tree)).await?.map(|reader| (*tree, Arc::new(reader)))
@@ -99,25 +105,27 @@ async fn read_own(member: &Member, item: &Item, offset: u64) -> Result<Chunk, Re
             return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
         }
     };
-    let Some((tree, reader)) = found else { return Ok(Chunk::default()) };
+    let Some((tree, reader)) = archive else { return Ok(Chunk::default()) };
     let data = reader.piece(&*member.env, offset).await?;
     Ok(Chunk { is_found: true, offset, data, tree: tree.to_vec().into(), end: None })
 }
 
-/// The archive stream of code or an output on another coordinator.
+/// Reads the archive stream of code or an output from a coordinator.
 pub(super) struct Archive<'a> {
     member: &'a Member,
     from: MemberId,
     item: &'a Item,
-    /// The last chunk. It often has the next small file, too.
+    /// The last chunk that was read. It often contains the next small file too.
     chunk: Chunk,
 }
 
-/// The beginning of an archive stream.
+/// The parsed header of an archive stream.
 pub(super) struct Head {
+    /// The encoded file list.
     pub(super) list: Bytes,
+    /// The hash and length of each distinct file content.
     pub(super) contents: Vec<Content>,
-    /// Where each content is in the stream.
+    /// The byte range of each of `contents` in the stream.
     pub(super) ranges: Vec<Range<u64>>,
 }
 
@@ -139,23 +147,23 @@ impl<'a> Archive<'a> {
             let data = self.next(bytes.len() as u64..u64::MAX).await?;
             bytes.extend_from_slice(&data);
         };
-        let mut at = range.end as u64;
-        let list = bytes.freeze().slice(range);
-        let parsed = list.clone();
-        let tree = self.chunk.tree.clone();
+        let mut offset = range.end as u64;
+        let file_list = bytes.freeze().slice(range);
+        let list_to_parse = file_list.clone();
+        let expected_hash = self.chunk.tree.clone();
         let parse = move || {
-            let is_intact = Manifest::hash_of(&parsed)[..] == tree[..];
-            let manifest = Manifest::from_bytes(&parsed).ok().filter(|_| is_intact);
+            let is_intact = Manifest::hash_of(&list_to_parse)[..] == expected_hash[..];
+            let manifest = Manifest::from_bytes(&list_to_parse).ok().filter(|_| is_intact);
             Ok::<_, io::Error>(manifest.map(|manifest| manifest.contents()))
         };
         let contents = run_blocking(&*self.member.env, parse).await?;
         let contents = contents.ok_or(ReplicationError::NoCopy(from))?;
         let mut ranges = Vec::with_capacity(contents.len());
         for content in &contents {
-            ranges.push(at..at.saturating_add(content.len));
-            at = at.saturating_add(content.len);
+            ranges.push(offset..offset.saturating_add(content.len));
+            offset = offset.saturating_add(content.len);
         }
-        Ok(Head { list, contents, ranges })
+        Ok(Head { list: file_list, contents, ranges })
     }
 
     /// Writes these ranges of the stream to an upload, which checks their hashes.
@@ -174,7 +182,7 @@ impl<'a> Archive<'a> {
         Ok(upload.finish().await?)
     }
 
-    /// The first bytes of a range; at least one.
+    /// Reads the first bytes of a range: at least one, and at most one chunk.
     async fn next(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
         let buffered = self.chunk.offset..self.chunk.offset + self.chunk.data.len() as u64;
         if !buffered.contains(&range.start) {
@@ -200,41 +208,45 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     joined
 }
 
-/// Looks up the pins of evacuated copies. Inventories omit them, because a pin can be large.
-/// Lookups in label order need one call per page.
+/// Fetches and caches the *pins* of evacuated copies: the records that protect them from eviction.
+/// Inventories omit pins, because a pin can be large. Lookups in label order need one call per
+/// page.
 #[derive(Default)]
 pub(crate) struct Pins {
+    /// The last page that was fetched from each coordinator.
     pages: BTreeMap<MemberId, Vec<Evacuated>>,
 }
 
 impl Pins {
-    /// The pin of a coordinator's copy. None: it has no evacuated copy with this label.
+    /// The pin of a coordinator's copy; `None` if it has no evacuated copy with this label.
     pub(crate) async fn get(
         &mut self,
         member: &Member,
         from: MemberId,
         label: &Label,
     ) -> Result<Option<Pin>, ReplicationError> {
-        // No output has an empty name, so this label is just before those of the attempt and node.
-        let mut after = Label { name: String::new(), ..label.clone() };
+        // No output has an empty name, so this label sorts just before all of the same attempt and
+        // node.
+        let mut cursor = Label { name: String::new(), ..label.clone() };
         let page = self.pages.entry(from).or_default();
         loop {
-            if let Ok(at) = page.binary_search_by(|copy| copy.label.cmp(label)) {
-                return Ok(Some(page[at].pin.clone()));
+            if let Ok(position) = page.binary_search_by(|copy| copy.label.cmp(label)) {
+                return Ok(Some(page[position].pin.clone()));
             }
-            if after >= *label {
+            if cursor >= *label {
                 return Ok(None);
             }
-            *page = evacuated(member, from, Some(after.clone())).await?;
+            *page = evacuated(member, from, Some(cursor.clone())).await?;
             match page.last() {
-                Some(last) if last.label > after => after = last.label.clone(),
+                Some(last) if last.label > cursor => cursor = last.label.clone(),
                 Some(_) | None => return Ok(None),
             }
         }
     }
 }
 
-/// One page of a coordinator's evacuated copies; empty: there are no more.
+/// Fetches the page of a coordinator's evacuated copies that follows the label `after`. An empty
+/// page marks the end.
 pub(super) async fn evacuated(
     member: &Member,
     from: MemberId,
@@ -245,9 +257,9 @@ pub(super) async fn evacuated(
     }
     let evacuated_after = minicbor::to_vec(after).map_err(io::Error::other)?.into();
     let request = ReadOutputRequest { evacuated_after, ..ReadOutputRequest::default() };
-    let answer = member.peers.pull_output(from, &address(member, from)?, request).await;
-    let page = answer.and_then(|answer| {
-        minicbor::decode::<Vec<Evacuated>>(&answer.data).map_err(|_| PeerError::Unknown)
+    let response = member.peers.pull_output(from, &address(member, from)?, request).await;
+    let page = response.and_then(|response| {
+        minicbor::decode::<Vec<Evacuated>>(&response.data).map_err(|_| PeerError::Unknown)
     });
     page.map_err(|error| ReplicationError::Peer(from, error))
 }

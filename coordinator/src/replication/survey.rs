@@ -16,34 +16,35 @@ use std::time::Duration;
 use yard_common::id::MemberId;
 use yard_core::state::State;
 
-/// What exists, and where.
+/// The stored items of the cluster, and the coordinators that have each.
 pub(crate) struct Survey {
-    /// The state that says what is needed.
+    /// The state from which the requirements were derived.
     pub(crate) state: Arc<State>,
     /// All required items, and all others that some coordinator has. Sorted by item.
     pub(crate) rows: Vec<Row>,
-    /// The log streams that are not in `rows`, because one coordinator cannot hold them too.
+    /// The log streams that are omitted from `rows`, because they exceed the limits of one
+    /// coordinator's store.
     pub(crate) excess: Vec<Row>,
     pub(super) sites: Sites,
-    /// The entries of this coordinator, sorted by item.
+    /// The inventory of this coordinator, sorted by item.
     own: Arc<Vec<Entry>>,
 }
 
-/// One item.
+/// One item, and the coordinators that have copies of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) item: Item,
     pub(crate) need: Need,
-    /// The newest version on a reachable coordinator; see [`Entry::version`].
+    /// The newest version on a reachable coordinator; see [`InventoryEntry::version`].
     pub(crate) version: u64,
     pub(crate) bytes: u64,
-    /// When it was last written or used.
+    /// When the item was last written or used.
     pub(crate) used_wall_ms: u64,
     /// The reachable coordinators that have the newest version.
     pub(crate) holders: Vec<MemberId>,
-    /// Those that have an older one.
+    /// The reachable coordinators that have an older version.
     pub(crate) outdated: Vec<MemberId>,
-    /// The unreachable coordinators that had it when they were last queried.
+    /// The unreachable coordinators that had the item when they last responded.
     pub(crate) unreachable: Vec<MemberId>,
     /// The coordinators that keep a damaged copy, because parts of it are readable.
     pub(crate) damaged: Vec<MemberId>,
@@ -51,28 +52,29 @@ pub(crate) struct Row {
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
 
-/// One coordinator.
+/// The status of one coordinator as a storage site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) presence: Presence,
-    /// It is being removed: its copies are sources, but do not count.
+    /// Whether the coordinator is being removed. Its copies can then be pulled, but do not count
+    /// toward the required number.
     pub(super) leaves: bool,
-    /// Why its last repair has failed, by the name of the kind.
+    /// See [`Inventory::problems`].
     pub(super) problems: BTreeMap<String, String>,
 }
 
-/// What is known about a coordinator's items.
+/// How completely a coordinator has listed its items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// It has listed all of them.
+    /// The coordinator has listed all its items.
     #[default]
     Listed,
-    /// Its version can list only some; see [`super::legacy`].
+    /// The coordinator's version can list only some items; see [`super::legacy`].
     Legacy,
-    /// It has not answered.
+    /// The coordinator has not responded.
     Unreachable {
         why: String,
-        /// For so long that others take over its copies.
+        /// Whether it has been unreachable for so long that others must replace its copies.
         is_overdue: bool,
     },
 }
@@ -90,7 +92,7 @@ pub(super) enum Scope {
     Required,
 }
 
-/// What earlier surveys found, for coordinators that become unreachable.
+/// The results of earlier surveys, which stand in for coordinators that become unreachable.
 #[derive(Default)]
 pub(super) struct Memory {
     entries: BTreeMap<MemberId, Arc<Vec<Entry>>>,
@@ -98,10 +100,10 @@ pub(super) struct Memory {
 }
 
 impl Survey {
-    /// The coordinators that have not answered, with the cause.
+    /// The coordinators that have not responded, each with the reason.
     pub(crate) fn unreachable(&self) -> impl Iterator<Item = (MemberId, &str)> {
         self.sites.iter().filter_map(|(id, site)| match &site.presence {
-            Presence::Unreachable { why, .. } => Some((*id, why.as_str())),
+            Presence::Unreachable { why: reason, .. } => Some((*id, reason.as_str())),
             Presence::Listed | Presence::Legacy => None,
         })
     }
@@ -114,8 +116,8 @@ impl Survey {
 
     /// The version of this coordinator's copy; 0 if it has none.
     pub(super) fn own_version(&self, row: &Row) -> u64 {
-        let found = self.own.binary_search_by(|entry| entry.item.cmp(&row.item));
-        found.map_or(0, |at| self.own[at].version)
+        let search_result = self.own.binary_search_by(|entry| entry.item.cmp(&row.item));
+        search_result.map_or(0, |position| self.own[position].version)
     }
 
     pub(super) fn row(&self, item: &Item) -> Option<&Row> {
@@ -124,19 +126,18 @@ impl Survey {
 }
 
 impl Row {
-    pub(super) fn new(item: Item, need: Need) -> Row {
-        let (holders, outdated, unreachable, damaged) = Default::default();
-        let bytes = need.bytes;
+    pub(super) fn new(item: Item, requirement: Need) -> Row {
+        let bytes = requirement.bytes;
         Row {
             item,
-            need,
+            need: requirement,
             version: 0,
             bytes,
             used_wall_ms: 0,
-            holders,
-            outdated,
-            unreachable,
-            damaged,
+            holders: Vec::new(),
+            outdated: Vec::new(),
+            unreachable: Vec::new(),
+            damaged: Vec::new(),
         }
     }
 
@@ -166,32 +167,46 @@ pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationEr
     survey_within(member, Scope::All, member.timeouts.search()).await
 }
 
-/// A coordinator that does not begin to answer within `wait` counts as unreachable.
+/// Surveys the items in `scope`. A coordinator that does not begin to respond within
+/// `response_timeout` counts as unreachable.
 pub(super) async fn survey_within(
     member: &Arc<Member>,
     scope: Scope,
-    wait: Duration,
+    response_timeout: Duration,
 ) -> Result<Survey, ReplicationError> {
-    let (index, state) = member.raft.state();
-    let named = item::scan(member, state.clone(), scope).await?;
+    let (applied_index, state) = member.raft.state();
+    let referenced_items = item::scan(member, state.clone(), scope).await?;
     let ids: Vec<MemberId> = member.raft.peers().into_keys().collect();
-    let query = inventory::Query { index, scope, wait, named: &named };
-    let answers = join_all(ids.iter().map(|id| inventory::of(member, *id, &query))).await;
-    let answers = ids.into_iter().zip(answers).collect();
+    let query = inventory::Query {
+        index: applied_index,
+        scope,
+        wait: response_timeout,
+        named: &referenced_items,
+    };
+    let inventories = join_all(ids.iter().map(|id| inventory::of(member, *id, &query))).await;
+    let inventories = ids.into_iter().zip(inventories).collect();
     let (mut sites, entries) =
-        lock(&member.replication.memory).update(answers, scope, member.env.boot_ms());
+        lock(&member.replication.memory).update(inventories, scope, member.env.boot_ms());
     for (id, site) in &mut sites {
         site.leaves = state.members.get(id).is_some_and(|record| record.leaves);
     }
     let wall_ms = member.env.wall_ms();
-    let own = entries.get(&member.id).cloned();
+    let local_entries = entries.get(&member.id).cloned();
     let combine = move || {
-        let mut rows = rows(named, |item| item::derived(&state, item), &sites, &entries, wall_ms);
+        let mut rows =
+            rows(referenced_items, |item| item::derived(&state, item), &sites, &entries, wall_ms);
+        // Stores evict old attempt records and logs, so replicating those would never finish.
         keep_newest(&mut rows, Kind::Attempt, ATTEMPTS_KEPT_MAX / 2, u64::MAX);
-        let excess =
+        let excess_logs =
             keep_newest(&mut rows, Kind::Log, LOG_REPLICAS_STREAMS_MAX, LOG_REPLICAS_BYTES_MAX);
-        let own = own.unwrap_or_default();
-        Ok::<_, ReplicationError>(Survey { state, rows, excess, sites, own })
+        let local_entries = local_entries.unwrap_or_default();
+        Ok::<_, ReplicationError>(Survey {
+            state,
+            rows,
+            excess: excess_logs,
+            sites,
+            own: local_entries,
+        })
     };
     run_blocking(&*member.env, combine).await
 }
@@ -199,21 +214,21 @@ pub(super) async fn survey_within(
 type Entries = BTreeMap<MemberId, Arc<Vec<Entry>>>;
 
 impl Memory {
-    /// Records the answers. Returns the entries of each coordinator: its last known ones if it is
-    /// unreachable.
+    /// Records the results of a survey. Returns the status and the entries of each coordinator; for
+    /// an unreachable one, its last known entries.
     fn update(
         &mut self,
-        answers: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,
+        inventories: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,
         scope: Scope,
         now_ms: u64,
     ) -> (Sites, Entries) {
-        self.entries.retain(|id, _| answers.contains_key(id));
-        self.unreachable_since_ms.retain(|id, _| answers.get(id).is_some_and(Result::is_err));
+        self.entries.retain(|id, _| inventories.contains_key(id));
+        self.unreachable_since_ms.retain(|id, _| inventories.get(id).is_some_and(Result::is_err));
         let mut sites = Sites::new();
         let mut entries = Entries::new();
-        for (id, answer) in answers {
+        for (id, result) in inventories {
             let mut site = Site::default();
-            match answer {
+            match result {
                 Ok(inventory) => {
                     site.problems = inventory.problems;
                     if inventory.is_legacy {
@@ -225,8 +240,8 @@ impl Memory {
                     let since_ms = *self.unreachable_since_ms.entry(id).or_insert(now_ms);
                     let is_overdue = now_ms.saturating_sub(since_ms) >= REPLICATION_GRACE_MS;
                     site.presence = Presence::Unreachable { why: error.to_string(), is_overdue };
-                    let known = self.entries.get(&id).filter(|_| scope == Scope::All);
-                    entries.extend(known.map(|known| (id, Arc::clone(known))));
+                    let last_known = self.entries.get(&id).filter(|_| scope == Scope::All);
+                    entries.extend(last_known.map(|last_known| (id, Arc::clone(last_known))));
                 }
             }
             sites.insert(id, site);
@@ -238,21 +253,24 @@ impl Memory {
     }
 }
 
-/// The table. It omits items that have expired, and those that the state has no use for.
+/// Builds the survey's rows. Omits expired items, and those that the state has no use for.
 fn rows(
-    named: BTreeMap<Item, Need>,
-    derived: impl Fn(&Item) -> Option<Need>,
+    referenced_items: BTreeMap<Item, Need>,
+    derive_requirement: impl Fn(&Item) -> Option<Need>,
     sites: &Sites,
     entries: &Entries,
     wall_ms: u64,
 ) -> Vec<Row> {
-    let row = |(item, need): (Item, Need)| (item.clone(), Row::new(item, need));
-    let mut rows: BTreeMap<Item, Row> = named.into_iter().map(row).collect();
+    let keyed_row = |(item, requirement): (Item, Need)| (item.clone(), Row::new(item, requirement));
+    let mut rows: BTreeMap<Item, Row> = referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
         let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
         for entry in entries.iter() {
             if !rows.contains_key(&entry.item) {
-                rows.extend(derived(&entry.item).map(|need| row((entry.item.clone(), need))));
+                rows.extend(
+                    derive_requirement(&entry.item)
+                        .map(|requirement| keyed_row((entry.item.clone(), requirement))),
+                );
             }
             if let Some(row) = rows.get_mut(&entry.item)
                 && (row.need.is_required || entry.expires_wall_ms >= wall_ms)
@@ -261,36 +279,40 @@ fn rows(
             }
         }
     }
-    let exists = |row: &Row| row.holders.len() + row.unreachable.len() + row.damaged.len() > 0;
-    rows.into_values().filter(|row| row.need.is_required || exists(row)).collect()
+    let has_any_copy =
+        |row: &Row| row.holders.len() + row.unreachable.len() + row.damaged.len() > 0;
+    rows.into_values().filter(|row| row.need.is_required || has_any_copy(row)).collect()
 }
 
 /// Removes and returns the rows of a kind that a store with these limits would evict as soon as it
 /// had them: the oldest ones of the owners who store the most.
 fn keep_newest(rows: &mut Vec<Row>, kind: Kind, count_max: usize, bytes_max: u64) -> Vec<Row> {
-    let mut by_age: Vec<usize> =
-        (0..rows.len()).filter(|at| rows[*at].item.kind() == kind).collect();
-    by_age.sort_unstable_by_key(|at| Reverse((rows[*at].used_wall_ms, *at)));
-    let mut stored = BTreeMap::<_, (u128, u128)>::new();
+    let mut newest_first: Vec<usize> =
+        (0..rows.len()).filter(|index| rows[*index].item.kind() == kind).collect();
+    newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].used_wall_ms, *index)));
+    let mut usage_by_owner = BTreeMap::<_, (u128, u128)>::new();
     let mut by_load = Vec::new();
-    for at in by_age {
-        let (count, bytes) = stored.entry(rows[at].need.owner).or_default();
-        (*count, *bytes) = (*count + 1, *bytes + u128::from(rows[at].bytes));
-        // The larger of the owner's two fractions of the limits, times both limits.
+    for index in newest_first {
+        let (count, bytes) = usage_by_owner.entry(rows[index].need.owner).or_default();
+        *count += 1;
+        *bytes += u128::from(rows[index].bytes);
+        // The owner's load with this row and its newer ones: the larger of `count / count_max` and
+        // `bytes / bytes_max`, multiplied by both limits to avoid division.
         let load = (*count * u128::from(bytes_max)).max(*bytes * count_max as u128);
-        by_load.push((load, at));
+        by_load.push((load, index));
     }
     by_load.sort_unstable();
-    let mut bytes = 0u64;
-    let mut dropped = BTreeSet::new();
-    for (count, (_, at)) in by_load.into_iter().enumerate() {
-        bytes = bytes.saturating_add(rows[at].bytes);
-        if count >= count_max || bytes > bytes_max {
-            dropped.insert(at);
+    let mut total_bytes = 0u64;
+    let mut excess_indices = BTreeSet::new();
+    for (rank, (_, index)) in by_load.into_iter().enumerate() {
+        total_bytes = total_bytes.saturating_add(rows[index].bytes);
+        if rank >= count_max || total_bytes > bytes_max {
+            excess_indices.insert(index);
         }
     }
-    let mut positions = 0..;
-    rows.extract_if(.., |_| positions.next().is_some_and(|at| dropped.contains(&at))).collect()
+    let mut row_indices = 0..;
+    rows.extract_if(.., |_| row_indices.next().is_some_and(|index| excess_indices.contains(&index)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -306,20 +328,21 @@ mod tests {
         Entry { version, ..Entry::new(item) }
     }
 
+    /// The inventories of coordinators 1, 2, and so on. `None` stands for an unreachable one.
     fn answers(
-        all: Vec<Option<Vec<Entry>>>,
+        entry_lists: Vec<Option<Vec<Entry>>>,
     ) -> BTreeMap<MemberId, Result<Inventory, ReplicationError>> {
-        let answer = |entries: Option<Vec<Entry>>| {
+        let to_result = |entries: Option<Vec<Entry>>| {
             let inventory = entries.map(|entries| Inventory { entries, ..Inventory::default() });
             inventory.ok_or(ReplicationError::NoQuorum)
         };
-        (1..).map(MemberId).zip(all.into_iter().map(answer)).collect()
+        (1..).map(MemberId).zip(entry_lists.into_iter().map(to_result)).collect()
     }
 
     #[test]
     fn the_table_has_what_is_required_and_what_exists_and_is_still_needed() {
         let required = Need { is_required: true, ..Need::default() };
-        let named = [(Item::Key(1), required), (Item::Key(2), Need::default())].into();
+        let referenced_items = [(Item::Key(1), required), (Item::Key(2), Need::default())].into();
         let expired = Entry { expires_wall_ms: 99, ..Entry::new(attempt(2)) };
         let (sites, entries) = Memory::default().update(
             answers(vec![
@@ -330,8 +353,8 @@ mod tests {
             Scope::All,
             0,
         );
-        let derived = |item: &Item| (*item != attempt(9)).then(Need::default);
-        let rows = rows(named, derived, &sites, &entries, 100);
+        let derive_requirement = |item: &Item| (*item != attempt(9)).then(Need::default);
+        let rows = rows(referenced_items, derive_requirement, &sites, &entries, 100);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());
@@ -341,14 +364,14 @@ mod tests {
 
     #[test]
     fn the_items_of_an_unreachable_coordinator_are_remembered() {
-        let mut memory = Memory::default();
-        memory.update(answers(vec![Some(vec![entry(attempt(1), 1)])]), Scope::All, 0);
-        memory.update(answers(vec![Some(Vec::new())]), Scope::Required, 0);
-        for (now_ms, expected) in [(5, false), (5 + REPLICATION_GRACE_MS, true)] {
-            let (sites, entries) = memory.update(answers(vec![None]), Scope::All, now_ms);
-            let why = ReplicationError::NoQuorum.to_string();
-            let presence = Presence::Unreachable { why, is_overdue: expected };
-            assert_eq!(sites[&MemberId(1)].presence, presence);
+        let mut cache = Memory::default();
+        cache.update(answers(vec![Some(vec![entry(attempt(1), 1)])]), Scope::All, 0);
+        cache.update(answers(vec![Some(Vec::new())]), Scope::Required, 0);
+        for (now_ms, is_overdue) in [(5, false), (5 + REPLICATION_GRACE_MS, true)] {
+            let (sites, entries) = cache.update(answers(vec![None]), Scope::All, now_ms);
+            let reason = ReplicationError::NoQuorum.to_string();
+            let expected_status = Presence::Unreachable { why: reason, is_overdue };
+            assert_eq!(sites[&MemberId(1)].presence, expected_status);
             let rows = rows(BTreeMap::new(), |_| Some(Need::default()), &sites, &entries, 0);
             assert_eq!((rows[0].holders.len(), &rows[0].unreachable), (0, &vec![MemberId(1)]));
         }
@@ -361,10 +384,10 @@ mod tests {
             bytes: 10,
             ..Row::new(attempt(id), Need::default())
         };
-        let key = Row::new(Item::Key(1), Need::default());
-        let all = [vec![key], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
+        let key_row = Row::new(Item::Key(1), Need::default());
+        let all_rows = [vec![key_row], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
         for (count_max, bytes_max) in [(2, u64::MAX), (9, 29)] {
-            let mut rows = all.clone();
+            let mut rows = all_rows.clone();
             keep_newest(&mut rows, Kind::Attempt, count_max, bytes_max);
             let items: Vec<Item> = rows.into_iter().map(|row| row.item).collect();
             assert_eq!(items, [Item::Key(1), attempt(1), attempt(3)]);
@@ -374,8 +397,9 @@ mod tests {
     #[test]
     fn one_users_array_does_not_displace_the_older_items_of_another() {
         let row = |id: u64| {
-            let need = Need { owner: Some(PrincipalId(u32::from(id > 1))), ..Need::default() };
-            Row { used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), need) }
+            let requirement =
+                Need { owner: Some(PrincipalId(u32::from(id > 1))), ..Need::default() };
+            Row { used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), requirement) }
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
             let mut rows: Vec<Row> = (1..=5).map(row).collect();
@@ -388,8 +412,8 @@ mod tests {
     #[test]
     fn an_item_whose_only_copy_is_damaged_is_listed_without_holders() {
         let damaged = Entry { is_damaged: true, ..entry(attempt(1), 1) };
-        let all = answers(vec![Some(Vec::new()), Some(vec![damaged])]);
-        let (sites, entries) = Memory::default().update(all, Scope::All, 0);
+        let results = answers(vec![Some(Vec::new()), Some(vec![damaged])]);
+        let (sites, entries) = Memory::default().update(results, Scope::All, 0);
         let rows = rows(BTreeMap::new(), |_| Some(Need::default()), &sites, &entries, 0);
         assert_eq!((rows[0].holders.len(), &rows[0].damaged), (0, &vec![MemberId(2)]));
     }

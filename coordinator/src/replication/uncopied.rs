@@ -1,5 +1,5 @@
-//! Finds the outputs and logs that only nodes have. The attempt history shows what may lack a copy,
-//! and each node reports which of that has files.
+//! Finds the outputs and logs that exist only on nodes. The attempt history yields the candidates,
+//! and each node confirms for which of them it has files.
 
 use super::ReplicationError;
 use super::item::Item;
@@ -21,16 +21,16 @@ use yard_proto::internal::{UncopiedItem, UncopiedWant, agent_data, member_data};
 /// How long a node may take to answer one request.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// The jobs with files on one node of which no coordinator has a copy.
+/// The jobs that have files on one node of which no coordinator has a copy.
 #[derive(Default)]
 pub(crate) struct NodeOnly {
     pub(crate) outputs: BTreeSet<JobId>,
     pub(crate) logs: BTreeSet<JobId>,
-    /// False: the node has not answered, so the files may not exist.
+    /// Whether the node has confirmed the files. If not, some of them may not exist.
     pub(crate) is_confirmed: bool,
 }
 
-/// What would be lost with a node.
+/// The jobs whose files would be lost with a node.
 pub(crate) async fn uncopied_on(
     member: &Arc<Member>,
     node: NodeId,
@@ -41,7 +41,8 @@ pub(crate) async fn uncopied_on(
     Ok(confirm(member, node, items, Uncopied::is_possible).await)
 }
 
-/// The outputs that a backup cannot have, for each node. Damaged copies are reported separately.
+/// For each node, the jobs whose outputs a backup would lack because no coordinator has a copy.
+/// Damaged copies are reported separately.
 pub(crate) async fn uncopied_outputs(
     member: &Arc<Member>,
     survey: &Survey,
@@ -49,25 +50,29 @@ pub(crate) async fn uncopied_outputs(
     let mut calls = Vec::new();
     for (node, mut items) in find(member, survey, Search::default()).await? {
         items.retain(|item| !item.is_damaged);
-        // A node that is only unreachable may have its own part of an output, such as a shard.
-        let is_present =
-            survey.state.nodes.get(node).is_some_and(|it| it.state != NodeState::Removed);
-        let guess = if is_present { Uncopied::is_possible } else { Uncopied::is_likely };
-        calls.push(confirm(member, node, items, guess));
+        // A node that is merely unreachable may have its own part of an output, such as a shard.
+        let node_exists =
+            survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
+        let fallback_filter = if node_exists { Uncopied::is_possible } else { Uncopied::is_likely };
+        calls.push(confirm(member, node, items, fallback_filter));
     }
     Ok(stream::iter(calls).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
 }
 
-/// The jobs that probably have such outputs. This queries no node.
+/// The jobs that probably have outputs without a copy. This queries no node.
 pub(super) async fn suspected(
     member: &Arc<Member>,
     survey: &Survey,
 ) -> Result<BTreeSet<JobId>, ReplicationError> {
-    let all = find(member, survey, Search::default()).await?.into_values().flatten();
-    Ok(all.filter(|item| item.is_likely() && !item.is_damaged).map(|item| item.label.job).collect())
+    let candidates = find(member, survey, Search::default()).await?.into_values().flatten();
+    Ok(candidates
+        .filter(|item| item.is_likely() && !item.is_damaged)
+        .map(|item| item.label.job)
+        .collect())
 }
 
-/// Compares the attempt history with a survey.
+/// Finds, for each node, the outputs and logs in the attempt history for which a survey has no
+/// intact copy.
 pub(super) async fn find(
     member: &Arc<Member>,
     survey: &Survey,
@@ -79,63 +84,76 @@ pub(super) async fn find(
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),
             Item::Output(label) => copies.outputs.insert(label.clone()),
-            Item::Log(of) => copies.logs.insert((of.job, of.task, of.attempt)),
+            Item::Log(stream) => copies.logs.insert((stream.job, stream.task, stream.attempt)),
             Item::Key(_) | Item::Attempt(..) | Item::Code(..) => continue,
         };
     }
-    let own = Arc::clone(member);
+    let shared_member = Arc::clone(member);
     let state = survey.state.clone();
     let wall_ms = member.env.wall_ms();
-    let find =
-        move || Ok::<_, ReplicationError>(own.attempts.uncopied(&state, &copies, search, wall_ms));
-    run_blocking(&*member.env, find).await
+    let search_history = move || {
+        Ok::<_, ReplicationError>(shared_member.attempts.uncopied(&state, &copies, search, wall_ms))
+    };
+    run_blocking(&*member.env, search_history).await
 }
 
-/// Keeps the items that the node has; if it does not answer, those that `guess` selects.
+/// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
+/// selects the items instead.
 async fn confirm(
     member: &Member,
     node: NodeId,
     items: Vec<Uncopied>,
-    guess: fn(&Uncopied) -> bool,
+    fallback_filter: fn(&Uncopied) -> bool,
 ) -> NodeOnly {
-    let present = query(member, node, &items, false).await;
-    let mut found = NodeOnly { is_confirmed: present.is_some(), ..NodeOnly::default() };
-    for (at, item) in items.iter().enumerate() {
-        if present.as_ref().map_or_else(|| guess(item), |present| present.contains(&at)) {
-            let jobs = if item.is_logs() { &mut found.logs } else { &mut found.outputs };
+    let copy_again = false;
+    let present_positions = query(member, node, &items, copy_again).await;
+    let mut uncopied =
+        NodeOnly { is_confirmed: present_positions.is_some(), ..NodeOnly::default() };
+    for (position, item) in items.iter().enumerate() {
+        let is_on_node = match &present_positions {
+            Some(positions) => positions.contains(&position),
+            None => fallback_filter(item),
+        };
+        if is_on_node {
+            let jobs = if item.is_logs() { &mut uncopied.logs } else { &mut uncopied.outputs };
             jobs.insert(item.label.job);
         }
     }
-    found
+    uncopied
 }
 
-/// The positions of the items that have files on a node. With `copy_again`, the node also sends
-/// them to the coordinators. None: it is down, does not answer, or its agent is too old.
+/// Asks a node which of `items` it has files for, and returns their positions. With `copy_again`,
+/// the node also sends them to the coordinators. `None` if the node is down, does not respond, or
+/// has an agent that is too old.
 pub(super) async fn query(
     member: &Member,
     node: NodeId,
     items: &[Uncopied],
     copy_again: bool,
 ) -> Option<BTreeSet<usize>> {
-    let is_up = member.raft.state().1.nodes.get(node).is_some_and(|it| it.state == NodeState::Up);
+    let is_up = {
+        let (_, state) = member.raft.state();
+        state.nodes.get(node).is_some_and(|record| record.state == NodeState::Up)
+    };
     if !is_up {
         return None;
     }
-    let mut present = BTreeSet::new();
-    for first in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
-        let batch = items[first..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
-        let want = UncopiedWant { items: batch.map(to_wire).collect(), copy_again };
+    let mut present_positions = BTreeSet::new();
+    for batch_start in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
+        let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
+        let request = UncopiedWant { items: batch.map(to_wire).collect(), copy_again };
         let call = async {
-            let asked = ask(member, node, None, member_data::What::Uncopied(want)).await;
-            let mut answer = asked.ok()?;
+            let result = ask(member, node, None, member_data::What::Uncopied(request)).await;
+            let mut answer = result.ok()?;
             answer.next().await.ok()?
         };
         let Ok(Some(agent_data::What::Uncopied(answer))) = timeout(ANSWER, call).await else {
             return None;
         };
-        present.extend(answer.positions.into_iter().map(|at| first + at as usize));
+        present_positions
+            .extend(answer.positions.into_iter().map(|position| batch_start + position as usize));
     }
-    Some(present)
+    Some(present_positions)
 }
 
 fn to_wire(Uncopied { label, .. }: &Uncopied) -> UncopiedItem {
