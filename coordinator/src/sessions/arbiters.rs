@@ -1,5 +1,6 @@
-//! What goes between the failure detector and the control streams: leases that nodes are to promise
-//! away as arbiters, and their word that they have.
+//! Connects the failure detector with the control streams. The detector asks arbiters to promise
+//! never to vouch for certain leases again. The streams send these requests as part of each node's
+//! [`Terms`], and collect a [`Receipt`] once the node has persisted them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,72 +11,82 @@ use yard_core::feature;
 use yard_core::lease::{NodeLease, Receipt, RollId, Terms};
 use yard_core::state::State;
 
-/// After this time terms are told again: an arbiter may have moved, and a failure detector that
-/// began anew has no receipts.
+/// Unchanged terms are sent again after this time: an arbiter's address may have changed, and a
+/// restarted failure detector has no receipts.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// What is on its way.
+/// The requests to arbiters, and their receipts.
 #[derive(Default)]
 pub(crate) struct Arbiters(Mutex<Underway>);
 
 #[derive(Default)]
 struct Underway {
+    /// For each arbiter, the leases that it must never vouch for again.
     given_up: BTreeMap<NodeId, Vec<NodeLease>>,
-    /// The last one of each node, until the failure detector takes it.
+    /// The latest receipt of each node, until the failure detector takes it.
     receipts: BTreeMap<NodeId, Receipt>,
 }
 
 impl Arbiters {
     fn underway(&self) -> MutexGuard<'_, Underway> {
-        // Nothing panics while it is held.
+        // No code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets what was on its way when this member led before.
+    /// Discards the requests and receipts of this coordinator's previous term as leader.
     pub(super) fn clear(&self) {
         *self.underway() = Underway::default();
     }
 
-    /// What each arbiter is to promise from now on. Returns those for which that is news.
-    pub(crate) fn ask(&self, given_up: BTreeMap<NodeId, Vec<NodeLease>>) -> Vec<NodeId> {
-        let known = &mut self.underway().given_up;
-        let news = given_up.iter().filter(|(node, leases)| known.get(node) != Some(leases));
-        let news = news.map(|(node, _)| *node).collect();
-        *known = given_up;
-        news
+    /// Replaces the promises that are requested from each arbiter. Returns the arbiters whose
+    /// request is new or has changed.
+    pub(crate) fn ask(&self, requests: BTreeMap<NodeId, Vec<NodeLease>>) -> Vec<NodeId> {
+        let current = &mut self.underway().given_up;
+        let changed = requests.iter().filter(|(node, leases)| current.get(node) != Some(leases));
+        let changed = changed.map(|(node, _)| *node).collect();
+        *current = requests;
+        changed
     }
 
-    /// A node has written terms down.
-    pub(crate) fn on_receipt(&self, by: NodeId, receipt: Receipt) {
-        self.underway().receipts.insert(by, receipt);
+    /// Records a node's confirmation that it has persisted its terms.
+    pub(crate) fn on_receipt(&self, node: NodeId, receipt: Receipt) {
+        self.underway().receipts.insert(node, receipt);
     }
 
-    /// The receipts that came since the last call.
+    /// Takes the receipts that have arrived since the last call.
     pub(crate) fn take_receipts(&self) -> BTreeMap<NodeId, Receipt> {
         std::mem::take(&mut self.underway().receipts)
     }
 }
 
-/// What one stream has told last of the terms of its node, and when it does so again.
+/// The summary of the terms that a control stream sent last, and when to send them again.
 #[derive(Default)]
-pub(super) struct TermsTold(Option<(Gist, Instant)>);
+pub(super) struct TermsTold(Option<(TermsSummary, Instant)>);
 
-/// What is cheap to look at, with each desired set: roll, fences and promises.
-type Gist = (RollId, [u64; 2], Vec<NodeLease>);
+/// The inputs of a node's terms that are cheap enough to compare before each desired set.
+#[derive(PartialEq, Eq)]
+struct TermsSummary {
+    arbiter_set: RollId,
+    /// The fence time with several coordinators, and with a single one.
+    fence_times_ms: [u64; 2],
+    requested_promises: Vec<NodeLease>,
+}
 
 impl TermsTold {
-    /// The terms of the node, if they are to be told now.
-    pub(super) fn next(&mut self, state: &State, id: NodeId, of: &Arbiters) -> Option<Terms> {
+    /// Returns the node's terms if they have changed or are due again, and records them as sent.
+    pub(super) fn next(&mut self, state: &State, id: NodeId, exchange: &Arbiters) -> Option<Terms> {
         let node = state.nodes.get(id).filter(|_| state.feature_level >= feature::RECOVERY)?;
-        let given_up = of.underway().given_up.get(&id).cloned().unwrap_or_default();
-        let fences_ms = [false, true].map(|alone| state.fence_ms(node.pool, alone));
-        let gist = (state.roll_id(), fences_ms, given_up);
+        let requested_promises = exchange.underway().given_up.get(&id).cloned().unwrap_or_default();
+        let fence_times_ms = [false, true]
+            .map(|is_single_coordinator| state.fence_ms(node.pool, is_single_coordinator));
+        let summary =
+            TermsSummary { arbiter_set: state.roll_id(), fence_times_ms, requested_promises };
         let now = Instant::now();
-        if self.0.as_ref().is_some_and(|(told, again)| *told == gist && now < *again) {
+        if self.0.as_ref().is_some_and(|(sent, resend_at)| *sent == summary && now < *resend_at) {
             return None;
         }
-        let terms = state.terms(id, gist.2.clone());
-        self.0 = Some((gist, now + AGAIN));
+        let terms = state.terms(id, summary.requested_promises.clone());
+        self.0 = Some((summary, now + AGAIN));
         terms
     }
 }

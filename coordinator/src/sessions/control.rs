@@ -1,9 +1,9 @@
-//! One control stream: what is wanted goes out, what was seen comes in.
+//! The leader's side of one control stream: it sends desired sets, and receives reports.
 //!
-//! **Invariants.** A desired set is never sent before the boot that the agent speaks for is
-//! applied: a set from before names attempts that ended with the machine. Reports are proposed in
-//! the order of the stream; a gap ends it. Everything that is kept here is bounded, and the agent
-//! reads at its own pace: nothing more is taken in while the last answer is not sent.
+//! **Invariants.** No desired set is sent before the agent's boot id is in the applied state: an
+//! earlier set would name attempts that the reboot has killed. Reports are proposed in stream
+//! order, and a gap closes the stream. All buffers are limited, and the agent sets the pace: no
+//! input is processed while a message is waiting to be sent.
 
 use super::arbiters::TermsTold;
 use super::evacuation::EvacuateSent;
@@ -32,7 +32,7 @@ use yard_core::launch;
 use yard_core::lease::{MembershipId, Receipt};
 use yard_core::locality::Kept;
 use yard_core::state::{Node, State};
-use yard_proto::internal::agent_message::What as Said;
+use yard_proto::internal::agent_message::What as AgentBody;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::{
     AgentMessage, ArbiterTerms, CoordinatorMessage, Detail, FileServer, Goodbye, Hello,
@@ -41,10 +41,10 @@ use yard_proto::internal::{
 use yard_proto::v1::PoolImages;
 use yard_runtime::identity::Peer;
 
-/// How often a node hears of others that it serves, at most.
+/// The shortest time between two updates of a file server's client list.
 const CLIENTS_EVERY: Duration = Duration::from_secs(1);
 
-/// Serves the control stream of a node, whose agent has proved who it is.
+/// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn control(
     member: Arc<Member>,
     node: NodeId,
@@ -87,51 +87,53 @@ pub(crate) fn control(
         batches_heard: 0,
         over: false,
     };
-    // Driven by whoever reads the answers: the stream ends with its connection, and no task is
-    // left behind.
+    // The session runs only while the response stream is polled. So it ends with its connection,
+    // and leaves no Tokio task behind.
     Box::pin(stream::unfold(session, |mut session| async move {
-        let next = session.next().await?;
-        Some((next, session))
+        let outgoing = session.next().await?;
+        Some((outgoing, session))
     }))
 }
 
-fn message(what: What) -> CoordinatorMessage {
-    CoordinatorMessage { what: Some(what) }
+fn message(body: What) -> CoordinatorMessage {
+    CoordinatorMessage { what: Some(body) }
 }
 
+/// The address of the leader, unless that is this coordinator.
 fn leader_of(member: &Member) -> Option<MemberAddress> {
     let leader = member.leader().filter(|leader| *leader != member.id)?;
     member.address_of(leader)
 }
 
-/// Why a stream ends, for the agent's log.
+/// Why a stream is closed, for the agent's log.
 type End = String;
 
-/// What comes of telling the state about the machine.
+/// The result of proposing a node's inventory.
 type Updated = Result<Result<Reply, Rejection>, ProposeError>;
 
-/// What an agent was told of what it serves to others.
+/// The file server configuration that a stream has sent, and the timing of its next update.
 #[derive(Default)]
 struct Serves {
-    /// Whether it listens to that.
+    /// Whether the agent can act as a file server.
     is_heard: bool,
     told: Option<FileServer>,
-    /// The change as of which it was worked out.
+    /// The revision of the exports from which the configuration was last computed.
     changes: u64,
-    /// Before that it is not worked out again.
+    /// The earliest time for the next computation.
     next: Option<Instant>,
-    /// When it is, since something has changed.
+    /// When to compute a change that `not_before` has postponed.
     due: Option<Instant>,
 }
 
-/// Waits until then, or for ever.
-async fn due(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at).await,
+/// Sleeps until `deadline`, or forever if there is none.
+async fn due(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
+/// The state of one control stream.
 struct Session {
     member: Arc<Member>,
     node: NodeId,
@@ -139,33 +141,34 @@ struct Session {
     handle: StreamHandle,
     inbound: Streaming<AgentMessage>,
     out: VecDeque<CoordinatorMessage>,
-    /// The boot that the agent speaks for; none before its hello.
+    /// The boot id that the agent has reported; `None` before its hello.
     agent: Option<BootId>,
     /// Whether the agent has sent more than its first hello, which it does only on an open stream.
     is_confirmed: bool,
-    /// What the agent says its machine has.
+    /// The inventory in the agent's latest hello.
     said: Option<Inventory>,
+    /// Whether the agent understands the compact encoding of a gang's layout.
     reads_packed_gang: bool,
-    /// The feature level at which that was proposed: earlier members know less of it.
+    /// The feature level for which that inventory was proposed. Lower levels omit newer fields.
     level: FeatureLevel,
-    /// What of it waits to be proposed.
+    /// An inventory that waits for `inventory_update` to finish before it is proposed.
     wanted: Option<Inventory>,
     updating: Option<BoxFuture<'static, Updated>>,
-    /// The highest set that was sent, or that the agent said it obeys.
+    /// The highest fence of a desired set that was sent, or that the agent has reported.
     sent: Fence,
-    /// Assignments of that set whose details were told on this stream.
+    /// The assignments of the last desired set, whose details were sent on this stream.
     told: BTreeSet<AssignmentId>,
     members_told: Option<MembershipId>,
-    /// The setup of its pool that the agent has, as far as this stream knows.
+    /// The pool setup that the agent has, as far as this stream knows.
     setup: SetupId,
-    /// What it was told to look for.
+    /// The path checks that the agent was asked to run.
     looks: Vec<PathCheck>,
-    /// The default image that it was asked to check.
+    /// The default image that the agent was asked to check.
     default_image: String,
-    /// The images that it was told to keep; none: the agent knows of no images.
+    /// The images that the agent was asked to preload; `None` if it does not support images.
     preload: Option<Vec<String>>,
     serves: Serves,
-    /// None: the agent knows of no arbiters.
+    /// `None` if the agent does not support arbiters.
     terms: Option<TermsTold>,
     evacuate: EvacuateSent,
     batches: Batches,
@@ -175,7 +178,7 @@ struct Session {
 }
 
 impl Session {
-    /// The next message to the agent; none: the stream is over.
+    /// The next message to the agent; `None` once the stream is closed.
     async fn next(&mut self) -> Option<Result<CoordinatorMessage, Status>> {
         loop {
             if let Some(message) = self.out.pop_front() {
@@ -187,18 +190,19 @@ impl Session {
             if let Err(reason) = self.step().await {
                 tracing::debug!(node = %self.node, reason, "control stream closed");
                 let leader = leader_of(&self.member);
-                let removed = self.member.raft.state().1.nodes.get(self.node).is_none();
+                let (_, state) = self.member.raft.state();
+                let removed = state.nodes.get(self.node).is_none();
                 self.out.push_back(message(What::Goodbye(Goodbye { leader, reason, removed })));
                 self.over = true;
             }
         }
     }
 
-    /// Waits until something happens, and does what follows from it.
+    /// Waits for one event, and handles it.
     async fn step(&mut self) -> Result<(), End> {
-        let silent = self.heard + Duration::from_millis(SESSION_SILENT_MS);
+        let idle_deadline = self.heard + Duration::from_millis(SESSION_SILENT_MS);
         let is_busy = self.batches.is_busy();
-        let updated = async {
+        let update_finished = async {
             match &mut self.updating {
                 Some(updating) => updating.await,
                 None => std::future::pending().await,
@@ -206,21 +210,23 @@ impl Session {
         };
         tokio::select! {
             biased;
-            // First: a member that stops leads no more, and that is not the reason.
+            // Check this first: a stopping coordinator also loses leadership, which would be a
+            // misleading reason.
             () = self.member.stop.cancelled() => Err("this coordinator is stopping".into()),
             () = self.handle.over.cancelled() => {
                 Err("this coordinator is no longer the leader, or the agent has a newer \
                      stream".into())
             }
-            answer = self.batches.next(), if is_busy => {
-                if let Some(upto) = answer.map_err(|error| error.to_string())? {
-                    // The set first: by it the agent knows which checkpoints were refused.
+            result = self.batches.next(), if is_busy => {
+                if let Some(committed) = result.map_err(|error| error.to_string())? {
+                    // Send the desired set first: it shows the agent which checkpoints were
+                    // refused.
                     self.push()?;
-                    self.say(What::Reported(Reported { sequence: upto.0 }));
+                    self.say(What::Reported(Reported { sequence: committed.0 }));
                 }
                 Ok(())
             }
-            outcome = updated => {
+            outcome = update_finished => {
                 self.updating = None;
                 self.on_updated(outcome)
             }
@@ -229,9 +235,9 @@ impl Session {
                 self.say(What::DataCall(call));
                 Ok(())
             }
-            heard = self.inbound.message() => {
+            received = self.inbound.message() => {
                 self.heard = Instant::now();
-                match heard {
+                match received {
                     Ok(Some(message)) => self.on_message(message).await,
                     Ok(None) => Err("the agent closed the stream".into()),
                     Err(status) => Err(format!("the stream was interrupted: {}", status.message())),
@@ -241,23 +247,24 @@ impl Session {
                 self.say_served();
                 Ok(())
             }
-            () = sleep_until(silent) => {
+            () = sleep_until(idle_deadline) => {
                 Err(format!("no message was received for {SESSION_SILENT_MS} ms"))
             }
         }
     }
 
-    /// The lease duration of the node's pool, as far as this coordinator grants it.
+    /// The lease duration of the node's pool, capped at the longest that this coordinator grants.
     fn lease_ms(&self, state: &State) -> u64 {
-        let of_pool = state.nodes.get(self.node).map_or(0, |node| state.lease_ms(node.pool));
-        of_pool.min(self.member.leases.longest().lease_ms())
+        let pool_lease_ms = state.nodes.get(self.node).map_or(0, |node| state.lease_ms(node.pool));
+        pool_lease_ms.min(self.member.leases.longest().lease_ms())
     }
 
-    fn say(&mut self, what: What) {
-        self.out.push_back(message(what));
+    fn say(&mut self, body: What) {
+        self.out.push_back(message(body));
     }
 
-    /// Commits a reboot that the first hello announced, ahead of the reports that follow it.
+    /// Marks the stream as confirmed. If the first hello announced a reboot, commits that before
+    /// any later report.
     async fn confirm(&mut self) -> Result<(), End> {
         self.is_confirmed = true;
         let (_, state) = self.member.raft.state();
@@ -276,14 +283,14 @@ impl Session {
             self.confirm().await?;
         }
         match message.what {
-            Some(Said::Hello(hello)) => self.on_hello(&hello).await,
-            Some(Said::Reports(reports)) => {
+            Some(AgentBody::Hello(hello)) => self.on_hello(&hello).await,
+            Some(AgentBody::Reports(reports)) => {
                 if self.agent.is_none() {
                     return Err("the agent sent reports before its hello".into());
                 }
-                // A stream loses nothing: one on which a batch is missing has broken.
-                if reports.nth != self.batches_heard + 1 {
-                    let expected = self.batches_heard + 1;
+                // A working stream loses no message, so a missing batch means that it is broken.
+                let expected = self.batches_heard + 1;
+                if reports.nth != expected {
                     return Err(format!(
                         "received batch {}, expected batch {expected}",
                         reports.nth
@@ -294,7 +301,7 @@ impl Session {
                 let reports = reports.map_err(|error| error.to_string())?;
                 self.batches.take(reports).await.map_err(|error| error.to_string())
             }
-            Some(Said::Ping(ping)) => {
+            Some(AgentBody::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_alive(ping.held_lease_id, ping.sent, fence)?;
                 let (_, state) = self.member.raft.state();
@@ -302,45 +309,49 @@ impl Session {
                 self.say_evacuate(&state);
                 self.say_terms(&state)
             }
-            Some(Said::Receipt(told)) => {
-                let receipt = Receipt::from_payload(&told.payload);
+            Some(AgentBody::Receipt(encoded)) => {
+                let receipt = Receipt::from_payload(&encoded.payload);
                 let receipt = receipt.map_err(|error| error.to_string())?;
                 self.member.sessions.arbiters.on_receipt(self.node, receipt);
                 Ok(())
             }
-            Some(Said::Facts(told)) => {
-                let facts = told.facts.unwrap_or_default();
-                // Nobody depends on them: too long ones are no reason to end the stream.
-                if facts_len(&facts) <= FACTS_BYTES_MAX {
-                    self.member.sessions.learn(self.node, facts);
+            Some(AgentBody::Facts(report)) => {
+                let details = report.facts.unwrap_or_default();
+                // Node details are informational, so oversized ones are ignored rather than fatal.
+                if facts_len(&details) <= FACTS_BYTES_MAX {
+                    self.member.sessions.learn(self.node, details);
                 }
                 Ok(())
             }
-            Some(Said::Kept(told)) => {
-                // Nobody depends on it either.
-                if let Ok(kept) = Vec::<Kept>::from_payload(&told.payload) {
-                    self.member.sessions.learn_kept(self.node, kept);
+            Some(AgentBody::Kept(encoded)) => {
+                // Cache contents are only a hint for the scheduler, so invalid ones are ignored
+                // too.
+                if let Ok(cached) = Vec::<Kept>::from_payload(&encoded.payload) {
+                    self.member.sessions.learn_kept(self.node, cached);
                 }
                 Ok(())
             }
-            // Something of a newer version; what it can do without, we can.
+            // Ignore a message kind of a newer version.
             None => Ok(()),
         }
     }
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), End> {
         if self.agent.is_none() {
-            // The agent is told how much was heard of it, and finds out by that whether its disk is
-            // older. A leader that was deposed and has not noticed may know of less itself.
-            let sure = self.member.raft.read_barrier().await;
-            sure.map_err(|error| format!("this coordinator may no longer be the leader: {error}"))?;
+            // The welcome carries the node's last committed report, by which the agent detects that
+            // its disk is out of date. A deposed leader might send a stale one, so confirm
+            // leadership.
+            let barrier = self.member.raft.read_barrier().await;
+            barrier.map_err(|error| {
+                format!("this coordinator may no longer be the leader: {error}")
+            })?;
         }
         let fence = Fence::from_payload(&hello.fence).map_err(|error| error.to_string())?;
         let inventory = Inventory::from_payload(&hello.inventory);
         let inventory = inventory.map_err(|error| error.to_string())?;
         self.on_alive(hello.held_lease_id, hello.sent, fence)?;
-        let through = hello.through_member_id.map(MemberId);
-        self.member.sessions.comes_through(self.node, through);
+        let relay = hello.through_member_id.map(MemberId);
+        self.member.sessions.comes_through(self.node, relay);
         let (_, state) = self.member.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent.is_none() {
@@ -365,10 +376,11 @@ impl Session {
                 feature_level: state.feature_level.0,
             }));
             self.setup = hello.setup.map(SetupId::from_proto).unwrap_or_default();
-            let looked = inventory.looked.iter().flatten();
-            self.looks = looked.map(|one| one.look.clone()).collect();
+            let check_results = inventory.looked.iter().flatten();
+            self.looks = check_results.map(|result| result.look.clone()).collect();
             self.preload = inventory.can(capability::IMAGE).then(Vec::new);
-            self.say_setup(&state, node, true)?;
+            let is_first = true;
+            self.say_setup(&state, node, is_first)?;
             self.serves.is_heard = inventory.capability(capability::SERVE).is_some();
             self.say_served();
             self.terms = inventory.can(capability::FENCING).then(TermsTold::default);
@@ -380,16 +392,21 @@ impl Session {
         self.push()
     }
 
-    /// What hellos and pings have in common.
-    fn on_alive(&mut self, held: Option<u64>, sent: u64, fence: Fence) -> Result<(), End> {
-        if sent != self.batches_heard {
+    /// Handles the fields that hellos and pings have in common.
+    fn on_alive(
+        &mut self,
+        held_lease: Option<u64>,
+        batches_sent: u64,
+        fence: Fence,
+    ) -> Result<(), End> {
+        if batches_sent != self.batches_heard {
             return Err(format!(
-                "the agent sent {sent} batches, but {} were received",
+                "the agent sent {batches_sent} batches, but {} were received",
                 self.batches_heard
             ));
         }
         let now_ms = self.member.env.boot_ms();
-        self.member.sessions.hold(self.node, held.map(LeaseId), now_ms);
+        self.member.sessions.hold(self.node, held_lease.map(LeaseId), now_ms);
         if !self.peer.is_current(self.member.env.wall_ms()) {
             return Err("the certificate of this stream has expired".into());
         }
@@ -397,22 +414,24 @@ impl Session {
         Ok(())
     }
 
-    /// Has what the agent said written down, as far as all members know it.
+    /// Proposes the agent's inventory, reduced to the cluster's feature level, if it differs from
+    /// the state.
     fn tell_facts(&mut self, state: &State, node: &Node) {
         self.level = state.feature_level;
-        // A reboot ends all attempts of the node, and a first hello may be the delayed message of
-        // an agent that has since been replaced.
+        // Do not trust a new boot id on an unconfirmed stream. A reboot ends all attempts of the
+        // node, and a first hello may be the delayed message of an agent that has since been
+        // replaced.
         if !self.is_confirmed && self.agent != Some(node.facts.boot) {
             return;
         }
-        let said = self.said.clone().map(|said| said.at_level(self.level));
-        if let Some(said) = said.filter(|said| *node.facts != *said) {
-            self.wanted = Some(said);
+        let inventory = self.said.clone().map(|inventory| inventory.at_level(self.level));
+        if let Some(inventory) = inventory.filter(|inventory| *node.facts != *inventory) {
+            self.wanted = Some(inventory);
             self.update();
         }
     }
 
-    /// Proposes what the machine has, one at a time.
+    /// Proposes the pending inventory, unless a proposal is already in progress.
     fn update(&mut self) {
         if self.updating.is_some() {
             return;
@@ -452,7 +471,8 @@ impl Session {
             self.say(What::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
-            self.say_setup(&state, node, false)?;
+            let is_first = false;
+            self.say_setup(&state, node, is_first)?;
             self.say_served();
             if self.level < state.feature_level {
                 self.tell_facts(&state, node);
@@ -461,57 +481,68 @@ impl Session {
         self.push()
     }
 
-    /// Says what the pool wants before it gives work. The agent does nothing before it was told
-    /// once that what it has still holds; its text goes to those alone who have another one.
+    /// Sends the pool's setup, path checks and images, if they have changed. The agent runs no
+    /// setup until a stream has confirmed it once, so `is_first` also sends unchanged ones. The
+    /// setup's text is included only if the agent has a different setup.
     fn say_setup(&mut self, state: &State, node: &Node, is_first: bool) -> Result<(), End> {
         let pool = &state.pools[node.pool];
-        let told = self.setup;
-        let wanted = pool.setup_id;
-        let looks = state.looks(self.node);
+        let agent_setup = self.setup;
+        let pool_setup = pool.setup_id;
+        let path_checks = state.looks(self.node);
         let image = image_to_check(pool);
-        let is_other = told != wanted || looks != self.looks || image != self.default_image;
-        // An agent with images may still check one that the pool had during its previous stream.
-        let has_news = wanted.is_some() || !looks.is_empty() || self.preload.is_some();
-        // It reports expired registry credentials as such only once it knows the level.
-        let has_risen = self.preload.is_some() && self.level < state.feature_level;
-        if is_other || has_risen || is_first && has_news {
+        let has_changed =
+            agent_setup != pool_setup || path_checks != self.looks || image != self.default_image;
+        // An agent with image support may still be checking an image from its previous stream.
+        let needs_confirmation =
+            pool_setup.is_some() || !path_checks.is_empty() || self.preload.is_some();
+        // The agent reports expired registry credentials as such only once it knows the feature
+        // level.
+        let has_level_risen = self.preload.is_some() && self.level < state.feature_level;
+        if has_changed || has_level_risen || is_first && needs_confirmation {
             self.default_image = image.into();
-            let payload = looks.to_payload().map_err(|error| error.to_string())?;
+            let payload = path_checks.to_payload().map_err(|error| error.to_string())?;
             let feature_level = state.feature_level.0;
-            let setup = PoolSetup { looks: payload, feature_level, ..setup_for(pool, told) };
+            let setup = PoolSetup { looks: payload, feature_level, ..setup_for(pool, agent_setup) };
             self.say(What::Setup(setup));
         }
-        (self.setup, self.looks) = (wanted, looks);
+        self.setup = pool_setup;
+        self.looks = path_checks;
         let references = pool.set.preload.as_deref().unwrap_or_default();
-        if self.preload.as_ref().is_some_and(|told| is_first || told != references) {
+        if self.preload.as_ref().is_some_and(|sent| is_first || sent != references) {
             self.preload = Some(references.to_vec());
             self.say(What::Preload(PoolImages { references: references.to_vec() }));
         }
         Ok(())
     }
 
-    /// Says what the node serves, and to whom. When many nodes come, it hears of them now and then.
+    /// Sends the exports and the clients of a file server, if they have changed. Updates are
+    /// rate-limited, because many nodes may join in a short time.
     fn say_served(&mut self) {
         if !self.serves.is_heard {
             return;
         }
-        let known = &self.member.sessions.file_servers;
-        let (changes, exports) = known.of(self.node, &self.member.raft.state().1);
-        let Serves { changes: heard, next, told, .. } = &self.serves;
-        let is_first = told.is_none();
-        if !is_first && *heard == changes {
+        let file_servers = &self.member.sessions.file_servers;
+        let (_, state) = self.member.raft.state();
+        let (revision, exports) = file_servers.of(self.node, &state);
+        let Serves { changes: sent_revision, next: not_before, told: sent, .. } = &self.serves;
+        let is_first = sent.is_none();
+        if !is_first && *sent_revision == revision {
             return;
         }
-        if let Some(next) = next.filter(|next| *next > Instant::now() && !exports.is_empty()) {
-            self.serves.due = Some(next);
+        if let Some(not_before) =
+            not_before.filter(|not_before| *not_before > Instant::now() && !exports.is_empty())
+        {
+            self.serves.due = Some(not_before);
             return;
         }
-        // After the count: whoever comes later is counted again.
+        // Read the state again after the revision: a node that joins later then raises the
+        // revision, and causes another update.
         let (_, state) = self.member.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::clients(&state) };
         let server =
             FileServer { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
-        (self.serves.changes, self.serves.due) = (changes, None);
+        self.serves.changes = revision;
+        self.serves.due = None;
         self.serves.next = Some(Instant::now() + CLIENTS_EVERY);
         if self.serves.told.as_ref() != Some(&server) {
             self.serves.told = Some(server.clone());
@@ -519,10 +550,12 @@ impl Session {
         }
     }
 
-    /// Says whom the node asks without a lease, and for whom it vouches no more.
+    /// Sends the node's terms if they are due: the arbiters that it polls when it has no lease, and
+    /// the leases that it must no longer vouch for.
     fn say_terms(&mut self, state: &State) -> Result<(), End> {
         let arbiters = &self.member.sessions.arbiters;
-        if let Some(terms) = self.terms.as_mut().and_then(|at| at.next(state, self.node, arbiters))
+        if let Some(terms) =
+            self.terms.as_mut().and_then(|sent| sent.next(state, self.node, arbiters))
         {
             let payload = terms.to_payload().map_err(|error| error.to_string())?;
             self.say(What::Terms(ArbiterTerms { payload }));
@@ -530,19 +563,19 @@ impl Session {
         Ok(())
     }
 
-    /// Says what a managed machine must copy to the coordinators.
+    /// Sends the evacuation request of a managed machine, if it has changed.
     fn say_evacuate(&mut self, state: &State) {
         if let Some(request) = self.agent.and_then(|_| self.evacuate.next(state, self.node)) {
             self.say(What::Evacuate(request));
         }
     }
 
-    /// Sends the desired set, if it is newer than what the agent has.
+    /// Sends the desired set, if it is newer than the agent's.
     fn push(&mut self) -> Result<(), End> {
         let (_, state) = self.member.raft.state();
-        // First: a node that was lost must not run work by a roll that nobody knows any more.
+        // Terms come first: a node that was lost must not run jobs under an obsolete arbiter set.
         self.say_terms(&state)?;
-        // Before any new job, which makes an earlier answer obsolete.
+        // Send this before any new job, which makes the result of an earlier evacuation obsolete.
         self.say_evacuate(&state);
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         let fence = Fence { incarnation: state.incarnation, generation: node.generation };
@@ -550,12 +583,14 @@ impl Session {
             return Ok(());
         }
         let Some(desired) = state.desired(self.node) else { return Ok(()) };
-        let ids: BTreeSet<AssignmentId> = desired.assignments.iter().map(|one| one.id).collect();
-        let untold = ids.difference(&self.told);
-        let details = untold.filter_map(|id| self.detail(&state, *id)).collect();
-        let sets = messages(&desired, details).map_err(|error| error.to_string())?;
-        self.out.extend(sets.into_iter().map(|set| message(What::Desired(set))));
-        (self.told, self.sent) = (ids, fence);
+        let ids: BTreeSet<AssignmentId> =
+            desired.assignments.iter().map(|assignment| assignment.id).collect();
+        let new_ids = ids.difference(&self.told);
+        let details = new_ids.filter_map(|id| self.detail(&state, *id)).collect();
+        let parts = messages(&desired, details).map_err(|error| error.to_string())?;
+        self.out.extend(parts.into_iter().map(|part| message(What::Desired(part))));
+        self.told = ids;
+        self.sent = fence;
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Builds assignment details, and caches the parts that many control streams need at the same time.
+//! Builds the [`Detail`] of an assignment, which an agent needs in addition to the desired set.
+//! Caches the parts that many control streams need at the same time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -8,22 +9,24 @@ use yard_core::agent::AssignmentId;
 use yard_core::state::State;
 use yard_proto::internal::Detail;
 
-/// Entries in each cache.
+/// The number of entries in each cache.
 const KEPT: usize = 64;
-/// Smaller gangs are laid out for each node.
+/// The layout of a gang with fewer nodes is not cached, but computed for each node.
 const CACHED_FROM_NODES: usize = 32;
-/// A layout expires within this time, because the addresses of nodes can change.
+/// A cached layout expires within this time, because the addresses of nodes can change.
 const LAYOUT_MS: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct Details {
-    /// By job and revision.
+    /// Keyed by job and revision.
     texts: Recent<(JobId, u32), JobText>,
-    /// By attempt and period.
+    /// Keyed by allocation and by the current time divided by [`LAYOUT_LIFETIME_MS`].
     layouts: Recent<(AllocationId, u64), GangLayout>,
 }
 
 impl Details {
+    /// Builds the detail of one assignment. `reads_packed_gang` says whether the agent understands
+    /// the compact encoding of the gang's layout.
     pub(super) fn of(
         &self,
         state: &State,
@@ -47,7 +50,7 @@ impl Details {
     }
 }
 
-/// The newest entries. Each is computed once, outside the lock.
+/// A cache of the most recently added entries. Each value is computed once, outside the lock.
 struct Recent<K, V>(Mutex<VecDeque<(K, Arc<OnceLock<V>>)>>);
 
 impl<K, V> Default for Recent<K, V> {
@@ -58,13 +61,13 @@ impl<K, V> Default for Recent<K, V> {
 
 impl<K: PartialEq, V> Recent<K, V> {
     fn entry(&self, key: K) -> Arc<OnceLock<V>> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, entry)) = kept.iter().find(|(other, _)| *other == key) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, entry)) = entries.iter().find(|(entry_key, _)| *entry_key == key) {
             return Arc::clone(entry);
         }
         let entry = Arc::default();
-        kept.truncate(KEPT - 1);
-        kept.push_front((key, Arc::clone(&entry)));
+        entries.truncate(KEPT - 1);
+        entries.push_front((key, Arc::clone(&entry)));
         entry
     }
 }

@@ -1,4 +1,4 @@
-//! What the leader asks the agent of a managed machine to copy (docs/adr/0064).
+//! Builds the evacuation requests that the leader sends to managed machines (docs/adr/0064).
 
 use crate::limits::NEEDED_CHECKPOINTS_MAX;
 use std::time::Duration;
@@ -11,58 +11,66 @@ use yard_proto::internal::{Evacuate, NeededCheckpoint};
 /// How often the jobs are scanned again while a request names checkpoints.
 const RESCAN: Duration = Duration::from_secs(5);
 
-/// The request that one control stream has sent last, and when it was computed.
+/// The last request that one control stream has sent, and when it was computed.
 #[derive(Default)]
 pub(super) struct EvacuateSent(Option<(Evacuate, Instant)>);
 
 impl EvacuateSent {
-    /// The request to send now; none: the agent has it, or the node is not managed.
+    /// Returns the current request, and records it as sent. `None` if the agent already has it, or
+    /// if the node is not a managed machine.
     pub(super) fn next(&mut self, state: &State, id: NodeId) -> Option<Evacuate> {
         let node = state.nodes.get(id)?;
         let machine = state.machine_of(node)?;
-        let is_kept = machine.unsaved.is_some();
-        let drain = must_evacuate(machine.phase, is_kept, node.is_idle()).then_some(machine.drains);
-        if let Some((sent, at)) = &self.0
-            && sent.drain == drain
-            && (sent.checkpoints.is_empty() || at.elapsed() < RESCAN)
+        let has_unsaved_data = machine.unsaved.is_some();
+        let drain_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
+            .then_some(machine.drains);
+        if let Some((sent, computed_at)) = &self.0
+            && sent.drain == drain_number
+            && (sent.checkpoints.is_empty() || computed_at.elapsed() < RESCAN)
         {
             return None;
         }
-        let checkpoints = drain.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
+        let checkpoints =
+            drain_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
         let after_each_attempt = machine.capacity == Capacity::Spot;
-        let request = Evacuate { drain, after_each_attempt, checkpoints };
-        let before = self.0.replace((request.clone(), Instant::now()));
-        before.is_none_or(|(sent, _)| sent != request).then_some(request)
+        let request = Evacuate { drain: drain_number, after_each_attempt, checkpoints };
+        let previous = self.0.replace((request.clone(), Instant::now()));
+        previous.is_none_or(|(sent, _)| sent != request).then_some(request)
     }
 }
 
-/// A machine that was kept for its data keeps trying, so that the autoscaler learns when it can be
-/// drained again. One that is deleted by force uses the time that it has left.
-fn must_evacuate(phase: MachinePhase, is_kept: bool, is_idle: bool) -> bool {
+/// A joined machine whose drain was cancelled for unsaved data keeps evacuating, so that the
+/// autoscaler learns when it can be drained again. A machine that is being deleted by force
+/// evacuates in the time that remains.
+fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> bool {
     match phase {
         MachinePhase::Draining | MachinePhase::Deleting => is_idle,
-        MachinePhase::Joined => is_idle && is_kept,
+        MachinePhase::Joined => is_idle && has_unsaved_data,
         MachinePhase::Requested | MachinePhase::Booting | MachinePhase::Deleted => false,
     }
 }
 
 /// The checkpoints that a node reported and that waiting tasks would resume from.
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
-    // The machines of this driver are processes: the host's disk outlives them.
-    let instance = state.services.get(&machine.provider).and_then(|one| one.active.as_ref());
+    // The `local` driver's machines are processes on one host, whose disk outlives them.
+    let instance =
+        state.services.get(&machine.provider).and_then(|service| service.active.as_ref());
     if instance.is_some_and(|instance| &*instance.driver == "local") {
         return Vec::new();
     }
-    let live = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    let needed = live.flat_map(|(id, job)| {
-        let all = job.checkpoints.iter().flat_map(|all| all.iter());
-        let own = all.filter(move |(task, one)| {
+    let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
+    let needed = unfinished_jobs.flat_map(|(id, job)| {
+        let checkpoints = job.checkpoints.iter().flat_map(|checkpoints| checkpoints.iter());
+        let needed_here = checkpoints.filter(move |(task, checkpoint)| {
             let phase = job.tasks.get(**task).map(|task| task.phase);
             let is_waiting =
                 matches!(phase, Some(Phase::Blocked | Phase::Queued | Phase::Backoff(_)));
-            one.node == Some(node) && one.uri.starts_with('/') && is_waiting
+            checkpoint.node == Some(node) && checkpoint.uri.starts_with('/') && is_waiting
         });
-        own.map(move |(_, one)| NeededCheckpoint { job_id: id.0, path: one.uri.to_string() })
+        needed_here.map(move |(_, checkpoint)| NeededCheckpoint {
+            job_id: id.0,
+            path: checkpoint.uri.to_string(),
+        })
     });
     needed.take(NEEDED_CHECKPOINTS_MAX).collect()
 }
@@ -71,12 +79,17 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
 mod tests {
     use super::*;
 
+    const HAS_UNSAVED_DATA: bool = true;
+    const ALL_SAVED: bool = false;
+
     #[test]
     fn only_an_idle_machine_on_its_way_out_evacuates() {
-        assert!(must_evacuate(MachinePhase::Draining, false, true));
-        assert!(!must_evacuate(MachinePhase::Draining, false, false), "a job may still write");
-        assert!(!must_evacuate(MachinePhase::Joined, false, true), "the drain was cancelled");
-        assert!(must_evacuate(MachinePhase::Joined, true, true));
-        assert!(!must_evacuate(MachinePhase::Joined, true, false));
+        let idle = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, true);
+        let busy = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, false);
+        assert!(idle(MachinePhase::Draining, ALL_SAVED));
+        assert!(!busy(MachinePhase::Draining, ALL_SAVED), "a job may still write");
+        assert!(!idle(MachinePhase::Joined, ALL_SAVED), "the drain was cancelled");
+        assert!(idle(MachinePhase::Joined, HAS_UNSAVED_DATA));
+        assert!(!busy(MachinePhase::Joined, HAS_UNSAVED_DATA));
     }
 }

@@ -1,5 +1,5 @@
-//! What nodes serve to each other, for their control streams: worked out once for all of them, when
-//! volumes or nodes have changed.
+//! The directories that file servers export to other nodes. They are computed once for all control
+//! streams, whenever volumes or nodes change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,45 +7,49 @@ use yard_common::id::NodeId;
 use yard_core::launch::{Export, exports};
 use yard_core::state::State;
 
-/// What each node serves.
+/// The exports of each node.
 #[derive(Default)]
 pub(crate) struct FileServers(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
-    /// Counts the changes; 0: nobody has looked yet.
+    /// Increases with each change; 0 until the exports are first computed.
     changes: u64,
     exports: BTreeMap<NodeId, Vec<Export>>,
 }
 
 impl FileServers {
     fn known(&self) -> MutexGuard<'_, Known> {
-        // Nothing panics while it is held.
+        // No code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Volumes have changed, or which nodes there are. Returns those that may have to hear of it.
+    /// Recomputes the exports after volumes or the set of nodes have changed. Returns the previous
+    /// and the current file servers, whose control streams must be woken.
     pub(crate) fn learn(&self, state: &State) -> BTreeSet<NodeId> {
         let exports = exports(state);
-        let mut known = self.known();
-        known.changes += 1;
-        let before = std::mem::replace(&mut known.exports, exports);
-        before.into_keys().chain(known.exports.keys().copied()).collect()
+        let mut table = self.known();
+        table.changes += 1;
+        let previous = std::mem::replace(&mut table.exports, exports);
+        previous.into_keys().chain(table.exports.keys().copied()).collect()
     }
 
-    /// A node may be reached at another address. Returns those that have to know whom they serve.
+    /// Records that a node's address may have changed. Returns the file servers, whose client lists
+    /// must be updated.
     pub(crate) fn moved(&self) -> BTreeSet<NodeId> {
-        let mut known = self.known();
-        known.changes += u64::from(!known.exports.is_empty());
-        known.exports.keys().copied().collect()
+        let mut table = self.known();
+        if !table.exports.is_empty() {
+            table.changes += 1;
+        }
+        table.exports.keys().copied().collect()
     }
 
-    /// What a node serves, as of which change.
+    /// The current revision, and the exports of a node. Computes the exports on first use.
     pub(crate) fn of(&self, node: NodeId, state: &State) -> (u64, Vec<Export>) {
         if self.known().changes == 0 {
             self.learn(state);
         }
-        let known = self.known();
-        (known.changes, known.exports.get(&node).cloned().unwrap_or_default())
+        let table = self.known();
+        (table.changes, table.exports.get(&node).cloned().unwrap_or_default())
     }
 }

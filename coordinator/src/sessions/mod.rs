@@ -1,9 +1,9 @@
-//! Control streams of agents, on the leader, questions that agents answer on streams of their own,
-//! and the way to the leader through another member.
+//! The coordinator's connections with agents: control streams on the leader, data streams on which
+//! agents answer requests, and relays for agents that cannot reach their peer directly.
 //!
-//! **Invariants.** A node has one control stream; a newer one ends the one before. Streams are
-//! open only while this member leads, and end with its leadership. A ticket is random, good once,
-//! for one node, and for a short time.
+//! **Invariants.** A node has one control stream; a newer one closes the previous one. Control
+//! streams are open only while this coordinator is the leader. The *ticket* that authorizes a data
+//! stream is random, and is valid once, for one node, and for a short time.
 
 mod arbiters;
 mod control;
@@ -36,58 +36,58 @@ use yard_core::locality::{Kept, Locality};
 use yard_proto::internal::DataCall;
 use yard_proto::v1::{HealthCondition, NodeFacts};
 
-/// What a call with many answers returns.
+/// The response stream of a streaming RPC.
 pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The control streams of this member.
+/// The control streams of this coordinator.
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
-    /// Of the jobs that nodes were told of last.
+    /// Caches parts of the assignment details that were sent recently.
     details: Details,
-    /// What nodes serve to each other.
+    /// The directories that nodes export to each other.
     pub(crate) file_servers: FileServers,
-    /// What nodes promise as arbiters of each other.
+    /// The promises that are requested from arbiters, and their receipts.
     pub(crate) arbiters: Arbiters,
 }
 
 #[derive(Default)]
 struct StreamRegistry {
-    /// As whom this member leads; streams are refused while it does not.
+    /// This coordinator's leader id. While it is `None`, streams are refused.
     leads: Option<LeaderId>,
     streams: BTreeMap<NodeId, Entry>,
-    /// Numbers the streams, so that one that ends late does not take its successor out.
+    /// Numbers the streams, so that one that is dropped late does not unregister its successor.
     serial: u64,
-    /// The lease that each agent said it holds, and when, by the boot clock. It outlives the
-    /// stream: a node that was given up loses its stream with each of its reports.
+    /// The lease that each agent reported holding, and the boot-clock time of that report. This
+    /// outlives the stream, because each report of a `Lost` node closes its stream.
     held: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// What nodes told of themselves last; of those with a stream.
+    /// The latest details that each connected node has reported, such as GPU readings.
     facts: BTreeMap<NodeId, NodeFacts>,
-    /// What nodes keep that jobs would otherwise copy there; of those with a stream.
+    /// The data that connected nodes have cached, and that jobs would otherwise copy there.
     locality: Locality,
 }
 
 struct Entry {
     serial: u64,
-    /// The member that carries the stream, as the agent says.
+    /// The coordinator that relays the stream, according to the agent.
     through: Option<MemberId>,
     wake: Arc<Notify>,
     calls: mpsc::Sender<DataCall>,
     over: CancellationToken,
 }
 
-/// The entry of one stream in the registry. Leaves it when dropped.
+/// The session's side of a registered stream. Dropping it unregisters the stream.
 pub(crate) struct StreamHandle {
     registry: Arc<Mutex<StreamRegistry>>,
     node: NodeId,
     serial: u64,
-    /// As whom this member leads.
+    /// This coordinator's leader id.
     pub(crate) leader: LeaderId,
-    /// Somebody has something to tell.
+    /// Notified when the stream may have a message to send.
     pub(crate) wake: Arc<Notify>,
-    /// Questions of members.
+    /// Requests from coordinators that the agent must open a data stream for.
     pub(crate) calls: mpsc::Receiver<DataCall>,
-    /// Cancelled when the stream is to end.
+    /// Cancelled when the stream must close.
     pub(crate) over: CancellationToken,
 }
 
@@ -96,7 +96,7 @@ fn lock(registry: &Mutex<StreamRegistry>) -> MutexGuard<'_, StreamRegistry> {
 }
 
 impl Sessions {
-    /// This member leads from now on: streams may come.
+    /// Starts accepting control streams, because this coordinator has become the leader.
     pub(crate) fn open(&self, leader: LeaderId) {
         let mut registry = lock(&self.registry);
         registry.leads = Some(leader);
@@ -105,7 +105,7 @@ impl Sessions {
         self.arbiters.clear();
     }
 
-    /// It leads no more: all streams end.
+    /// Closes all control streams, because this coordinator is no longer the leader.
     pub(crate) fn close(&self) {
         let mut registry = lock(&self.registry);
         registry.leads = None;
@@ -116,19 +116,26 @@ impl Sessions {
         }
     }
 
-    /// The stream of a node begins, and ends the one before. None while this member does not lead.
+    /// Registers a node's stream, and closes its previous one. `None` unless this coordinator is
+    /// the leader.
     pub(crate) fn enter(&self, node: NodeId) -> Option<StreamHandle> {
         let mut registry = lock(&self.registry);
         let leader = registry.leads?;
         registry.serial += 1;
-        let (calls, asked) = mpsc::channel(DATA_CALLS_MAX);
+        let (calls_tx, calls_rx) = mpsc::channel(DATA_CALLS_MAX);
         let serial = registry.serial;
         let wake = Arc::new(Notify::new());
-        let over = CancellationToken::new();
-        let wakes = Arc::clone(&wake);
-        let entry = Entry { serial, through: None, wake: wakes, calls, over: over.clone() };
-        if let Some(before) = registry.streams.insert(node, entry) {
-            before.over.cancel();
+        let closed = CancellationToken::new();
+        let entry_wake = Arc::clone(&wake);
+        let entry = Entry {
+            serial,
+            through: None,
+            wake: entry_wake,
+            calls: calls_tx,
+            over: closed.clone(),
+        };
+        if let Some(previous) = registry.streams.insert(node, entry) {
+            previous.over.cancel();
         }
         drop(registry);
         Some(StreamHandle {
@@ -137,94 +144,95 @@ impl Sessions {
             serial,
             leader,
             wake,
-            calls: asked,
-            over,
+            calls: calls_rx,
+            over: closed,
         })
     }
 
-    /// The stream of a node has something to tell.
+    /// Wakes a node's stream, so that it checks for messages to send.
     pub(crate) fn wake(&self, node: NodeId) {
         if let Some(entry) = lock(&self.registry).streams.get(&node) {
             entry.wake.notify_one();
         }
     }
 
-    /// Every stream may have something to tell.
+    /// Wakes all streams.
     pub(crate) fn wake_all(&self) {
         lock(&self.registry).streams.values().for_each(|entry| entry.wake.notify_one());
     }
 
-    /// Hands a question to the stream of a node. False if there is none, or it has too many.
+    /// Queues a data call on a node's stream. Returns false if there is no stream, or its queue is
+    /// full.
     pub(crate) fn call(&self, node: NodeId, call: DataCall) -> bool {
         let registry = lock(&self.registry);
         registry.streams.get(&node).is_some_and(|entry| entry.calls.try_send(call).is_ok())
     }
 
-    /// An agent says which lease it holds.
+    /// Records the lease that an agent reports holding.
     pub(crate) fn hold(&self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) {
-        let held = &mut lock(&self.registry).held;
+        let held_leases = &mut lock(&self.registry).held;
         match lease {
-            Some(lease) => held.insert(node, (lease, now_ms)),
-            None => held.remove(&node),
+            Some(lease) => held_leases.insert(node, (lease, now_ms)),
+            None => held_leases.remove(&node),
         };
     }
 
-    /// The lease that an agent said it holds, and when.
+    /// The lease that an agent reported holding, and the boot-clock time of that report.
     pub(crate) fn held(&self, node: NodeId) -> Option<(LeaseId, u64)> {
         lock(&self.registry).held.get(&node).copied()
     }
 
-    /// An agent says which member carries its stream, if one does.
-    pub(crate) fn comes_through(&self, node: NodeId, through: Option<MemberId>) {
+    /// Records which coordinator relays a node's stream, if any.
+    pub(crate) fn comes_through(&self, node: NodeId, relay: Option<MemberId>) {
         if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
-            entry.through = through;
+            entry.through = relay;
         }
     }
 
-    /// The member that carries the stream of a node.
+    /// The coordinator that relays a node's stream, if any.
     pub(crate) fn through(&self, node: NodeId) -> Option<MemberId> {
         lock(&self.registry).streams.get(&node)?.through
     }
 
-    /// A node tells what it is like.
-    pub(crate) fn learn(&self, node: NodeId, facts: NodeFacts) {
+    /// Records the details that a node has reported, if it has a stream.
+    pub(crate) fn learn(&self, node: NodeId, details: NodeFacts) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.facts.insert(node, facts);
+            registry.facts.insert(node, details);
         }
     }
 
-    /// A node tells all that it keeps for jobs to come.
-    pub(crate) fn learn_kept(&self, node: NodeId, kept: Vec<Kept>) {
+    /// Replaces the list of data that a node has cached, if it has a stream.
+    pub(crate) fn learn_kept(&self, node: NodeId, cached: Vec<Kept>) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.locality.tell(node, kept);
+            registry.locality.tell(node, cached);
         }
     }
 
-    /// What nodes keep, for the scheduler.
+    /// The cached data of all nodes, for the scheduler.
     pub(crate) fn locality(&self) -> Locality {
         lock(&self.registry).locality.clone()
     }
 
-    /// What a node told last.
+    /// The details that a node reported last.
     pub(crate) fn facts(&self, node: NodeId) -> Option<NodeFacts> {
         lock(&self.registry).facts.get(&node).cloned()
     }
 
-    /// What a node told is wrong with it, beside what the state knows.
+    /// The health conditions in a node's last details, which supplement those in the state.
     pub(crate) fn conditions(&self, node: NodeId) -> Vec<HealthCondition> {
         lock(&self.registry)
             .facts
             .get(&node)
-            .map(|facts| facts.conditions.clone())
+            .map(|details| details.conditions.clone())
             .unwrap_or_default()
     }
 
-    /// What nodes told, each handed to `take` in turn.
-    pub(crate) fn each_facts(&self, mut take: impl FnMut(NodeId, &NodeFacts)) {
-        for (node, facts) in &lock(&self.registry).facts {
-            take(*node, facts);
+    /// Calls `visit` with the details of each node, while the registry is locked.
+    pub(crate) fn each_facts(&self, mut visit: impl FnMut(NodeId, &NodeFacts)) {
+        for (node, details) in &lock(&self.registry).facts {
+            visit(*node, details);
         }
     }
 
@@ -257,13 +265,13 @@ mod tests {
     #[test]
     fn a_newer_stream_ends_the_one_before_and_not_the_other_way_round() {
         let sessions = Sessions::default();
-        assert!(sessions.enter(NODE).is_none(), "it does not lead");
+        assert!(sessions.enter(NODE).is_none(), "this coordinator is not the leader");
         sessions.open(LEADER);
         let first = sessions.enter(NODE).unwrap();
         let second = sessions.enter(NODE).unwrap();
         assert!(first.over.is_cancelled() && !second.over.is_cancelled());
         drop(first);
-        assert!(sessions.call(NODE, DataCall::default()), "the second one is still there");
+        assert!(sessions.call(NODE, DataCall::default()), "the second stream is still open");
         drop(second);
         assert!(!sessions.call(NODE, DataCall::default()));
     }
@@ -272,24 +280,24 @@ mod tests {
     fn all_streams_end_with_the_leadership() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let place = sessions.enter(NODE).unwrap();
+        let stream = sessions.enter(NODE).unwrap();
         sessions.hold(NODE, Some(LeaseId(2)), 77);
         assert_eq!(sessions.held(NODE), Some((LeaseId(2), 77)));
         sessions.close();
-        assert!(place.over.is_cancelled() && sessions.enter(NODE).is_none());
+        assert!(stream.over.is_cancelled() && sessions.enter(NODE).is_none());
         sessions.open(LEADER);
-        assert_eq!(sessions.held(NODE), None, "what was said to an earlier leader is old");
+        assert_eq!(sessions.held(NODE), None, "reports from an earlier term are discarded");
     }
 
     #[test]
     fn what_a_node_keeps_counts_for_as_long_as_its_stream() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let kept = || vec![Kept { key: LocalityKey(7), bytes: 1 }];
-        sessions.learn_kept(NODE, kept());
+        let cached = || vec![Kept { key: LocalityKey(7), bytes: 1 }];
+        sessions.learn_kept(NODE, cached());
         assert!(sessions.locality().is_empty(), "there is no stream");
         let first = sessions.enter(NODE).unwrap();
-        sessions.learn_kept(NODE, kept());
+        sessions.learn_kept(NODE, cached());
         let second = sessions.enter(NODE).unwrap();
         drop(first);
         assert!(!sessions.locality().is_empty());
@@ -301,11 +309,11 @@ mod tests {
     fn questions_are_bounded() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let place = sessions.enter(NODE).unwrap();
+        let stream = sessions.enter(NODE).unwrap();
         for _ in 0..DATA_CALLS_MAX {
             assert!(sessions.call(NODE, DataCall::default()));
         }
         assert!(!sessions.call(NODE, DataCall::default()));
-        drop(place);
+        drop(stream);
     }
 }

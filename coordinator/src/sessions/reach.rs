@@ -1,8 +1,7 @@
-//! The way between two agents of a gang that do not reach each other: a member carries what their
-//! shims say.
+//! Relays the link between two shims of a gang whose agents cannot reach each other directly.
 //!
-//! **Invariant:** both nodes have the shares of one allocation that the call names, by the state.
-//! So the agent that is asked believes the member who calls.
+//! **Invariant.** A link is relayed only if, according to the state, both nodes have assignments in
+//! the allocation that the call names. So the called agent can trust the coordinator's request.
 
 use super::relay::RelayError;
 use super::{Answers, AskError, ask_on};
@@ -16,62 +15,69 @@ use yard_core::state::State;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, member_data};
 
-/// Why two agents are not connected.
+/// Why a link between two shims cannot be relayed.
 #[derive(Debug, Error)]
 pub(crate) enum ReachError {
-    /// They have nothing to say to each other.
+    /// The two nodes do not share the allocation.
     #[error("these nodes are not in the same gang, or its attempt has finished")]
     NoGang,
-    /// The bound is reached.
+    /// The limit on relayed connections is reached.
     #[error(transparent)]
     Relay(#[from] RelayError),
-    /// The other agent is not reached from here either.
+    /// This coordinator cannot reach the other agent either.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// It has no such shim, or not yet.
+    /// The other node does not run the shim, or not yet.
     #[error("the other node: {0}")]
     NoShim(String),
-    /// It does not take the link.
+    /// The other agent refused the link, or its stream failed.
     #[error("the other node: {0}")]
     Refused(String),
 }
 
-/// Whether a node has the share that a call comes from, and the node that it calls another one.
+/// Whether `node` has the assignment that the call comes from, and the called node has one in the
+/// same allocation.
 fn is_of_gang(state: &State, node: NodeId, call: &LinkCall) -> bool {
     state.allocations.get(call.id.allocation).is_some_and(|allocation| {
-        let caller = allocation.shares.get(call.node_rank as usize);
-        let called = allocation.share_of(call.node, call.id.group);
-        caller.is_some_and(|share| share.node == node) && called.is_some()
+        let caller_assignment = allocation.shares.get(call.node_rank as usize);
+        let called_assignment = allocation.share_of(call.node, call.id.group);
+        caller_assignment.is_some_and(|assignment| assignment.node == node)
+            && called_assignment.is_some()
     })
 }
 
-/// Connects the shim of a node with that of another one, until either ends.
+/// Connects a shim on `node` with a shim on the called node, until either side closes.
 pub(crate) async fn reach(
     member: &Member,
     node: NodeId,
     call: &LinkCall,
     inbound: Streaming<RelayPiece>,
 ) -> Result<Answers<RelayPiece>, ReachError> {
-    if !is_of_gang(&member.raft.state().1, node, call) {
+    let is_allowed = {
+        let (_, state) = member.raft.state();
+        is_of_gang(&state, node, call)
+    };
+    if !is_allowed {
         return Err(ReachError::NoGang);
     }
     let permit = member.relays.enter(node).ok_or(RelayError::TooMany)?;
-    let want = GangWant {
+    let gang_request = GangWant {
         allocation_id: call.id.allocation.0,
         group: call.id.group.into(),
         node_rank: call.node_rank,
     };
-    let said = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
-    let more = inbound.map(move |piece| piece.map(|piece| MemberData { what: Some(said(piece)) }));
-    let question = member_data::What::Gang(want);
-    let mut answer = ask_on(member, call.node, None, question, Box::pin(more)).await?;
-    // The first piece is empty, and says that the shim is there.
+    let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
+    let follow_up = inbound
+        .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
+    let request = member_data::What::Gang(gang_request);
+    let mut answer = ask_on(member, call.node, None, request, Box::pin(follow_up)).await?;
+    // The first piece is empty, and confirms that the shim exists.
     match answer.next().await {
         Ok(Some(What::GangPiece(_))) => {}
         Ok(Some(What::Error(error))) => {
             let is_missing = error.kind() == DataErrorKind::NotFound;
-            let why = if is_missing { ReachError::NoShim } else { ReachError::Refused };
-            return Err(why(error.message));
+            let to_error = if is_missing { ReachError::NoShim } else { ReachError::Refused };
+            return Err(to_error(error.message));
         }
         Ok(_) => {
             return Err(ReachError::Refused(
@@ -85,7 +91,7 @@ pub(crate) async fn reach(
             Ok(Some(What::GangPiece(data))) => {
                 Some((Ok::<_, Status>(RelayPiece { data }), (answer, permit)))
             }
-            // It has ended, however: whoever called tries again.
+            // The link has closed or failed. In both cases the calling agent reconnects.
             Ok(_) | Err(_) => None,
         }
     })))

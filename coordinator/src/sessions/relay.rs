@@ -1,10 +1,10 @@
-//! Relays for agents that do not reach a member: another one carries their connections.
+//! Relays the connection of an agent to a coordinator that the agent cannot reach directly.
 //!
-//! **Invariants.** A connection goes to another member, at its address in the membership: to the
-//! leader, or to the one whose number the caller names; a caller names no address. What it carries
-//! is TLS between agent and member: this one can neither read nor change it, and is not believed
-//! for it. How many there are is bounded, for each node and in all; one on which a direction is
-//! silent ends.
+//! **Invariants.** A connection goes only to another coordinator, at its address in the membership:
+//! to the leader, or to the one whose id the caller gives. A caller cannot give an address. The
+//! relayed bytes are TLS between the agent and that coordinator, so the relay can neither read nor
+//! change them, and need not be trusted. The number of connections is limited, per node and in
+//! total. A connection is closed when either direction is idle for too long.
 
 use super::Answers;
 use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_SILENT_MS, STREAM_QUEUE_LEN_MAX};
@@ -25,37 +25,37 @@ use yard_common::id::{MemberId, NodeId};
 use yard_proto::internal::RelayPiece;
 use yard_runtime::tls::Tunnel;
 
-/// Agents and leaders say something several times as often, also when there is nothing to say.
+/// Closes a relayed connection. Agents and leaders send pings several times within this time.
 const SILENT: Duration = Duration::from_millis(SESSION_SILENT_MS);
 /// Bytes that are read at a time.
 const PIECE_BYTES: usize = 16 * 1024;
 
-/// Connections that are carried, by their nodes.
+/// The number of relayed connections of each node.
 #[derive(Clone, Default)]
 pub(crate) struct Relays(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
-/// The place of one connection. Leaves it when dropped.
+/// Counts one connection toward the limits until it is dropped.
 pub(super) struct RelayPermit {
     relays: Relays,
     node: NodeId,
 }
 
-/// Why a connection is not carried.
+/// Why a connection cannot be relayed.
 #[derive(Debug, Error)]
 pub(crate) enum RelayError {
-    /// Whoever is asked should be spoken to.
+    /// The target is this coordinator, so the agent should connect directly.
     #[error("cannot relay to this coordinator itself: connect to it directly")]
     Itself,
-    /// Nobody to carry it to.
+    /// The target is the leader, but none is known.
     #[error("no leader is known at present; try again")]
     NoLeader,
-    /// Nobody of that number.
+    /// No coordinator has this id.
     #[error("there is no coordinator {0}; `yard cluster status` lists them")]
     NoMember(MemberId),
-    /// The bound is reached.
+    /// The limit on relayed connections is reached.
     #[error("too many relayed connections; try again later, or ask another coordinator")]
     TooMany,
-    /// It is not reached from here either.
+    /// This coordinator cannot reach the target either.
     #[error("the coordinator does not answer: {0}")]
     Unreachable(io::Error),
 }
@@ -66,38 +66,38 @@ impl Relays {
     }
 
     pub(super) fn enter(&self, node: NodeId) -> Option<RelayPermit> {
-        let mut nodes = self.lock();
-        let all = nodes.values().sum::<usize>();
-        let own = nodes.get(&node).copied().unwrap_or(0);
-        if all >= RELAYS_MAX || own >= RELAYS_PER_NODE_MAX {
+        let mut counts = self.lock();
+        let total = counts.values().sum::<usize>();
+        let node_connections = counts.get(&node).copied().unwrap_or(0);
+        if total >= RELAYS_MAX || node_connections >= RELAYS_PER_NODE_MAX {
             return None;
         }
-        nodes.insert(node, own + 1);
+        counts.insert(node, node_connections + 1);
         Some(RelayPermit { relays: self.clone(), node })
     }
 }
 
 impl Drop for RelayPermit {
     fn drop(&mut self) {
-        let mut nodes = self.relays.lock();
-        match nodes.get_mut(&self.node) {
+        let mut counts = self.relays.lock();
+        match counts.get_mut(&self.node) {
             Some(count) if *count > 1 => *count -= 1,
-            Some(_) | None => drop(nodes.remove(&self.node)),
+            Some(_) | None => drop(counts.remove(&self.node)),
         }
     }
 }
 
-/// Where a connection goes: to the member of this number, or to the leader.
+/// The host and port of coordinator `to`, or of the leader if `to` is `None`.
 fn target(member: &Member, to: Option<MemberId>) -> Result<(String, u16), RelayError> {
     let id = to.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
     if id == member.id {
         return Err(RelayError::Itself);
     }
-    let found = member.address_of(id).and_then(|found| host_and_port(&found.address));
-    found.ok_or(RelayError::NoMember(id))
+    let address = member.address_of(id).and_then(|entry| host_and_port(&entry.address));
+    address.ok_or(RelayError::NoMember(id))
 }
 
-/// Opens a connection to another member for the agent of a node, and carries it until it ends.
+/// Opens a connection to another coordinator for a node's agent, and relays it until it closes.
 pub(crate) async fn relay(
     member: &Arc<Member>,
     node: NodeId,
@@ -105,42 +105,46 @@ pub(crate) async fn relay(
     inbound: Streaming<RelayPiece>,
 ) -> Result<Answers<RelayPiece>, RelayError> {
     let (host, port) = target(member, to)?;
-    let place = member.relays.enter(node).ok_or(RelayError::TooMany)?;
+    let permit = member.relays.enter(node).ok_or(RelayError::TooMany)?;
     tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
-    let far = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
-    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let near = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out);
+    let coordinator_side = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
+    let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+    let agent_side = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx);
     let stop = member.stop.clone();
-    let mut carrying = JoinSet::new();
-    // A task of its own: one direction must not wait until the other is read. It goes with the
-    // stream.
-    carrying.spawn(async move {
+    let mut relay_task = JoinSet::new();
+    // Copy in a separate Tokio task, so that one direction does not wait until the other is read.
+    // Dropping the response stream aborts the task.
+    relay_task.spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = carry(near, far) => {}
+            () = carry(agent_side, coordinator_side) => {}
         }
-        drop(place);
+        drop(permit);
     });
-    Ok(Box::pin(stream::unfold((queue, carrying), |(mut queue, carrying)| async {
-        let data: Bytes = queue.recv().await?;
-        Some((Ok::<_, Status>(RelayPiece { data }), (queue, carrying)))
+    Ok(Box::pin(stream::unfold((outbound_rx, relay_task), |(mut outbound_rx, relay_task)| async {
+        let data: Bytes = outbound_rx.recv().await?;
+        Some((Ok::<_, Status>(RelayPiece { data }), (outbound_rx, relay_task)))
     })))
 }
 
-/// An address of the membership, for a dial.
+/// Splits a `host:port` address.
 fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
-    // An IPv6 address stands in brackets.
+    // An IPv6 address is enclosed in brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');
     Some((host.to_string(), port.parse().ok()?))
 }
 
-/// Carries both directions until one fails or both have ended.
-async fn carry(near: impl AsyncRead + AsyncWrite, far: impl AsyncRead + AsyncWrite) {
-    let (near_in, near_out) = split(near);
-    let (far_in, far_out) = split(far);
-    // How it ended is told to both ends by its end.
-    let _ = tokio::try_join!(one_way(near_in, far_out), one_way(far_in, near_out));
+/// Copies both directions until one fails or both have reached their end.
+async fn carry(
+    agent_side: impl AsyncRead + AsyncWrite,
+    coordinator_side: impl AsyncRead + AsyncWrite,
+) {
+    let (from_agent, to_agent) = split(agent_side);
+    let (from_coordinator, to_coordinator) = split(coordinator_side);
+    // An error needs no handling: both sides see their connection close.
+    let _ =
+        tokio::try_join!(one_way(from_agent, to_coordinator), one_way(from_coordinator, to_agent));
 }
 
 async fn one_way(
@@ -166,41 +170,41 @@ mod tests {
     #[test]
     fn a_node_has_few_places_and_gives_them_back() {
         let relays = Relays::default();
-        let enter = |node| relays.enter(NodeId(node));
-        let mut places: Vec<_> = (0..RELAYS_PER_NODE_MAX).map(|_| enter(1).unwrap()).collect();
-        assert!(enter(1).is_none() && enter(2).is_some());
-        places.pop();
-        assert!(enter(1).is_some());
-        drop(places);
+        let acquire = |node| relays.enter(NodeId(node));
+        let mut permits: Vec<_> = (0..RELAYS_PER_NODE_MAX).map(|_| acquire(1).unwrap()).collect();
+        assert!(acquire(1).is_none() && acquire(2).is_some());
+        permits.pop();
+        assert!(acquire(1).is_some());
+        drop(permits);
         assert!(relays.lock().is_empty());
-        let nodes = (RELAYS_MAX / RELAYS_PER_NODE_MAX) as u32;
-        let all = (0..nodes).flat_map(|node| [node; RELAYS_PER_NODE_MAX]);
-        let all: Vec<_> = all.map(|node| enter(node).unwrap()).collect();
-        assert!(enter(nodes).is_none(), "{} are the most", all.len());
+        let node_count = (RELAYS_MAX / RELAYS_PER_NODE_MAX) as u32;
+        let requesting_nodes = (0..node_count).flat_map(|node| [node; RELAYS_PER_NODE_MAX]);
+        let all_permits: Vec<_> = requesting_nodes.map(|node| acquire(node).unwrap()).collect();
+        assert!(acquire(node_count).is_none(), "the total limit is {}", all_permits.len());
     }
 
     #[test]
     fn addresses_of_members_can_be_dialled() {
-        let read = |address| host_and_port(address).map(|(host, port)| format!("{host} {port}"));
-        assert_eq!(read("m1.lan:7100").as_deref(), Some("m1.lan 7100"));
-        assert_eq!(read("[fd00::1]:7100").as_deref(), Some("fd00::1 7100"));
-        assert_eq!(read("m1.lan"), None);
+        let parse = |address| host_and_port(address).map(|(host, port)| format!("{host} {port}"));
+        assert_eq!(parse("m1.lan:7100").as_deref(), Some("m1.lan 7100"));
+        assert_eq!(parse("[fd00::1]:7100").as_deref(), Some("fd00::1 7100"));
+        assert_eq!(parse("m1.lan"), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_carried_until_it_ends_or_is_silent() {
-        let (mut agent, near) = duplex(64);
-        let (far, mut leader) = duplex(64);
-        let carrying = tokio::spawn(carry(near, far));
-        let mut word = [0; 5];
+        let (mut agent, agent_side) = duplex(64);
+        let (coordinator_side, mut leader) = duplex(64);
+        let relay_task = tokio::spawn(carry(agent_side, coordinator_side));
+        let mut buffer = [0; 5];
         agent.write_all(b"hello").await.unwrap();
-        leader.read_exact(&mut word).await.unwrap();
+        leader.read_exact(&mut buffer).await.unwrap();
         leader.write_all(b"world").await.unwrap();
-        agent.read_exact(&mut word).await.unwrap();
-        assert_eq!(&word, b"world");
-        let began = tokio::time::Instant::now();
-        carrying.await.unwrap();
-        assert_eq!(began.elapsed(), SILENT);
-        assert_eq!(leader.read(&mut word).await.unwrap(), 0);
+        agent.read_exact(&mut buffer).await.unwrap();
+        assert_eq!(&buffer, b"world");
+        let started_at = tokio::time::Instant::now();
+        relay_task.await.unwrap();
+        assert_eq!(started_at.elapsed(), SILENT);
+        assert_eq!(leader.read(&mut buffer).await.unwrap(), 0);
     }
 }

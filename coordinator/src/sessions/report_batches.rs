@@ -1,7 +1,7 @@
-//! Batches of reports on their way into the log, in the order in which they came.
+//! Proposes an agent's reports in batches, in the order of their arrival.
 //!
-//! A few are on their way at a time; what comes meanwhile gathers and goes with the next, so that
-//! a machine with many short tasks does not wait for the disk once for each of them.
+//! Only a few batches are in flight at a time. Reports that arrive meanwhile join the next batch,
+//! so that a node with many short tasks does not wait for one disk flush per task.
 
 use crate::limits::{AGENT_SENDS_MAX, REPORT_BATCHES_MAX, REPORT_RANGES_MAX};
 use crate::proposer::{Handle, ProposeError};
@@ -15,43 +15,47 @@ use yard_core::command::{Actor, Command, NodeReport, Rejection, Reply};
 
 type Outcome = Result<Result<Reply, Rejection>, ProposeError>;
 
-/// Why reports were not taken. Their stream ends; the agent says them again on the next one.
+/// Why reports were not accepted. The control stream then closes, and the agent sends them again on
+/// the next one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BatchError {
-    /// The state refused them.
+    /// The state rejected the reports.
     #[error("reports were rejected: {0}")]
     Refused(Rejection),
-    /// They were not committed.
+    /// The reports were not committed.
     #[error("reports were not committed: {0}")]
     NotCommitted(ProposeError),
-    /// The agent sent more than it may before an answer.
+    /// The agent exceeded the limit on unacknowledged reports.
     #[error("more than {AGENT_SENDS_MAX} unacknowledged reports")]
     TooMany,
 }
 
-/// The reports of one stream.
+/// The uncommitted reports of one control stream.
 pub(crate) struct Batches {
     node: NodeId,
     raft: Handle,
     waiting: Vec<Report>,
     on_the_way: FuturesOrdered<BoxFuture<'static, Outcome>>,
-    /// Reports in each batch of `on_the_way`, the oldest first.
+    /// The number of reports in each batch of `in_flight`, oldest first.
     unanswered: Vec<usize>,
 }
 
 impl Batches {
     pub(crate) fn new(node: NodeId, raft: Handle) -> Batches {
-        let waiting = Vec::new();
-        let on_the_way = FuturesOrdered::new();
-        let unanswered = Vec::new();
-        Batches { node, raft, waiting, on_the_way, unanswered }
+        Batches {
+            node,
+            raft,
+            waiting: Vec::new(),
+            on_the_way: FuturesOrdered::new(),
+            unanswered: Vec::new(),
+        }
     }
 
-    /// Takes reports that came, and proposes them as soon as there is room.
+    /// Queues received reports, and proposes them as soon as another batch may be in flight.
     pub(crate) async fn take(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
-        let on_the_way: usize = self.unanswered.iter().sum();
-        let all = on_the_way + self.waiting.len() + reports.len();
-        if all as u64 > AGENT_SENDS_MAX {
+        let in_flight_count: usize = self.unanswered.iter().sum();
+        let unacknowledged_count = in_flight_count + self.waiting.len() + reports.len();
+        if unacknowledged_count as u64 > AGENT_SENDS_MAX {
             return Err(BatchError::TooMany);
         }
         self.waiting.extend(reports);
@@ -59,28 +63,28 @@ impl Batches {
         Ok(())
     }
 
-    /// Whether something is on its way.
+    /// Whether any batch is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         !self.on_the_way.is_empty()
     }
 
-    /// The next answer: everything up to this report is committed. Pending for ever while nothing
-    /// is on its way. May be dropped and called again.
+    /// Waits for the oldest batch, and returns the sequence number up to which reports are
+    /// committed. Never completes while no batch is in flight. Cancellation-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Sequence>, BatchError> {
         let Some(outcome) = self.on_the_way.next().await else {
             return std::future::pending().await;
         };
         self.unanswered.remove(0);
-        let answer = match outcome {
-            Ok(Ok(Reply::Reported(upto))) => Ok(Some(upto)),
+        let result = match outcome {
+            Ok(Ok(Reply::Reported(sequence))) => Ok(Some(sequence)),
             Ok(Ok(_)) => Ok(None),
             Ok(Err(rejection)) => Err(BatchError::Refused(rejection)),
             Err(error) => Err(BatchError::NotCommitted(error)),
         };
-        if answer.is_ok() {
+        if result.is_ok() {
             self.send().await;
         }
-        answer
+        result
     }
 
     async fn send(&mut self) {
@@ -95,10 +99,10 @@ impl Batches {
                 raft.propose(Actor::Node(node), None, &command).await
             };
             let mut propose = propose.boxed();
-            // Its first step puts it into the queue of the proposer: batches keep their order
-            // whatever the executor does with them later.
-            let first = std::future::poll_fn(|cx| Poll::Ready(propose.poll_unpin(cx))).await;
-            self.on_the_way.push_back(match first {
+            // Poll once now, which puts the command into the proposer's queue. So batches keep
+            // their order, however the executor polls them later.
+            let first_poll = std::future::poll_fn(|cx| Poll::Ready(propose.poll_unpin(cx))).await;
+            self.on_the_way.push_back(match first_poll {
                 Poll::Ready(outcome) => std::future::ready(outcome).boxed(),
                 Poll::Pending => propose,
             });
@@ -106,14 +110,14 @@ impl Batches {
     }
 }
 
-/// How many of these reports go into one command: as many as it takes, and never none.
+/// How many of the first reports fit into one command; at least one.
 fn fitting(reports: &[Report]) -> usize {
-    let mut ranges = 0usize;
-    let fits = reports.iter().take_while(|report| {
-        ranges = ranges.saturating_add(report.ranges());
-        ranges <= REPORT_RANGES_MAX
+    let mut range_count = 0usize;
+    let reports_within_limit = reports.iter().take_while(|report| {
+        range_count = range_count.saturating_add(report.ranges());
+        range_count <= REPORT_RANGES_MAX
     });
-    fits.count().max(1)
+    reports_within_limit.count().max(1)
 }
 
 #[cfg(test)]
@@ -123,12 +127,12 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, TaskRange};
     use yard_core::agent::{AssignmentId, ChainLink, Exit, ReportKind};
 
-    fn report(ranges: usize) -> Report {
+    fn report(range_count: usize) -> Report {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
         let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
-        let what = ReportKind::Exited(vec![exit; ranges]);
-        Report { sequence: Sequence(1), assignment, what }
+        let kind = ReportKind::Exited(vec![exit; range_count]);
+        Report { sequence: Sequence(1), assignment, what: kind }
     }
 
     #[test]
@@ -136,7 +140,8 @@ mod tests {
         assert_eq!(fitting(&[report(REPORT_RANGES_MAX), report(1)]), 1);
         assert_eq!(fitting(&[report(REPORT_RANGES_MAX - 1), report(1), report(1)]), 2);
         assert_eq!(fitting(&[report(1), report(1)]), 2);
-        // One that can never be taken is refused by the state, and does not hang here.
+        // An oversized report is proposed alone, so that the state rejects it and the queue is not
+        // stuck.
         assert_eq!(fitting(&[report(REPORT_RANGES_MAX + 1), report(1)]), 1);
     }
 }

@@ -1,4 +1,6 @@
-//! Questions to agents: the agent dials back to the member that asks, with a ticket.
+//! Requests to agents. A coordinator sends a one-time *ticket* over the node's control stream. The
+//! agent then opens a data stream to that coordinator, presents the ticket, and receives the
+//! request.
 
 use super::Answers;
 use crate::limits::{TICKET_LIFE_MS, TICKETS_MAX, TICKETS_USER_MAX};
@@ -19,51 +21,51 @@ use yard_common::state::NodeState;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
 
-/// How long an agent may take to dial back before it is told again: what it was told is lost if it
-/// dies, or if its control stream had broken and that was not noticed.
+/// How long to wait for the agent's data stream before the call is sent again. A call is lost if
+/// the agent dies, or if its control stream has broken unnoticed.
 const TELL_AGAIN: Duration = Duration::from_secs(3);
 
-/// A ticket: 128 bits that nobody guesses.
+/// A ticket: 128 random bits.
 type Ticket = [u8; 16];
 
-/// Tickets that were not shown yet.
+/// The tickets that have not been redeemed yet.
 #[derive(Default)]
 pub(crate) struct Tickets(Mutex<BTreeMap<Ticket, Waiting>>);
 
-/// A question that waits for its agent.
+/// A request that waits for its agent's data stream.
 struct Waiting {
     node: NodeId,
-    /// Who wants to know, unless that is the cluster itself.
+    /// The requesting user; `None` for the cluster's own requests.
     user: Option<PrincipalId>,
     ends_ms: u64,
     question: member_data::What,
-    /// What follows the question. Its end says that no more is wanted.
+    /// The messages that follow the request. The end of this stream cancels the request.
     more: Answers<MemberData>,
     opened: oneshot::Sender<Answer>,
 }
 
-/// What an agent answers to one question. Dropping it tells the agent that no more is wanted.
+/// An agent's streamed response to one request. Dropping it cancels the request.
 pub(crate) struct Answer {
     inbound: Streaming<AgentData>,
     _wanted: DropGuard,
 }
 
-/// Why there is no answer.
+/// Why a request to an agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum AskError {
     /// The node's agent has no control stream at present.
     #[error("node {name} {condition}: its agent is not connected")]
     NotInTouch { name: String, condition: &'static str },
-    /// The agent of the node with this name was called, and did not dial back.
+    /// The agent of the named node was called, but did not open a data stream.
     #[error("the agent of node {0} did not open a data stream; can it reach this coordinator?")]
     NoDial(String),
-    /// Nobody leads.
+    /// No leader is reachable.
     #[error("no leader is reachable; try again")]
     NoLeader,
-    /// Too many questions.
+    /// Too many requests are pending in total.
     #[error("too many pending requests to agents; try again")]
     TooMany,
-    /// Too many of one user.
+    /// This user has too many pending requests.
     #[error("you have {0} pending requests to agents, which is the per-user limit; try again")]
     TooManyOfOne(usize),
 }
@@ -83,90 +85,109 @@ impl AskError {
 
 fn name_and_state(member: &Member, id: NodeId) -> (String, NodeState) {
     let (_, state) = member.raft.state();
-    let found = state.nodes.get(id).map(|node| (node.name.to_string(), node.state));
-    found.unwrap_or_else(|| (format!("number {id}"), NodeState::Removed))
+    let entry = state.nodes.get(id).map(|node| (node.name.to_string(), node.state));
+    entry.unwrap_or_else(|| (format!("number {id}"), NodeState::Removed))
 }
 
 impl Tickets {
-    /// Makes a ticket. What was not shown in time is dropped first.
+    /// Issues a ticket, after dropping the expired and the cancelled ones.
     fn issue(
         &self,
         member: &Member,
         node: NodeId,
         user: Option<PrincipalId>,
-        question: member_data::What,
-        more: Answers<MemberData>,
+        request: member_data::What,
+        follow_up: Answers<MemberData>,
     ) -> Result<(Ticket, oneshot::Receiver<Answer>), AskError> {
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now_ms = member.env.boot_ms();
-        waiting.retain(|_, one| one.ends_ms > now_ms && !one.opened.is_closed());
-        if waiting.len() >= TICKETS_MAX {
+        pending_requests
+            .retain(|_, pending| pending.ends_ms > now_ms && !pending.opened.is_closed());
+        if pending_requests.len() >= TICKETS_MAX {
             return Err(AskError::TooMany);
         }
-        // Agents that do not dial back must not use up the tickets of others.
-        let own = waiting.values().filter(|one| user.is_some() && one.user == user).count();
-        if own >= TICKETS_USER_MAX {
-            return Err(AskError::TooManyOfOne(own));
+        // Limit each user, so that requests to unresponsive agents cannot use up other users'
+        // tickets.
+        let user_requests = pending_requests
+            .values()
+            .filter(|pending| user.is_some() && pending.user == user)
+            .count();
+        if user_requests >= TICKETS_USER_MAX {
+            return Err(AskError::TooManyOfOne(user_requests));
         }
-        let high = member.env.random();
-        let low = member.env.random();
-        let ticket = (u128::from(high) << 64 | u128::from(low)).to_be_bytes();
-        let (opened, answer) = oneshot::channel();
-        let ends_ms = now_ms + TICKET_LIFE_MS;
-        waiting.insert(ticket, Waiting { node, user, ends_ms, question, more, opened });
-        Ok((ticket, answer))
+        let high_bits = member.env.random();
+        let low_bits = member.env.random();
+        let ticket = (u128::from(high_bits) << 64 | u128::from(low_bits)).to_be_bytes();
+        let (response_tx, response_rx) = oneshot::channel();
+        let expires_at_ms = now_ms + TICKET_LIFE_MS;
+        pending_requests.insert(
+            ticket,
+            Waiting {
+                node,
+                user,
+                ends_ms: expires_at_ms,
+                question: request,
+                more: follow_up,
+                opened: response_tx,
+            },
+        );
+        Ok((ticket, response_rx))
     }
 
-    /// Takes a ticket that a node shows. It is gone then, whatever comes of it.
-    fn redeem(&self, shown: &[u8], node: NodeId, now_ms: u64) -> Option<Waiting> {
-        let ticket = Ticket::try_from(shown).ok()?;
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = waiting.remove(&ticket)?;
-        (found.node == node && found.ends_ms > now_ms).then_some(found)
+    /// Redeems a ticket that a node presents. The ticket is consumed even if it is refused.
+    fn redeem(&self, presented: &[u8], node: NodeId, now_ms: u64) -> Option<Waiting> {
+        let ticket = Ticket::try_from(presented).ok()?;
+        let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let pending = pending_requests.remove(&ticket)?;
+        (pending.node == node && pending.ends_ms > now_ms).then_some(pending)
     }
 }
 
-/// Asks the agent of a node something, and waits until it begins to answer. `user`: who wants to
-/// know, unless that is the cluster itself.
+/// Sends a request to a node's agent, and waits until it opens the data stream. `user` is `None`
+/// for the cluster's own requests.
 pub(crate) async fn ask(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    question: member_data::What,
+    body: member_data::What,
 ) -> Result<Answer, AskError> {
-    ask_on(member, node, user, question, Box::pin(stream::pending())).await
+    ask_on(member, node, user, body, Box::pin(stream::pending())).await
 }
 
-/// Asks as [`ask`] does, and lets more follow. When that ends, no answer is wanted any more.
+/// Like [`call_agent`], with further messages after the request. The end of `follow_up` cancels the
+/// request.
 pub(crate) async fn ask_on(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    question: member_data::What,
-    more: Answers<MemberData>,
+    body: member_data::What,
+    follow_up: Answers<MemberData>,
 ) -> Result<Answer, AskError> {
-    request(member, node, user, question, more, false).await
+    let is_small = false;
+    request(member, node, user, body, follow_up, is_small).await
 }
 
-/// Asks for a short response, which the caller reads at once. This saves the agent a TLS handshake.
+/// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
+/// reuse a connection, which saves a TLS handshake.
 pub(crate) async fn ask_small(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    question: member_data::What,
+    body: member_data::What,
 ) -> Result<Answer, AskError> {
-    request(member, node, user, question, Box::pin(stream::pending()), true).await
+    let is_small = true;
+    request(member, node, user, body, Box::pin(stream::pending()), is_small).await
 }
 
 async fn request(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
-    question: member_data::What,
-    more: Answers<MemberData>,
+    body: member_data::What,
+    follow_up: Answers<MemberData>,
     is_small: bool,
 ) -> Result<Answer, AskError> {
-    let (ticket, mut answer) = member.tickets.issue(member, node, user, question, more)?;
+    let (ticket, mut response_rx) = member.tickets.issue(member, node, user, body, follow_up)?;
     let call = DataCall {
         ticket: Bytes::copy_from_slice(&ticket),
         address: member.own_address(),
@@ -174,36 +195,43 @@ async fn request(
         user_id: user.map(|user| user.0),
         is_small,
     };
-    let until = Instant::now() + Duration::from_millis(TICKET_LIFE_MS);
-    while Instant::now() < until {
+    let no_data_stream = || {
+        let (name, _) = name_and_state(member, node);
+        AskError::NoDial(name)
+    };
+    let deadline = Instant::now() + Duration::from_millis(TICKET_LIFE_MS);
+    while Instant::now() < deadline {
         if !tell(member, node, call.clone()).await? {
             return Err(AskError::not_in_touch(member, node));
         }
-        // An agent that was only slow dials twice: the ticket is good once.
-        if let Ok(dialled) = timeout(TELL_AGAIN, &mut answer).await {
-            return dialled.map_err(|_| AskError::NoDial(name_and_state(member, node).0));
+        // A slow agent may open two streams, which is harmless: the ticket is valid only once.
+        if let Ok(response) = timeout(TELL_AGAIN, &mut response_rx).await {
+            return response.map_err(|_| no_data_stream());
         }
-        // The control stream of a node that has lost power seems to be open for long.
-        if name_and_state(member, node).1 != NodeState::Up {
+        // The control stream of a node that has lost power looks open for a long time, so check the
+        // node's state too.
+        let (_, node_state) = name_and_state(member, node);
+        if node_state != NodeState::Up {
             return Err(AskError::not_in_touch(member, node));
         }
     }
-    Err(AskError::NoDial(name_and_state(member, node).0))
+    Err(no_data_stream())
 }
 
-/// Hands the call to the agent's control stream, which is on the leader.
+/// Passes the call to the agent's control stream, which is on the leader. Returns whether the
+/// stream accepted it.
 async fn tell(member: &Member, node: NodeId, call: DataCall) -> Result<bool, AskError> {
     if member.leads() {
         return Ok(member.sessions.call(node, call));
     }
     let leader = member.leader().and_then(|leader| member.address_of(leader));
     let leader = leader.ok_or(AskError::NoLeader)?;
-    let to = yard_common::id::MemberId(leader.member_id);
-    match member.peers.call_agent(to, &leader.address, node, call).await {
-        Ok(Asked::Answer(told)) => Ok(told),
+    let leader_id = yard_common::id::MemberId(leader.member_id);
+    match member.peers.call_agent(leader_id, &leader.address, node, call).await {
+        Ok(Asked::Answer(is_accepted)) => Ok(is_accepted),
         Ok(Asked::NotLeader) => Err(AskError::NoLeader),
         Err(error) => {
-            tracing::debug!(%to, %error, "cannot call an agent through the leader");
+            tracing::debug!(to = %leader_id, %error, "cannot call an agent through the leader");
             Err(AskError::NoLeader)
         }
     }
@@ -212,40 +240,41 @@ async fn tell(member: &Member, node: NodeId, call: DataCall) -> Result<bool, Ask
 /// Serves a data stream that an agent opened.
 ///
 /// # Errors
-/// If it shows no good ticket.
+/// If the agent does not present a valid ticket in time, or the request was cancelled.
 pub(crate) async fn dial_back(
     member: &Member,
     node: NodeId,
     mut inbound: Streaming<AgentData>,
 ) -> Result<Answers<MemberData>, Status> {
-    let refused = || Status::permission_denied("the ticket is unknown, already used, or expired");
-    let first = timeout(Duration::from_millis(TICKET_LIFE_MS), inbound.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
-    let Some(What::Ticket(shown)) = first.and_then(|data| data.what) else {
+    let invalid_ticket =
+        || Status::permission_denied("the ticket is unknown, already used, or expired");
+    let first_message = timeout(Duration::from_millis(TICKET_LIFE_MS), inbound.message()).await;
+    let first_message = first_message
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
+    let Some(What::Ticket(presented)) = first_message.and_then(|data| data.what) else {
         return Err(Status::invalid_argument("the ticket must be the first message"));
     };
     let now_ms = member.env.boot_ms();
-    let waiting = member.tickets.redeem(&shown, node, now_ms).ok_or_else(refused)?;
-    let wanted = CancellationToken::new();
-    let answer = Answer { inbound, _wanted: wanted.clone().drop_guard() };
-    // Whoever asked is gone: nothing is wanted any more.
-    waiting.opened.send(answer).map_err(|_| Status::cancelled("the request was cancelled"))?;
-    let question = MemberData { what: Some(waiting.question) };
+    let pending = member.tickets.redeem(&presented, node, now_ms).ok_or_else(invalid_ticket)?;
+    let cancelled = CancellationToken::new();
+    let response = Answer { inbound, _wanted: cancelled.clone().drop_guard() };
+    // This fails if the requester has stopped waiting.
+    pending.opened.send(response).map_err(|_| Status::cancelled("the request was cancelled"))?;
+    let request_message = MemberData { what: Some(pending.question) };
     let stop = member.stop.clone();
-    let over = async move {
+    let finished = async move {
         tokio::select! {
-            () = wanted.cancelled() => (),
+            () = cancelled.cancelled() => (),
             () = stop.cancelled() => (),
         }
     };
-    // The end of this stream says that no more is wanted.
-    let rest = waiting.more.take_until(Box::pin(over));
-    Ok(Box::pin(stream::iter([Ok(question)]).chain(rest)))
+    // The end of this stream signals to the agent that the request is cancelled.
+    let follow_up = pending.more.take_until(Box::pin(finished));
+    Ok(Box::pin(stream::iter([Ok(request_message)]).chain(follow_up)))
 }
 
 impl Answer {
-    /// The next part of the answer; none: that was all.
+    /// The next message of the response; `None` at its end.
     ///
     /// # Errors
     /// If the stream broke.
@@ -253,14 +282,14 @@ impl Answer {
         loop {
             match self.inbound.message().await? {
                 Some(AgentData { what: Some(What::End(_)) }) => return Ok(None),
-                // An agent that dies ends the stream as well, without a last word.
+                // The stream also ends if the agent dies, but then without an `End` message.
                 None => {
                     return Err(Status::unavailable(
                         "the agent closed the stream before the response was complete",
                     ));
                 }
-                Some(AgentData { what: Some(what) }) => return Ok(Some(what)),
-                // Something of a newer version.
+                Some(AgentData { what: Some(body) }) => return Ok(Some(body)),
+                // Ignore a message kind of a newer version.
                 Some(AgentData { what: None }) => {}
             }
         }
