@@ -1,8 +1,8 @@
-//! Offline access to the data directory of a member that does not run, for whoever owns its
-//! machine.
+//! Offline access to the data directory of a stopped coordinator, for the administrator of its
+//! host.
 //!
-//! **Invariant.** The folder is opened as the member itself opens it: one that runs is left alone,
-//! and damage is refused.
+//! **Invariant.** The directory is opened in the same way as by the coordinator itself. So this
+//! fails if the coordinator is running, or if its files are damaged.
 
 use crate::address_changes::{self, AddressChange};
 use crate::backup::{BackupHead, Contents, Source};
@@ -21,171 +21,181 @@ use yard_runtime::files::FileError;
 use yard_runtime::identity::{Authority, IdentityError};
 use yard_runtime::tls::{ConnectError, endpoint};
 
-/// Why the folder of a member cannot be used.
+/// Why an offline operation on a data directory failed.
 #[derive(Debug, Error)]
 pub enum OfflineError {
-    /// Its certificate, or the keys of the CAs.
+    /// The coordinator's certificate or the CA keys cannot be loaded.
     #[error("{} is not a coordinator's data directory", .0.display())]
     Identity(PathBuf, #[source] IdentityError),
-    /// Of which incarnation of the cluster it is.
+    /// The cluster incarnation cannot be read.
     #[error(transparent)]
     Life(#[from] IncarnationError),
-    /// It never had anything of the cluster.
+    /// The coordinator has never received any cluster state.
     #[error("{} contains no cluster state yet", .0.display())]
     Empty(PathBuf),
-    /// Its process runs.
+    /// The coordinator is running.
     #[error("the coordinator is running; stop it first")]
     Runs,
-    /// What it holds.
+    /// The Raft log or the snapshots cannot be read.
     #[error("cannot read the coordinator's data")]
     Storage(#[source] StorageError),
-    /// What it holds cannot be understood.
+    /// The state cannot be rebuilt from the Raft log and the snapshots.
     #[error("cannot load the coordinator's state")]
     Content(#[source] FatalError),
-    /// There is no such member.
+    /// There is no such coordinator.
     #[error("there is no coordinator {id}; the coordinators are {known}")]
     NoMember {
-        /// Who was named.
+        /// The requested id.
         id: MemberId,
-        /// Who there is.
+        /// The existing coordinators with their addresses, as text.
         known: String,
     },
-    /// Not `host:port`.
+    /// A new address is not `host:port`.
     #[error("the new address of coordinator {0} is invalid")]
     Address(MemberId, #[source] ConnectError),
-    /// Two members at one address.
+    /// Two coordinators would have the same address.
     #[error("coordinators {0} and {1} cannot both be at {2}")]
     Twice(MemberId, MemberId, String),
-    /// The file with the new addresses.
+    /// The file with the new addresses cannot be written.
     #[error("cannot save the new addresses")]
     File(#[from] FileError),
 }
 
-/// A member as it was when it stopped.
+/// The stored data of a stopped coordinator.
 struct OfflineMember {
     own: storage::Identity,
+    /// The state and the membership, rebuilt from the snapshot and the log.
     held: Held,
+    /// The position of the last log entry.
     last: Position,
 }
 
 async fn open(
-    folder: &Path,
+    data_dir: &Path,
     env: &Arc<dyn Env>,
     build: Build,
 ) -> Result<OfflineMember, OfflineError> {
-    let foreign = |error| OfflineError::Identity(folder.to_path_buf(), error);
-    let dir = DataDir::of(folder);
-    let identity = yard_runtime::identity::Identity::load(&dir.identity).map_err(foreign)?;
-    let empty = || OfflineError::Empty(folder.to_path_buf());
-    let own = owner(&identity, read_incarnation(&dir)?).filter(|_| Store::is_made(&dir.data));
-    let own = own.ok_or_else(empty)?;
-    let store = Store::open(env, &dir.data, own).await.map_err(|error| match error {
-        StorageError::Locked => OfflineError::Runs,
-        error => OfflineError::Storage(error),
-    })?;
+    let identity_error = |error| OfflineError::Identity(data_dir.to_path_buf(), error);
+    let dir = DataDir::of(data_dir);
+    let identity = yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
+    let empty_error = || OfflineError::Empty(data_dir.to_path_buf());
+    let storage_identity =
+        owner(&identity, read_incarnation(&dir)?).filter(|_| Store::is_made(&dir.data));
+    let storage_identity = storage_identity.ok_or_else(empty_error)?;
+    let store =
+        Store::open(env, &dir.data, storage_identity).await.map_err(|error| match error {
+            StorageError::Locked => OfflineError::Runs,
+            error => OfflineError::Storage(error),
+        })?;
     let Store { log, snapshots, writer, guard, .. } = store;
-    let held = raft::held(&log, snapshots, build).await;
+    let stored = raft::held(&log, snapshots, build).await;
     drop(log);
     writer.await;
     drop(guard);
-    let held = held.map_err(OfflineError::Content)?;
-    match held.last {
-        Some(last) if held.state.cluster.is_some() => Ok(OfflineMember { own, held, last }),
-        Some(_) | None => Err(empty()),
+    let stored = stored.map_err(OfflineError::Content)?;
+    match stored.last {
+        Some(last_position) if stored.state.cluster.is_some() => {
+            Ok(OfflineMember { own: storage_identity, held: stored, last: last_position })
+        }
+        Some(_) | None => Err(empty_error()),
     }
 }
 
-/// All that a stopped member holds, in place of a backup: its last entry is as late as it ever
-/// heard of anything.
+/// The contents of a stopped coordinator's data directory, as a substitute for a backup. They
+/// include the last log entry that the coordinator received.
 ///
 /// # Errors
-/// If it runs, or what it holds cannot be relied on.
+/// If the coordinator is running, or its data is missing or damaged.
 pub async fn contents_of(
-    folder: &Path,
+    data_dir: &Path,
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<Contents, OfflineError> {
-    let OfflineMember { own, held, last } = open(folder, &env, build).await?;
-    let authority = Authority::load(&DataDir::of(folder).authority);
+    let OfflineMember { own: identity, held: stored, last: last_position } =
+        open(data_dir, &env, build).await?;
+    let authority = Authority::load(&DataDir::of(data_dir).authority);
     let authority =
-        authority.map_err(|error| OfflineError::Identity(folder.to_path_buf(), error))?;
-    let Held { state, members, .. } = held;
+        authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
+    let Held { state, members, .. } = stored;
     let members = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
-    let head = BackupHead::of(own.cluster, &state, last, wall_ms, build.version, members);
+    let head =
+        BackupHead::of(identity.cluster, &state, last_position, wall_ms, build.version, members);
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
-    let source = Source::Directory(folder.to_path_buf());
+    let source = Source::Directory(data_dir.to_path_buf());
     Ok(Contents { head, authority, state, state_bytes, sealed: None, source })
 }
 
-/// Where the members of a cluster are, as one of them knows that is stopped.
+/// The addresses of a cluster's coordinators, according to one stopped coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// Whose folder it is.
+    /// The coordinator that owns the data directory.
     pub own: MemberId,
-    /// Each with the address that the log names.
+    /// The address of each coordinator in the Raft log.
     pub members: BTreeMap<MemberId, String>,
-    /// New ones that were said.
+    /// New addresses that an operator has set, and that override those in the log.
     pub moved: BTreeMap<MemberId, String>,
 }
 
-/// Where the members are, with what was said of new addresses, and `new` ones after it. They count
-/// when the member starts.
+/// Saves `new_addresses`, in addition to earlier overrides, and returns all addresses. The key
+/// `None` means the directory's own coordinator. The changes take effect at its next start.
 ///
 /// # Errors
-/// If the member runs, or an address cannot be.
+/// If the coordinator is running, an id is unknown, or an address is invalid or used twice.
 pub async fn readdress(
-    folder: &Path,
-    new: &BTreeMap<Option<MemberId>, String>,
+    data_dir: &Path,
+    new_addresses: &BTreeMap<Option<MemberId>, String>,
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<Addresses, OfflineError> {
-    let OfflineMember { own, held, .. } = open(folder, &env, build).await?;
-    let members = held.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
-    let members: BTreeMap<MemberId, String> = members.collect();
-    let file = DataDir::of(folder).moved;
-    let mut moved: BTreeMap<MemberId, String> = address_changes::read(&file)
+    let OfflineMember { own: identity, held: stored, .. } = open(data_dir, &env, build).await?;
+    let logged_addresses = stored.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
+    let logged_addresses: BTreeMap<MemberId, String> = logged_addresses.collect();
+    let overrides_file = DataDir::of(data_dir).moved;
+    let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
         .into_iter()
-        .filter(|(id, known)| members.get(id) == Some(&known.from))
-        .map(|(id, known)| (id, known.to))
+        .filter(|(id, change)| logged_addresses.get(id) == Some(&change.from))
+        .map(|(id, change)| (id, change.to))
         .collect();
-    for (id, address) in new {
-        let id = id.unwrap_or(own.member);
+    for (id, address) in new_addresses {
+        let id = id.unwrap_or(identity.member);
         endpoint(address).map_err(|error| OfflineError::Address(id, error))?;
-        let from = members.get(&id).ok_or_else(|| {
-            let known: Vec<_> = members.iter().map(|(id, at)| format!("{id} at {at}")).collect();
+        let logged_address = logged_addresses.get(&id).ok_or_else(|| {
+            let known: Vec<_> =
+                logged_addresses.iter().map(|(id, address)| format!("{id} at {address}")).collect();
             OfflineError::NoMember { id, known: known.join(", ") }
         })?;
-        // Back to what the log says.
-        if from == address {
-            moved.remove(&id)
+        // Setting the address that the log has removes the override.
+        if logged_address == address {
+            overrides.remove(&id)
         } else {
-            moved.insert(id, address.clone())
+            overrides.insert(id, address.clone())
         };
     }
-    let now = Addresses { own: own.member, members, moved };
-    let mut taken = BTreeMap::new();
-    for (id, address) in now.current() {
-        if let Some(other) = taken.insert(address.to_string(), id) {
+    let addresses = Addresses { own: identity.member, members: logged_addresses, moved: overrides };
+    let mut id_by_address = BTreeMap::new();
+    for (id, address) in addresses.current() {
+        if let Some(other) = id_by_address.insert(address.to_string(), id) {
             return Err(OfflineError::Twice(other, id, address.to_string()));
         }
     }
-    if !new.is_empty() {
-        let to_move = |(id, to): (&MemberId, &String)| {
-            (*id, AddressChange { from: now.members[id].clone(), to: to.clone() })
+    if !new_addresses.is_empty() {
+        let to_change = |(id, to): (&MemberId, &String)| {
+            (*id, AddressChange { from: addresses.members[id].clone(), to: to.clone() })
         };
-        address_changes::write(&file, &now.moved.iter().map(to_move).collect())?;
-        // Root says it, and another account runs the member.
-        let owned = std::fs::symlink_metadata(folder)
-            .and_then(|owner| lchown(&file, Some(owner.uid()), Some(owner.gid())));
-        owned.map_err(|error| FileError::Write(file, error))?;
+        address_changes::write(&overrides_file, &addresses.moved.iter().map(to_change).collect())?;
+        // Root runs this command, but another account runs the coordinator and must own the file.
+        let chown_result = std::fs::symlink_metadata(data_dir).and_then(|metadata| {
+            lchown(&overrides_file, Some(metadata.uid()), Some(metadata.gid()))
+        });
+        chown_result.map_err(|error| FileError::Write(overrides_file, error))?;
     }
-    Ok(now)
+    Ok(addresses)
 }
 
 impl Addresses {
-    /// Each member where it is now.
+    /// The effective address of each coordinator.
     pub fn current(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.members.iter().map(|(id, at)| (*id, self.moved.get(id).unwrap_or(at).as_str()))
+        self.members.iter().map(|(id, logged)| (*id, self.moved.get(id).unwrap_or(logged).as_str()))
     }
 }

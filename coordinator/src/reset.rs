@@ -1,9 +1,10 @@
-//! `yard coordinator reset`: the end of a member's folder.
+//! `yard coordinator reset`: deletes the data directory of a coordinator.
 //!
-//! **Invariants.** A folder whose process runs is left alone. What comes after it is another
-//! member: its number is never used again, since the others may remember a vote of the one that is
-//! gone. No link is followed. Whatever a crash leaves of a folder starts no member: the certificate
-//! goes before the log, without which the member would have forgotten its votes.
+//! **Invariants.** The directory of a running coordinator is never deleted. A coordinator that
+//! joins afterwards gets a new id, because the others may remember a vote under the old one. No
+//! symlink is followed. A crash during the reset never leaves a directory that can start: the
+//! certificate is deleted before the Raft log, since a coordinator without its log would have
+//! forgotten its votes.
 
 use crate::atomic_dir::plain;
 use crate::data_dir::DataDir;
@@ -15,104 +16,107 @@ use yard_common::id::{ClusterId, MemberId};
 use yard_runtime::files::{self, FileError, FolderLock};
 use yard_runtime::identity::{Identity, Principal};
 
-/// What a folder is.
+/// The owner and the contents of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resident {
-    /// The cluster; none: the folder does not tell.
+    /// The cluster; `None` if the certificate cannot be read.
     pub cluster: Option<ClusterId>,
-    /// The member.
+    /// The coordinator; `None` if the directory has no readable coordinator certificate.
     pub member: Option<MemberId>,
-    /// Whether it has uploaded code, or copies of outputs or logs.
+    /// Whether the directory has uploaded code, or copies of outputs or logs.
     pub has_job_data: bool,
 }
 
-/// Why a folder is not removed.
+/// Why a data directory cannot be reset.
 #[derive(Debug, Error)]
 pub enum ResetError {
-    /// There is no such folder.
+    /// The directory does not exist.
     #[error("directory {} does not exist", .0.display())]
     Absent(PathBuf),
-    /// It is not that of a member.
+    /// The directory is not a coordinator's data directory.
     #[error("{} is not a coordinator's data directory; if you mean to delete it, do so manually",
         .0.display())]
     Foreign(PathBuf),
-    /// What it leads to would stay, or be removed elsewhere.
+    /// The path is a symlink: a reset would either leave its target behind or delete files
+    /// elsewhere.
     #[error("{} is a symlink; remove its target manually, and then the symlink", .0.display())]
     Link(PathBuf),
-    /// Its process runs.
+    /// The coordinator is running.
     #[error("the coordinator is running; stop it first")]
     Runs(#[source] FileError),
-    /// It cannot be removed.
+    /// The path cannot be removed.
     #[error("cannot remove {}", .0.display())]
     Remove(PathBuf, #[source] io::Error),
 }
 
-/// Whose folder it is.
+/// Inspects a data directory without changing it.
 ///
 /// # Errors
-/// If there is none, or nothing in it is a member's.
-pub fn resident(folder: &Path) -> Result<Resident, ResetError> {
-    let folder = &plain(folder);
-    refuse_link(folder)?;
-    if !folder.is_dir() {
-        return Err(ResetError::Absent(folder.to_path_buf()));
+/// If the directory does not exist, is not a coordinator's, or is or contains a symlink.
+pub fn resident(data_dir: &Path) -> Result<Resident, ResetError> {
+    let data_dir = &plain(data_dir);
+    refuse_link(data_dir)?;
+    if !data_dir.is_dir() {
+        return Err(ResetError::Absent(data_dir.to_path_buf()));
     }
-    let dir = DataDir::of(folder);
-    for part in [&dir.authority, &dir.identity, &dir.data] {
-        refuse_link(part)?;
+    let dir = DataDir::of(data_dir);
+    for subdirectory in [&dir.authority, &dir.identity, &dir.data] {
+        refuse_link(subdirectory)?;
     }
-    // The last is what a crash in the middle may leave.
+    // A crash during an earlier reset may have left only the incarnation file.
     if !dir.identity.is_dir() && !dir.data.is_dir() && !dir.incarnation.exists() {
-        return Err(ResetError::Foreign(folder.to_path_buf()));
+        return Err(ResetError::Foreign(data_dir.to_path_buf()));
     }
-    // One that cannot be read is a reason to reset, not one against it.
+    // An unreadable certificate is a reason to reset, so it is not an error.
     let identity = Identity::load(&dir.identity).ok();
     let peer = identity.as_ref().map(Identity::peer);
     let member = peer.and_then(|peer| match peer.principal {
         Principal::Member(member) => Some(member),
         Principal::Node(_) | Principal::User(_) => None,
     });
-    let has_files = |path: &Path| std::fs::read_dir(path).is_ok_and(|mut all| all.next().is_some());
+    let has_files =
+        |path: &Path| std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     let has_job_data = has_files(&dir.packs) || has_files(&dir.outputs) || has_files(&dir.copies);
     Ok(Resident { cluster: peer.map(|peer| peer.cluster), member, has_job_data })
 }
 
 fn refuse_link(path: &Path) -> Result<(), ResetError> {
     match std::fs::symlink_metadata(path) {
-        Ok(found) if found.is_symlink() => Err(ResetError::Link(path.to_path_buf())),
+        Ok(metadata) if metadata.is_symlink() => Err(ResetError::Link(path.to_path_buf())),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Removes the folder of a member: its certificate, its copy of the log, the keys of the CAs. And
-/// the `keys` that seal secrets: with any backup they open them.
+/// Deletes a coordinator's data directory, with its certificate, its Raft log and the CA keys. Also
+/// deletes the sealing keys in `keys_dir`, because they could decrypt the secrets of any backup.
 ///
 /// # Errors
-/// If it runs, or something cannot be removed.
-pub fn reset(folder: &Path, keys: &Path) -> Result<Resident, ResetError> {
-    let folder = &plain(folder);
-    let keys = &plain(keys);
-    let found = resident(folder)?;
-    refuse_link(keys)?;
-    let DataDir { authority, identity, data, .. } = DataDir::of(folder);
+/// If the coordinator is running, or a file cannot be removed.
+pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<Resident, ResetError> {
+    let data_dir = &plain(data_dir);
+    let keys_dir = &plain(keys_dir);
+    let summary = resident(data_dir)?;
+    refuse_link(keys_dir)?;
+    let DataDir { authority, identity, data, .. } = DataDir::of(data_dir);
     let _lock =
         if data.is_dir() { Some(FolderLock::take(&data).map_err(ResetError::Runs)?) } else { None };
-    // The keys first: what is left after a crash opens nothing. Then what makes a member of it.
-    remove_keys(keys).map_err(|error| ResetError::Remove(keys.clone(), error))?;
-    for part in [authority, identity] {
-        remove(&part)?;
-        let flushed = files::flush_folder(folder);
-        flushed.map_err(|error| ResetError::Remove(part, io::Error::other(error)))?;
+    // Delete the sealing keys first, so that the files left by a crash cannot be decrypted. Then
+    // delete the certificates, so that those files cannot start a coordinator.
+    remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
+    for subdirectory in [authority, identity] {
+        remove(&subdirectory)?;
+        let flush_result = files::flush_folder(data_dir);
+        flush_result.map_err(|error| ResetError::Remove(subdirectory, io::Error::other(error)))?;
     }
-    remove(folder)?;
-    Ok(found)
+    remove(data_dir)?;
+    Ok(summary)
 }
 
-fn remove(part: &Path) -> Result<(), ResetError> {
-    match std::fs::remove_dir_all(part) {
+fn remove(path: &Path) -> Result<(), ResetError> {
+    match std::fs::remove_dir_all(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(ResetError::Remove(part.to_path_buf(), error)),
+        Err(error) => Err(ResetError::Remove(path.to_path_buf(), error)),
     }
 }
 
@@ -123,66 +127,68 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     fn member(root: &Path) -> PathBuf {
-        let folder = root.join("member");
-        for part in ["authority", "identity", "data"] {
-            fs::create_dir_all(folder.join(part)).unwrap();
-            fs::write(folder.join(part).join("file"), "").unwrap();
+        let data_dir = root.join("member");
+        for subdirectory in ["authority", "identity", "data"] {
+            fs::create_dir_all(data_dir.join(subdirectory)).unwrap();
+            fs::write(data_dir.join(subdirectory).join("file"), "").unwrap();
         }
-        folder
+        data_dir
     }
 
     #[test]
     fn what_a_crash_leaves_can_be_removed_and_starts_nothing() {
         let root = tempfile::tempdir().unwrap();
-        let folder = member(root.path());
-        fs::remove_dir_all(folder.join("authority")).unwrap();
-        fs::remove_dir_all(folder.join("identity")).unwrap();
-        let left = reset(&folder, &root.path().join("keys")).unwrap();
-        assert_eq!(left, Resident { cluster: None, member: None, has_job_data: false });
-        assert!(!folder.exists());
-        fs::create_dir(&folder).unwrap();
-        assert!(matches!(reset(&folder, &root.path().join("keys")), Err(ResetError::Foreign(_))));
-        fs::write(folder.join("life"), "1").unwrap();
-        reset(&folder, &root.path().join("keys")).unwrap();
-        assert!(matches!(reset(&folder, &root.path().join("keys")), Err(ResetError::Absent(_))));
+        let data_dir = member(root.path());
+        fs::remove_dir_all(data_dir.join("authority")).unwrap();
+        fs::remove_dir_all(data_dir.join("identity")).unwrap();
+        let summary = reset(&data_dir, &root.path().join("keys")).unwrap();
+        assert_eq!(summary, Resident { cluster: None, member: None, has_job_data: false });
+        assert!(!data_dir.exists());
+        fs::create_dir(&data_dir).unwrap();
+        assert!(matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Foreign(_))));
+        // Only the incarnation file remains.
+        fs::write(data_dir.join("life"), "1").unwrap();
+        reset(&data_dir, &root.path().join("keys")).unwrap();
+        assert!(matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Absent(_))));
     }
 
     #[test]
     fn the_keys_of_secrets_go_along_and_nothing_else_beside_them() {
         let root = tempfile::tempdir().unwrap();
-        let folder = member(root.path());
-        let keys = root.path().join("keys");
-        fs::create_dir(&keys).unwrap();
-        fs::write(keys.join("00000000000000aa.key"), "").unwrap();
-        fs::write(keys.join("notes"), "").unwrap();
-        reset(&folder, &keys).unwrap();
-        let left: Vec<_> = fs::read_dir(&keys).unwrap().map(|one| one.unwrap().path()).collect();
-        assert_eq!(left, [keys.join("notes")]);
+        let data_dir = member(root.path());
+        let keys_dir = root.path().join("keys");
+        fs::create_dir(&keys_dir).unwrap();
+        fs::write(keys_dir.join("00000000000000aa.key"), "").unwrap();
+        fs::write(keys_dir.join("notes"), "").unwrap();
+        reset(&data_dir, &keys_dir).unwrap();
+        let remaining: Vec<_> =
+            fs::read_dir(&keys_dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+        assert_eq!(remaining, [keys_dir.join("notes")]);
     }
 
     #[test]
     fn links_are_not_followed() {
         let root = tempfile::tempdir().unwrap();
-        let folder = member(root.path());
-        symlink(&folder, root.path().join("link")).unwrap();
+        let data_dir = member(root.path());
+        symlink(&data_dir, root.path().join("link")).unwrap();
         for link in ["link", "link/", "link/."] {
-            let refused = reset(&root.path().join(link), &root.path().join("keys"));
-            assert!(matches!(refused, Err(ResetError::Link(_))), "{link}: {refused:?}");
+            let result = reset(&root.path().join(link), &root.path().join("keys"));
+            assert!(matches!(result, Err(ResetError::Link(_))), "{link}: {result:?}");
         }
-        let kept = root.path().join("kept");
-        for part in ["authority", "identity", "data"] {
-            fs::rename(folder.join(part), &kept).unwrap();
-            symlink(&kept, folder.join(part)).unwrap();
+        let link_target = root.path().join("kept");
+        for subdirectory in ["authority", "identity", "data"] {
+            fs::rename(data_dir.join(subdirectory), &link_target).unwrap();
+            symlink(&link_target, data_dir.join(subdirectory)).unwrap();
             assert!(
-                matches!(reset(&folder, &root.path().join("keys")), Err(ResetError::Link(_))),
-                "{part}"
+                matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Link(_))),
+                "{subdirectory}"
             );
-            fs::remove_file(folder.join(part)).unwrap();
-            fs::rename(&kept, folder.join(part)).unwrap();
+            fs::remove_file(data_dir.join(subdirectory)).unwrap();
+            fs::rename(&link_target, data_dir.join(subdirectory)).unwrap();
         }
-        for part in ["authority", "identity", "data"] {
-            assert!(folder.join(part).join("file").exists(), "{part}");
+        for subdirectory in ["authority", "identity", "data"] {
+            assert!(data_dir.join(subdirectory).join("file").exists(), "{subdirectory}");
         }
-        reset(&folder, &root.path().join("keys")).unwrap();
+        reset(&data_dir, &root.path().join("keys")).unwrap();
     }
 }

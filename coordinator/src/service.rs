@@ -1,4 +1,4 @@
-//! A member as a whole: `Options -> Service -> Handle`.
+//! Starts, runs and stops a coordinator: `Options -> Service -> Handle`.
 
 use crate::address_changes;
 use crate::api::{self, AuthLayer};
@@ -46,127 +46,120 @@ use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::shutdown::{Ended, Outcome, Tasks};
 use yard_runtime::tls::{Admit, Bounds, ClientTls, Incoming, ServerTls, TlsError};
 
-/// How long writes that came before the next leader worked may take to be answered by it.
+/// How long a stopping leader waits for its successor to answer writes that arrived meanwhile.
 const LAST_ANSWERS: Duration = Duration::from_millis(50);
-/// How long calls in progress may take to end when this member stops.
+/// How long calls in progress may take to finish when this coordinator stops.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long an address may be another process's before it is an error, and between two tries.
+/// How long to retry binding an address that is in use.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(1);
 const ADDRESS_AGAIN: Duration = Duration::from_millis(10);
-/// Pings on connections where nothing else happens, and how long an answer may take.
+/// Both the interval and the timeout of HTTP/2 pings on idle connections.
 const PING: Duration = Duration::from_secs(10);
-/// The status with which a process ends whose member had to stop.
+/// The exit code after a fatal error.
 pub const EXIT_CODE: u8 = 70;
-/// The status with which a process ends whose folder cannot be relied on, or is not its own: to
-/// start it again does not help.
+/// The exit code if the data directory is damaged or another coordinator's. A restart does not
+/// help.
 pub const EXIT_FOLDER: u8 = 65;
-/// The status with which a process ends whose program is too old for its cluster: to start it again
-/// does not help, to install a later version does.
+/// The exit code if this version is too old for the cluster. Only an upgrade helps.
 pub const EXIT_VERSION: u8 = 78;
 
-/// What a member needs to run. Its folder was made by [`crate::init`].
+/// The settings of a coordinator.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its folder.
+    /// The data directory, as created by [`crate::init`].
     pub folder: PathBuf,
-    /// Where it has the keys that seal secrets: a folder of its own, so that whoever gets hold of
-    /// the other one cannot read them.
+    /// The directory of the sealing keys. It is separate, so that a copy of the data directory does
+    /// not reveal secrets.
     pub keys: PathBuf,
-    /// The account that it is to run as; none: any.
+    /// The account that the coordinator must run as; `None` allows any.
     pub user: Option<String>,
-    /// Where it listens.
+    /// The address to listen on.
     pub listen: SocketAddr,
-    /// What jobs may ask for.
+    /// The features that jobs may use.
     pub features: Features,
     /// Servers from which jobs may mount volumes that they describe themselves.
     pub inline_mounts: Vec<AllowedServers>,
-    /// How it treats its disk.
+    /// The limits on free disk space.
     pub disk: DiskOptions,
     /// The space for the outputs and logs of deleted machines, in bytes.
     pub evacuated_bytes: u64,
-    /// The history database.
+    /// The settings of the history database.
     pub history: HistoryOptions,
-    /// The longest lease that a pool may give its nodes; the same on all members.
+    /// The longest lease that a pool may give its nodes; the same on all coordinators.
     pub lease: LeaseTimes,
-    /// The longest usual round trip to another member, in milliseconds; the same on all members.
+    /// The longest usual round trip between coordinators, in milliseconds; the same on all of them.
     pub round_trip_ms: u64,
-    /// What the program understands.
+    /// The version and feature level of this program.
     pub build: Build,
 }
 
 impl Options {
-    /// A member with the defaults of this version.
+    /// The default settings of this version.
     #[must_use]
-    pub fn new(folder: PathBuf, listen: SocketAddr) -> Options {
-        let disk = DiskOptions::DEFAULT;
-        let lease = LeaseTimes::DEFAULT;
-        let build = Build::CURRENT;
-        let round_trip_ms = proposer::ROUND_TRIP_MS;
-        let user = None;
-        let features = features();
-        let keys = secrets::keys_beside(&folder);
+    pub fn new(data_dir: PathBuf, listen: SocketAddr) -> Options {
+        let keys_dir = secrets::keys_beside(&data_dir);
         Options {
-            folder,
-            keys,
-            user,
+            folder: data_dir,
+            keys: keys_dir,
+            user: None,
             listen,
-            features,
+            features: features(),
             inline_mounts: Vec::new(),
-            disk,
+            disk: DiskOptions::DEFAULT,
             evacuated_bytes: crate::limits::EVACUATED_BYTES,
             history: HistoryOptions::default(),
-            lease,
-            round_trip_ms,
-            build,
+            lease: LeaseTimes::DEFAULT,
+            round_trip_ms: proposer::ROUND_TRIP_MS,
+            build: Build::CURRENT,
         }
     }
 
-    /// The same in another folder, with keys beside it, unless the settings name a place for them.
-    /// A cluster of before level 6 has them beside the default folder, and finds them there.
+    /// Replaces the data directory. A default key directory moves along, except for a cluster from
+    /// before feature level 6, whose keys remain next to the default data directory.
     #[must_use]
-    pub fn in_folder(self, folder: PathBuf) -> Options {
-        let is_beside = self.keys == secrets::keys_beside(&self.folder);
-        let beside = secrets::keys_beside(&folder);
-        let are_elsewhere = folder.exists() && !beside.exists() && self.keys.exists();
-        let keys = if is_beside && !are_elsewhere { beside } else { self.keys };
-        Options { folder, keys, ..self }
+    pub fn in_folder(self, data_dir: PathBuf) -> Options {
+        let is_default = self.keys == secrets::keys_beside(&self.folder);
+        let new_default = secrets::keys_beside(&data_dir);
+        let has_legacy_keys = data_dir.exists() && !new_default.exists() && self.keys.exists();
+        let keys_dir = if is_default && !has_legacy_keys { new_default } else { self.keys };
+        Options { folder: data_dir, keys: keys_dir, ..self }
     }
 }
 
-/// What jobs may ask for in this version.
+/// The features that jobs may use in this version.
 #[must_use]
 pub fn features() -> Features {
     Features::all()
 }
 
-/// Why a member cannot start.
+/// Why a coordinator cannot start, or had to stop.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// Its certificate or its authority.
+    /// The certificate or the CA keys cannot be loaded.
     #[error("cannot load the coordinator's identity; was `coordinator init` run?")]
     Identity(#[from] IdentityError),
-    /// Of which incarnation of the cluster it is.
+    /// The cluster incarnation cannot be read.
     #[error(transparent)]
     Life(#[from] IncarnationError),
-    /// The certificate is somebody else's.
+    /// The certificate belongs to a node or a user.
     #[error("the certificate in the data directory belongs to {0}, not to a coordinator")]
     NotAMember(Principal),
-    /// Connections.
+    /// TLS cannot be set up with the certificate.
     #[error("cannot use the certificate")]
     Tls(#[from] TlsError),
-    /// The address is taken, or not one of this machine.
+    /// The address is in use, or does not belong to this host.
     #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] io::Error),
-    /// What tells of the calls cannot be built.
+    /// The gRPC reflection service cannot be built.
     #[error("cannot load the gRPC reflection descriptors")]
     Reflection(#[source] tonic_reflection::server::Error),
-    /// The log or the consensus.
+    /// The Raft log cannot be opened, or Raft cannot start.
     #[error("cannot start the coordinator")]
     Start(#[from] proposer::StartError),
-    /// The disk, or a broken rule: the process must end with [`EXIT_CODE`].
+    /// A disk failure or a broken invariant: the process must exit with [`EXIT_FATAL`].
     #[error("the coordinator stopped after a fatal error")]
     Fatal(#[source] Arc<FatalError>),
-    /// A part of the member ended by itself.
+    /// One of the coordinator's Tokio tasks exited or panicked.
     #[error("the coordinator's {} task {}", .0.name, outcome_text(&.0.outcome))]
     Part(Ended),
 }
@@ -180,7 +173,7 @@ fn outcome_text(outcome: &Outcome) -> String {
 }
 
 impl ServeError {
-    /// The page that says more.
+    /// The error code, which names a page in `docs/errors`.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -198,7 +191,7 @@ impl ServeError {
         }
     }
 
-    /// Whether the program is too old for its cluster: the process ends with [`EXIT_VERSION`].
+    /// Whether this version is too old for the cluster; see [`EXIT_VERSION_TOO_OLD`].
     #[must_use]
     pub fn is_of_version(&self) -> bool {
         match self {
@@ -216,7 +209,7 @@ impl ServeError {
         }
     }
 
-    /// Whether what is in the folder cannot be relied on: the process ends with [`EXIT_FOLDER`].
+    /// Whether the data directory is damaged or another coordinator's; see [`EXIT_BAD_DATA_DIR`].
     #[must_use]
     pub fn is_of_folder(&self) -> bool {
         match self {
@@ -236,7 +229,7 @@ impl ServeError {
     }
 }
 
-/// A running member.
+/// A running coordinator.
 pub struct Service {
     handle: Handle,
     member: Arc<Member>,
@@ -244,7 +237,7 @@ pub struct Service {
     tasks: Tasks,
 }
 
-/// Controls a running member. Clones are the same one.
+/// Controls a running coordinator. Clones control the same one.
 #[derive(Clone)]
 pub struct Handle {
     member: Arc<Member>,
@@ -253,29 +246,29 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Where it listens; the port is real even if 0 was asked for.
+    /// The address that the coordinator listens on, with the actual port if 0 was requested.
     #[must_use]
     pub fn listen(&self) -> SocketAddr {
         self.listen
     }
 
-    /// Asks it to stop in order; [`Service::wait`] returns when it has.
+    /// Requests a graceful shutdown; [`Service::wait`] returns when it is complete.
     pub fn shutdown(&self) {
         self.asked.cancel();
     }
 
-    /// Reads its certificate again, for connections from now on.
+    /// Reloads the coordinator's certificate, for new connections.
     ///
     /// # Errors
-    /// If it cannot be read or used; the old one stays.
+    /// If the certificate cannot be read or used. The old one then stays in use.
     pub fn reload(&self) -> Result<(), ReplaceError> {
         self.member.certificate.reload(self.member.env.wall_ms())
     }
 
-    /// Waits until it serves: some member leads, and this one has everything that was answered
-    /// before it started. False: it has stopped.
+    /// Waits until the coordinator knows a leader and has caught up. Returns false if it stops
+    /// first.
     pub async fn ready(&self) -> bool {
-        let known = |now: &Leadership| match now {
+        let has_leader = |leadership: &Leadership| match leadership {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader } => leader.is_some(),
         };
@@ -283,20 +276,20 @@ impl Handle {
         let mut leadership = self.member.raft.leadership();
         tokio::select! {
             () = self.member.stop.cancelled() => false,
-            there = caught_up.wait_for(|there| *there) => {
-                there.is_ok() && leadership.wait_for(known).await.is_ok()
+            result = caught_up.wait_for(|is_done| *is_done) => {
+                result.is_ok() && leadership.wait_for(has_leader).await.is_ok()
             }
         }
     }
 
-    /// The replicated state below it, for tools and tests.
+    /// The coordinator's replicated state, for tools and tests.
     #[must_use]
     pub fn raft(&self) -> proposer::Handle {
         self.member.raft.clone()
     }
 }
 
-/// What is read from the folder.
+/// The coordinator's certificate and, if it has them, the CA keys.
 struct Opened {
     identity: Identity,
     authority: Option<Authority>,
@@ -306,8 +299,8 @@ fn open(dir: &DataDir, env: &dyn Env) -> Result<Opened, ServeError> {
     let mut identity = Identity::load(&dir.identity)?;
     let authority =
         if dir.authority.exists() { Some(Authority::load(&dir.authority)?) } else { None };
-    // A member that was down for long comes back with a certificate that nobody believes, and so
-    // does one whose clock was ahead when it made the last one.
+    // Reissue a certificate that is not valid now: it expired during a long downtime, or was issued
+    // while the clock was ahead.
     if let Some(authority) = authority.as_ref().filter(|_| !identity.peer().is_valid(env.wall_ms()))
     {
         identity = certify(authority, identity.peer().principal, "", env.wall_ms())?;
@@ -316,18 +309,17 @@ fn open(dir: &DataDir, env: &dyn Env) -> Result<Opened, ServeError> {
     Ok(Opened { identity, authority })
 }
 
-/// What an earlier process of the member knew of attempts, and where it is written down.
-/// Connections to other members get what was said of their addresses since.
+/// Loads the attempt history from its journal, and the saved address changes into `peers`.
 fn remembered(dir: &DataDir, env: &Arc<dyn Env>, peers: &Peers) -> (AttemptJournal, Attempts) {
     peers.moves().load(dir.moved.clone());
-    let (journal, noted) = AttemptJournal::open(dir.attempts.clone(), Arc::clone(env));
+    let (journal, records) = AttemptJournal::open(dir.attempts.clone(), Arc::clone(env));
     let attempts = Attempts::default();
-    attempts.remember(noted);
+    attempts.remember(records);
     (journal, attempts)
 }
 
-/// Starts what a member does of its own accord.
-fn go_on(member: &Arc<Member>, folder: PathBuf, journal: AttemptJournal, tasks: &mut Tasks) {
+/// Spawns the coordinator's background Tokio tasks.
+fn go_on(member: &Arc<Member>, data_dir: PathBuf, journal: AttemptJournal, tasks: &mut Tasks) {
     let stop = || member.stop.clone();
     tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(member), journal, stop()));
     tasks.spawn("leases", leases::live(Arc::clone(member), stop()));
@@ -336,12 +328,12 @@ fn go_on(member: &Arc<Member>, folder: PathBuf, journal: AttemptJournal, tasks: 
     tasks.spawn("certificate", certificate::run(Arc::clone(member), stop()));
     tasks.spawn("standing", stand(Arc::clone(member), stop()));
     tasks.spawn("replication", crate::replication::run(Arc::clone(member), stop()));
-    tasks.spawn("copies", forgotten::run(Arc::clone(member), folder, stop()));
+    tasks.spawn("copies", forgotten::run(Arc::clone(member), data_dir, stop()));
     tasks.spawn("scrub", scrub(Arc::clone(member), stop()));
     tasks.spawn("moves", address_changes::run(Arc::clone(member), stop()));
 }
 
-/// Verifies the stored code, outputs and logs in the background, until it is stopped.
+/// Verifies the stored code, outputs and logs in the background, until `stop` is cancelled.
 async fn scrub(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
@@ -351,72 +343,80 @@ async fn scrub(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Opens the port, and says which it is.
+/// Binds the listener. Returns its actual address, and the stream of TLS connections.
 async fn listen(
-    at: SocketAddr,
+    address: SocketAddr,
     env: &dyn Env,
     tls: &Arc<ServerTls>,
 ) -> Result<(SocketAddr, Incoming<Box<dyn Listener>, Socket>), ServeError> {
-    let failed = |error| ServeError::Listen(at, error);
-    let listener = patiently(|| env.listen(at)).await.map_err(failed)?;
-    let at = listener.local_addr().map_err(failed)?;
-    Ok((at, Incoming::new(listener, Arc::clone(tls), Bounds::of_process())))
+    let listen_error = |error| ServeError::Listen(address, error);
+    let listener = patiently(|| env.listen(address)).await.map_err(listen_error)?;
+    let local_addr = listener.local_addr().map_err(listen_error)?;
+    Ok((local_addr, Incoming::new(listener, Arc::clone(tls), Bounds::of_process())))
 }
 
-/// What a member keeps on its disk beside the log.
+/// Opens the stores of log replicas, code bundles and output copies, in this order.
 fn beside_log(
     dir: &DataDir,
     env: &Arc<dyn Env>,
     evacuated_bytes: u64,
 ) -> (LogReplicas, Packs, Packs) {
-    let of_code = Packs::new(dir.packs.clone(), Arc::clone(env), packs::CODE);
-    let bounds = packs::OUTPUTS.with_evacuated(evacuated_bytes);
-    let of_outputs = Packs::new(dir.outputs.clone(), Arc::clone(env), bounds);
-    (LogReplicas::new(dir.copies.clone(), Arc::clone(env)), of_code, of_outputs)
+    let code = Packs::new(dir.packs.clone(), Arc::clone(env), packs::CODE);
+    let limits = packs::OUTPUTS.with_evacuated(evacuated_bytes);
+    let outputs = Packs::new(dir.outputs.clone(), Arc::clone(env), limits);
+    (LogReplicas::new(dir.copies.clone(), Arc::clone(env)), code, outputs)
 }
 
 impl Service {
-    /// Starts a member from its folder, and serves.
+    /// Starts a coordinator from its data directory, and begins to serve calls.
     ///
     /// # Errors
-    /// The part that cannot start.
+    /// The component that cannot start.
     #[expect(clippy::too_many_lines, reason = "it only constructs and connects the parts")]
     pub async fn start(options: Options, env: Arc<dyn Env>) -> Result<Service, ServeError> {
         let dir = DataDir::of(&options.folder);
         let Opened { identity, authority } = open(&dir, &*env)?;
-        let own = owner(&identity, read_incarnation(&dir)?);
-        let own = own.ok_or(ServeError::NotAMember(identity.peer().principal))?;
+        let storage_identity = owner(&identity, read_incarnation(&dir)?);
+        let storage_identity =
+            storage_identity.ok_or(ServeError::NotAMember(identity.peer().principal))?;
         let server_tls = ServerTls::new(&identity, Admit::Anyone)?;
         let client_tls = ClientTls::new(&identity)?;
-        let (listen, incoming) = listen(options.listen, &*env, &server_tls).await?;
-        let incarnation = own.incarnation;
+        let (local_addr, incoming) = listen(options.listen, &*env, &server_tls).await?;
+        let incarnation = storage_identity.incarnation;
         let timeouts = Timeouts::new(options.round_trip_ms);
         let peers =
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
-        let (log_replicas, packs, outputs) = beside_log(&dir, &env, options.evacuated_bytes);
+        let (log_replicas, code_bundles, outputs) = beside_log(&dir, &env, options.evacuated_bytes);
         let (journal, attempts) = remembered(&dir, &env, &peers);
-        let folder = dir.data.clone();
+        let raft_dir = dir.data.clone();
         let disk = options.disk;
         let round_trip_ms = options.round_trip_ms;
         let build = options.build;
-        let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
+        let raft_options = proposer::Options {
+            identity: storage_identity,
+            folder: raft_dir,
+            disk,
+            round_trip_ms,
+            build,
+        };
         let (raft, replay) =
-            proposer::Service::start_subscribed(data, Arc::clone(&env), peers.clone()).await?;
+            proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
+                .await?;
         let handle = raft.handle();
         let history =
             History::new(dir.history.clone(), Arc::clone(&env), options.history, handle.clone());
         let (index, state, updates) = handle.subscribe();
-        let (leases, promiser) =
-            Leases::new(own.member, options.lease, Arc::clone(&env), &handle, &state);
+        let (leases, promise_writer) =
+            Leases::new(storage_identity.member, options.lease, Arc::clone(&env), &handle, &state);
         let (read_index, confirmer) =
             ReadIndex::new(handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
         attempts.start_anew(&state);
         let stop = CancellationToken::new();
-        let asked = CancellationToken::new();
+        let shutdown_requested = CancellationToken::new();
         let certificate = Certificate::new(dir, identity, server_tls, client_tls, peers.clone());
         let member = Arc::new(Member {
-            id: own.member,
-            cluster: own.cluster,
+            id: storage_identity.member,
+            cluster: storage_identity.cluster,
             incarnation,
             timeouts,
             features: options.features,
@@ -442,7 +442,7 @@ impl Service {
             relays: Default::default(),
             log_replicas,
             sealing_keys: SealingKeys::new(options.keys),
-            packs,
+            packs: code_bundles,
             outputs,
             replication: Default::default(),
             forgotten: Default::default(),
@@ -452,68 +452,74 @@ impl Service {
             metrics: Default::default(),
             stop: stop.clone(),
         });
-        let (reporter, server) = server(&member)?;
+        let (reporter, router) = server(&member)?;
         let mut tasks = Tasks::new(stop.clone());
         tasks.spawn("follow", follow::run(Arc::clone(&member), updates, stop.clone()));
-        tasks.spawn("promises", promiser.run(stop.clone()));
+        tasks.spawn("promises", promise_writer.run(stop.clone()));
         tasks.spawn("reads", confirmer.run(stop.clone()));
         tasks.spawn("health", report(Arc::clone(&member), reporter, stop.clone()));
-        tasks.spawn("server", serve(server, incoming, stop));
+        tasks.spawn("server", serve(router, incoming, stop));
         tasks.spawn("history", history::run(Arc::clone(&member), replay, member.stop.clone()));
         go_on(&member, options.folder, journal, &mut tasks);
-        let handle = Handle { member: Arc::clone(&member), listen, asked };
-        tracing::info!(member = %own.member, cluster = %own.cluster, %listen, "API is listening");
+        let handle =
+            Handle { member: Arc::clone(&member), listen: local_addr, asked: shutdown_requested };
+        tracing::info!(
+            member = %member.id,
+            cluster = %member.cluster,
+            listen = %local_addr,
+            "API is listening"
+        );
         Ok(Service { handle, member, raft, tasks })
     }
 
-    /// A handle to it.
+    /// A handle that controls this coordinator.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Waits until it has stopped: because it was asked to, or because something broke. A leader
-    /// hands over first; everything is closed when this returns.
+    /// Waits until the coordinator has stopped, on request or after a failure. On request, a leader
+    /// first transfers leadership. All files and sockets are closed when this returns.
     ///
     /// # Errors
-    /// What broke. The process must end with [`EXIT_CODE`] then.
+    /// The failure that stopped it. The process must then exit with [`EXIT_FATAL`].
     pub async fn wait(self) -> Result<(), ServeError> {
         let Service { handle, member, raft, mut tasks } = self;
         let raft = raft.wait();
         tokio::pin!(raft);
-        let mut ended = None;
-        let broken = tokio::select! {
+        let mut raft_result = None;
+        let failed_task = tokio::select! {
             () = handle.asked.cancelled() => None,
             outcome = &mut raft => {
-                ended = Some(outcome);
+                raft_result = Some(outcome);
                 None
             }
-            part = tasks.next_ended() => part,
+            task = tasks.next_ended() => task,
         };
-        if ended.is_none() && broken.is_none() {
+        if raft_result.is_none() && failed_task.is_none() {
             tokio::select! {
                 () = hand_over(&member) => (),
-                outcome = &mut raft => ended = Some(outcome),
+                outcome = &mut raft => raft_result = Some(outcome),
             }
         }
         member.stop.cancel();
-        // The log goes on until nobody needs it any more.
-        let closing = tasks.stop(GRACE);
-        tokio::pin!(closing);
-        let unclean = match ended {
-            Some(_) => closing.await,
+        // Raft keeps running until the Tokio tasks that use it have stopped.
+        let stopping_tasks = tasks.stop(GRACE);
+        tokio::pin!(stopping_tasks);
+        let unclean_tasks = match raft_result {
+            Some(_) => stopping_tasks.await,
             None => tokio::select! {
-                unclean = &mut closing => unclean,
+                unclean_tasks = &mut stopping_tasks => unclean_tasks,
                 outcome = &mut raft => {
-                    ended = Some(outcome);
-                    closing.await
+                    raft_result = Some(outcome);
+                    stopping_tasks.await
                 }
             },
         };
-        for part in unclean {
-            tracing::debug!(?part, "a coordinator task did not stop cleanly");
+        for task in unclean_tasks {
+            tracing::debug!(part = ?task, "a coordinator task did not stop cleanly");
         }
-        let outcome = match ended {
+        let outcome = match raft_result {
             Some(outcome) => outcome,
             None => {
                 member.raft.shutdown();
@@ -521,38 +527,38 @@ impl Service {
             }
         };
         outcome.map_err(ServeError::Fatal)?;
-        match broken {
-            Some(part) => Err(ServeError::Part(part)),
+        match failed_task {
+            Some(task) => Err(ServeError::Part(task)),
             None => Ok(()),
         }
     }
 }
 
-/// Binds an address. A process that was killed a moment ago holds it until its last thread is
-/// gone.
+/// Binds an address, and retries while it is in use. A process that was just killed holds its
+/// address until its last thread has exited.
 async fn patiently<T, F>(bind: impl Fn() -> F) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {
-    let until = Instant::now() + ADDRESS_PATIENCE;
+    let deadline = Instant::now() + ADDRESS_PATIENCE;
     loop {
         match bind().await {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 tokio::time::sleep(ADDRESS_AGAIN).await;
             }
-            bound => return bound,
+            result => return result,
         }
     }
 }
 
-/// A leader that stops lets another member take over first. If there is none, it writes down how
-/// late it is: nobody else carries the time on.
+/// Transfers leadership before a leader stops. Without a successor, the leader commits the current
+/// cluster time instead, because no other coordinator will advance it.
 async fn hand_over(member: &Member) {
     let Some(successor) = member.successor().await.filter(|_| member.leads()) else {
         if member.leads() {
             let tick = Command::Cluster(Cluster::Tick);
-            let written = member.raft.propose(Actor::Leader, None, &tick);
-            let _ = timeout(member.timeouts.hand_over(), written).await;
+            let commit = member.raft.propose(Actor::Leader, None, &tick);
+            let _ = timeout(member.timeouts.hand_over(), commit).await;
         }
         return;
     };
@@ -560,26 +566,30 @@ async fn hand_over(member: &Member) {
     if member.raft.transfer_leadership(successor).await.is_err() {
         return;
     }
-    let works = |leader: LeaderId| leader.member != member.id;
+    let has_other_leader = || {
+        let (_, state) = member.raft.state();
+        state.leader.is_some_and(|leader: LeaderId| leader.member != member.id)
+    };
     let mut applied = member.raft.applied();
-    let taken = async {
-        // Never asked of the state within the watch: whoever applies holds both.
-        while !member.raft.state().1.leader.is_some_and(works) {
+    let takeover = async {
+        // Never read the state inside `wait_for` of this watch: the Tokio task that applies entries
+        // holds the locks of both, so that could deadlock.
+        while !has_other_leader() {
             if applied.changed().await.is_err() {
                 return;
             }
         }
         tokio::time::sleep(LAST_ANSWERS).await;
     };
-    // Whether it was taken or not: this member stops now, and the others elect one.
-    let _ = timeout(member.timeouts.hand_over(), taken).await;
+    // Stop even after a timeout; the other coordinators then elect a leader.
+    let _ = timeout(member.timeouts.hand_over(), takeover).await;
 }
 
 type Router = tonic::transport::server::Router<
     tower::layer::util::Stack<AuthLayer, tower::layer::util::Identity>,
 >;
 
-/// The calls of a member, behind authentication.
+/// Builds the gRPC services of a coordinator, behind authentication.
 fn server(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
@@ -588,7 +598,7 @@ fn server(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> 
         .map_err(ServeError::Reflection)?;
     let router = Server::builder()
         .layer(AuthLayer::new(Arc::clone(member)))
-        // `AuthLayer` allows it only for downloads of the program.
+        // `AuthLayer` allows HTTP/1 only for downloads of the executable.
         .accept_http1(true)
         .http2_keepalive_interval(Some(PING))
         .http2_keepalive_timeout(Some(PING))
@@ -605,15 +615,15 @@ async fn serve(
     incoming: Incoming<Box<dyn Listener>, Socket>,
     stop: CancellationToken,
 ) {
-    let ended = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
-    if let Err(error) = ended {
+    let result = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
+    if let Err(error) = result {
         let error: &(dyn std::error::Error + 'static) = &error;
         tracing::error!(error, "the gRPC server failed");
     }
 }
 
-/// Ends the member when another one says that it was removed: what it holds is out of date, and it
-/// would stand for election for ever.
+/// Stops this coordinator when another one reports that it was removed. Its state is out of date,
+/// and it would otherwise start elections forever.
 async fn stand(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
@@ -622,7 +632,7 @@ async fn stand(member: Arc<Member>, stop: CancellationToken) {
     stop.cancelled().await;
 }
 
-/// Says whether the member is of use.
+/// Keeps the gRPC health status in sync with the coordinator's readiness.
 async fn report(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
     let mut leadership = member.raft.leadership();
     let mut caught_up = member.caught_up.changes();
@@ -639,7 +649,7 @@ async fn report(member: Arc<Member>, reporter: HealthReporter, stop: Cancellatio
                     return;
                 }
             }
-            // Its other end is in the member itself.
+            // This cannot fail, because `member` owns the sender.
             Ok(()) = caught_up.changed() => (),
         }
     }
@@ -658,12 +668,13 @@ mod tests {
     #[test]
     fn what_is_taken_can_be_launched() {
         for launch in Launch::ALL.iter().copied() {
-            let there = Feature::of_launch(launch).is_none_or(|feature| features().has(feature));
-            assert_eq!(there, launcher(launch).is_some(), "{launch}");
+            let is_accepted =
+                Feature::of_launch(launch).is_none_or(|feature| features().has(feature));
+            assert_eq!(is_accepted, launcher(launch).is_some(), "{launch}");
         }
     }
 
-    /// What agents of 0.1 do, which report no capabilities.
+    /// The features of version 0.1 agents, which report no capabilities.
     const OF_FIRST_AGENTS: [Feature; 14] = [
         Feature::Arrays,
         Feature::Sweeps,
@@ -681,10 +692,10 @@ mod tests {
         Feature::GpuViews,
     ];
 
-    /// A job that needs a feature of its nodes; none: they have no part in it.
+    /// A job file that uses `feature`; `None` if the feature needs no support from agents.
     fn job_with(feature: Feature) -> Option<String> {
-        let launches = |launch: &&Launch| Feature::of_launch(**launch) == Some(feature);
-        if let Some(launch) = Launch::ALL.iter().find(launches) {
+        let needs_feature = |launch: &&Launch| Feature::of_launch(**launch) == Some(feature);
+        if let Some(launch) = Launch::ALL.iter().find(needs_feature) {
             return Some(format!("command: a\nlaunch: {launch}"));
         }
         match feature {
@@ -694,9 +705,9 @@ mod tests {
             // Only the scheduler reads these fields.
             Feature::Preemption | Feature::Topology => None,
             Feature::Alternatives => Some("command: a\nnodes: 2\nany_of: [{}]".into()),
-            // The portal sends them.
+            // The portal sends notifications.
             Feature::Notifications => None,
-            // Agents of every version keep the deadline of each class.
+            // Agents of every version enforce the fencing deadline of this isolation class.
             Feature::TolerantIsolation => None,
             Feature::StrictIsolation => Some("command: a\nisolation: {lease: 1m}".into()),
             Feature::MpiKinds => {
@@ -722,36 +733,37 @@ mod tests {
 
     #[test]
     fn what_earlier_agents_lack_is_asked_for() {
-        let new = features().list().filter(|feature| !OF_FIRST_AGENTS.contains(feature));
-        for yaml in new.filter_map(job_with) {
+        let newer_features = features().list().filter(|feature| !OF_FIRST_AGENTS.contains(feature));
+        for yaml in newer_features.filter_map(job_with) {
             let spec = JobSpec::from_yaml(&yaml).unwrap();
             let context = Context::NONE;
-            let plan = job::compile(&spec, &context);
-            let needs = plan.shape.place.needs;
-            assert!(needs.is_some(), "an agent of 0.1 would get this job and fail:\n{yaml}");
+            let compiled = job::compile(&spec, &context);
+            let capabilities = compiled.shape.place.needs;
+            assert!(capabilities.is_some(), "an agent of 0.1 would get this job and fail:\n{yaml}");
         }
     }
 
-    /// Binds an address that fails so often with an error first; how often it was tried.
+    /// Binds with a fake that first fails `failures` times. Returns the result and the number of
+    /// tries.
     async fn tried(failures: u32, kind: ErrorKind) -> (io::Result<()>, u32) {
         let tries = Cell::new(0);
         let bind = || {
             tries.set(tries.get() + 1);
-            let failed = tries.get() <= failures;
-            std::future::ready(if failed { Err(kind.into()) } else { Ok(()) })
+            let should_fail = tries.get() <= failures;
+            std::future::ready(if should_fail { Err(kind.into()) } else { Ok(()) })
         };
         (patiently(bind).await, tries.get())
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_address_that_is_about_to_be_free_is_waited_for() {
-        let (bound, tries) = tried(20, ErrorKind::AddrInUse).await;
-        assert!(bound.is_ok() && tries == 21);
-        let begun = Instant::now();
-        let (bound, _) = tried(u32::MAX, ErrorKind::AddrInUse).await;
-        assert_eq!(bound.unwrap_err().kind(), ErrorKind::AddrInUse);
-        assert_eq!(begun.elapsed(), ADDRESS_PATIENCE);
-        let (bound, tries) = tried(1, ErrorKind::AddrNotAvailable).await;
-        assert!(bound.is_err() && tries == 1, "nothing else passes by itself");
+        let (result, tries) = tried(20, ErrorKind::AddrInUse).await;
+        assert!(result.is_ok() && tries == 21);
+        let started_at = Instant::now();
+        let (result, _) = tried(u32::MAX, ErrorKind::AddrInUse).await;
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(started_at.elapsed(), ADDRESS_PATIENCE);
+        let (result, tries) = tried(1, ErrorKind::AddrNotAvailable).await;
+        assert!(result.is_err() && tries == 1, "other errors are not retried");
     }
 }

@@ -1,9 +1,10 @@
-//! `yard coordinator restore`: a cluster comes back from a backup, as a new incarnation.
+//! `yard coordinator restore`: re-creates a cluster from a backup, as a new incarnation.
 //!
-//! **Invariants.** The data directory is complete or absent. The incarnation is the second of the
-//! restore, and higher than that of the backup, so no other restore has it. Log positions, leases,
-//! allocations and coordinator ids continue from it: no number that was issued after the backup, or
-//! by an earlier restore of it, is issued again. A single command changes the state.
+//! **Invariants.** The data directory is complete or absent. The incarnation is the Unix time of
+//! the restore in seconds, and is higher than that of the backup, so no other restore has it. Log
+//! indexes and the ids of leases, allocations and coordinators start from a value derived from it,
+//! so no number that was issued after the backup, or by an earlier restore of it, is issued again.
+//! The restore changes the state with a single command.
 
 mod stored;
 
@@ -31,35 +32,34 @@ use yard_runtime::files::FileError;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
-/// How far the clock of this machine may be behind that of the member that wrote the backup, in
-/// milliseconds.
+/// How far this host's clock may be behind the time of the backup, in milliseconds.
 const BEHIND_MS_MAX: u64 = 10 * 60 * 1_000;
 
-/// Where the cluster is to go on.
+/// The options of a restore.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// The folder of its first member; must not exist, or be empty.
+    /// The data directory of the new coordinator. It must not exist, or must be empty.
     pub folder: PathBuf,
-    /// Host and port that everybody reaches the member by.
+    /// The `host:port` at which clients and agents reach the new coordinator.
     pub address: String,
-    /// What the program understands.
+    /// The version and feature level of this program.
     pub build: Build,
-    /// Data directories of previous coordinators, whose stored files complete the source.
+    /// Data directories of previous coordinators, whose stored files supplement the backup.
     pub copies_from: Vec<PathBuf>,
-    /// Whether a backup without an intact end is accepted.
+    /// Whether a truncated backup is accepted.
     pub allows_truncated: bool,
 }
 
-/// A cluster that was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// Its life from here on.
+    /// The new incarnation.
     pub incarnation: Incarnation,
-    /// Its only member.
+    /// The id of the only coordinator.
     pub member: MemberId,
-    /// The stored data that it has, and the data that it lacks.
+    /// The stored data that was restored, and the data that is missing.
     pub report: Report,
     /// Jobs that are newer than the backup, and whose copies were recovered from a directory.
     pub newer_jobs: BTreeSet<JobId>,
@@ -68,63 +68,64 @@ pub struct Restored {
 /// Why no cluster was restored.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The backup.
+    /// The backup cannot be read.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The folder, or the place beside it.
+    /// The data directory, or the staging directory next to it, cannot be used.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
-    /// A directory with copies.
+    /// A directory in `copies_from` does not belong to this cluster.
     #[error("{} is not the data directory of a coordinator of cluster {}", .0.display(), .1)]
     OtherCluster(PathBuf, ClusterId),
     /// The address is not `host:port`.
     #[error("the address of the coordinator is invalid")]
     Address(#[source] ConnectError),
-    /// The clock is wrong.
+    /// The system clock is behind the backup.
     #[error(
         "the system clock is {behind_s} s behind the time of the backup; set it first: the \
          new cluster incarnation is derived from it"
     )]
     Clock {
-        /// How far.
+        /// The difference, in seconds.
         behind_s: u64,
     },
-    /// The clock is wrong, or was once.
+    /// The system clock, or the clock of an earlier restore, is too far in the future.
     #[error("the system clock is, or once was, too far in the future; check `date`")]
     Far,
-    /// A file.
+    /// A file in the data directory cannot be written.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
-    /// Keys and certificates.
+    /// The CA keys or the coordinator's certificate cannot be created.
     #[error("cannot issue the coordinator's certificate")]
     Identity(#[from] IdentityError),
-    /// Connections.
+    /// TLS cannot be set up with the new certificate.
     #[error("cannot use the new certificate")]
     Tls(#[from] TlsError),
-    /// The state could not be put in place.
+    /// The restored state cannot be written as a snapshot.
     #[error("cannot install the restored state")]
     Storage(#[from] StorageError),
-    /// The log.
+    /// Raft cannot be started.
     #[error("cannot create the Raft log")]
     Start(#[from] StartError),
-    /// The consensus.
+    /// The first command cannot be committed.
     #[error("cannot bootstrap the cluster")]
     Begin(#[from] MembersError),
-    /// The command that begins the life.
+    /// The state rejected the command that starts the incarnation.
     #[error("cannot start the new cluster incarnation: {0}")]
     Refused(Rejection),
-    /// The disk.
+    /// Raft stopped after a fatal error, such as a disk failure.
     #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
 }
 
-/// What a restore gives out.
+/// The ids and positions with which the new incarnation starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Plan {
     incarnation: Incarnation,
     member: MemberId,
-    /// What the state stands for: the log goes on after it.
+    /// The log position assigned to the restored snapshot. The new log continues after it.
     last: Position,
+    /// The wall-clock time between the backup and the restore.
     after_ms: u64,
 }
 
@@ -133,31 +134,31 @@ fn plan(head: &BackupHead, state: &State, now_wall_ms: u64) -> Result<Plan, Rest
     if behind_ms > BEHIND_MS_MAX {
         return Err(RestoreError::Clock { behind_s: behind_ms / 1_000 });
     }
-    let second = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::Far)?;
-    let former = head.incarnation.0;
-    // A life that began with a restore is named after a second. One more than that may be the
-    // number of a member that joined it.
-    if head.incarnation > FIRST_INCARNATION && second <= former {
-        return Err(RestoreError::Clock { behind_s: u64::from(former - second) + 1 });
+    let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::Far)?;
+    let backup_incarnation = head.incarnation.0;
+    // An incarnation from an earlier restore is a Unix time, so the clock must be past it. Adding
+    // one to it instead could reuse the id of a coordinator that joined that incarnation.
+    if head.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
+        return Err(RestoreError::Clock { behind_s: u64::from(backup_incarnation - now_s) + 1 });
     }
-    let next = former.checked_add(1).ok_or(RestoreError::Far)?;
-    let incarnation = Incarnation(second.max(next));
-    let first = incarnation.first_number();
-    if head.last.index.0 >= first {
+    let min_incarnation = backup_incarnation.checked_add(1).ok_or(RestoreError::Far)?;
+    let incarnation = Incarnation(now_s.max(min_incarnation));
+    let first_index = incarnation.first_number();
+    if head.last.index.0 >= first_index {
         return Err(RestoreError::Far);
     }
-    let known = head.members.iter().map(|(id, _)| id.0);
+    let used_ids = head.members.iter().map(|(id, _)| id.0);
     let voters = state.membership.voters.iter().chain(state.membership.joint.iter().flatten());
-    let known = known.chain(voters.map(|id| id.0)).chain([state.member_last]);
-    let highest = known.max().unwrap_or(0);
-    let member = MemberId(u64::from(incarnation.0).max(highest.saturating_add(1)));
-    let last = Position { index: LogIndex(first), ..head.last };
-    let after_ms = now_wall_ms.saturating_sub(head.wall_ms);
-    Ok(Plan { incarnation, member, last, after_ms })
+    let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.member_last]);
+    let highest_id = used_ids.max().unwrap_or(0);
+    let member = MemberId(u64::from(incarnation.0).max(highest_id.saturating_add(1)));
+    let snapshot_position = Position { index: LogIndex(first_index), ..head.last };
+    let backup_age_ms = now_wall_ms.saturating_sub(head.wall_ms);
+    Ok(Plan { incarnation, member, last: snapshot_position, after_ms: backup_age_ms })
 }
 
-/// Restores a cluster with one new coordinator. A failure leaves nothing behind. `progress` gets
-/// the number of bytes of the backup that were read.
+/// Restores a cluster with one new coordinator. A failure leaves no files behind. `progress`
+/// receives the number of bytes of the backup that were read.
 ///
 /// # Errors
 /// The step that failed. A stored file that is missing or damaged is no error: see
@@ -169,92 +170,109 @@ pub async fn restore(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
-    let plan = plan(&backup.head, &backup.state, env.wall_ms())?;
+    let params = plan(&backup.head, &backup.state, env.wall_ms())?;
     let cluster = backup.head.cluster;
-    for folder in &options.copies_from {
-        let identity = Identity::load(&DataDir::of(folder).identity);
-        // A damaged certificate is no reason to give up the files.
-        let is_ours = identity.map_or(is_data_directory(folder), |it| it.peer().cluster == cluster);
-        if !is_ours {
-            return Err(RestoreError::OtherCluster(folder.clone(), cluster));
+    for source_dir in &options.copies_from {
+        let identity = Identity::load(&DataDir::of(source_dir).identity);
+        // A damaged certificate is no reason to reject the directory's files.
+        let is_of_this_cluster = identity
+            .map_or(is_data_directory(source_dir), |identity| identity.peer().cluster == cluster);
+        if !is_of_this_cluster {
+            return Err(RestoreError::OtherCluster(source_dir.clone(), cluster));
         }
     }
     let target = AtomicDir::of(&options.folder, "restore")?;
     target.check()?;
     let _lock = target.begin_anew()?;
-    let filled = fill(target.beside(), &options, plan, backup, &env, progress).await;
-    // The first error says more than one of the cleanup.
-    let restored = filled.inspect_err(|_| drop(target.clear()))?;
+    let result = fill(target.beside(), &options, params, backup, &env, progress).await;
+    // Ignore a cleanup error: the original error is more useful.
+    let restored = result.inspect_err(|_| drop(target.clear()))?;
     target.put()?;
     Ok(restored)
 }
 
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
 #[must_use]
-pub fn is_data_directory(folder: &Path) -> bool {
-    let DataDir { data, packs, outputs, copies, attempts, .. } = DataDir::of(folder);
+pub fn is_data_directory(directory: &Path) -> bool {
+    let DataDir { data, packs, outputs, copies, attempts, .. } = DataDir::of(directory);
     [data, packs, outputs, copies, attempts].iter().any(|path| path.is_dir())
 }
 
+/// Fills the staging directory, which then becomes the data directory.
 async fn fill(
-    folder: &Path,
+    staging_dir: &Path,
     options: &RestoreOptions,
-    plan: Plan,
+    params: Plan,
     backup: Contents,
     env: &Arc<dyn Env>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     let Contents { head, authority, state, state_bytes, source, .. } = backup;
-    let dir = &DataDir::of(folder);
+    let dir = &DataDir::of(staging_dir);
     let cluster = head.cluster;
-    let next_job = bootstrap(dir, options, plan, (&authority, state_bytes), env).await?;
-    let own = if let Source::Directory(own) = &source { Some(own) } else { None };
-    let sources = own.into_iter().chain(&options.copies_from);
-    let lost = LostJobs::after(state.jobs.next_id()..next_job, sources);
-    lost.write(folder)?;
-    // Last, so that the files cannot take the space of the log.
-    let target = stored::Target { dir, env, state: &state, lost: &lost };
+    let next_job = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
+    let source_dir =
+        if let Source::Directory(source_dir) = &source { Some(source_dir) } else { None };
+    let sources = source_dir.into_iter().chain(&options.copies_from);
+    let lost_jobs = LostJobs::after(state.jobs.next_id()..next_job, sources);
+    lost_jobs.write(staging_dir)?;
+    // Restore the stored files last, so that they cannot take the disk space that the log needs.
+    let target = stored::Target { dir, env, state: &state, lost: &lost_jobs };
     let (report, newer_jobs) = stored::restore(&target, source, options, progress).await?;
-    Ok(Restored { cluster, incarnation: plan.incarnation, member: plan.member, report, newer_jobs })
+    Ok(Restored {
+        cluster,
+        incarnation: params.incarnation,
+        member: params.member,
+        report,
+        newer_jobs,
+    })
 }
 
-/// Creates the identity and the log, and starts the incarnation. Returns the id of its first job.
+/// Creates the identity and the Raft log, and starts the incarnation. Returns the next job id.
 async fn bootstrap(
     dir: &DataDir,
     options: &RestoreOptions,
-    plan: Plan,
+    params: Plan,
     (authority, state_bytes): (&Authority, Vec<u8>),
     env: &Arc<dyn Env>,
 ) -> Result<JobId, RestoreError> {
     let RestoreOptions { address, build, .. } = options;
-    let Plan { incarnation, member, last, after_ms } = plan;
+    let Plan { incarnation, member, last: snapshot_position, after_ms: backup_age_ms } = params;
     authority.save(&dir.authority)?;
     let identity = certify(authority, Principal::Member(member), address, env.wall_ms())?;
     identity.save(&dir.identity)?;
     write_incarnation(dir, incarnation)?;
-    let own = storage::Identity { cluster: authority.trust().cluster(), incarnation, member };
+    let storage_identity =
+        storage::Identity { cluster: authority.trust().cluster(), incarnation, member };
     let members = Members {
         voters: BTreeSet::from([member]),
         joint: None,
         peers: BTreeMap::from([(member, Peer { address: address.clone() })]),
     };
-    storage::seed(env, &dir.data, own, (last, state_bytes), members).await?;
+    storage::seed(env, &dir.data, storage_identity, (snapshot_position, state_bytes), members)
+        .await?;
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), incarnation, timeouts));
-    // How much room there must be is a setting of the process that will run.
+    // Require no free disk space here: that is a setting of the coordinator that runs later.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let folder = dir.data.clone();
+    let raft_dir = dir.data.clone();
     let round_trip_ms = proposer::ROUND_TRIP_MS;
-    let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build: *build };
-    let service = proposer::Service::start(data, Arc::clone(env), peers).await?;
+    let raft_options = proposer::Options {
+        identity: storage_identity,
+        folder: raft_dir,
+        disk,
+        round_trip_ms,
+        build: *build,
+    };
+    let service = proposer::Service::start(raft_options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let first = Cluster::Restored { incarnation, after_ms };
-    let begun = handle.propose_first(&Command::Cluster(first)).await;
+    let restored = Cluster::Restored { incarnation, after_ms: backup_age_ms };
+    let propose_result = handle.propose_first(&Command::Cluster(restored)).await;
     let next_job = handle.state().1.jobs.next_id();
     handle.shutdown();
     service.wait().await.map_err(RestoreError::Fatal)?;
-    begun?.map_err(RestoreError::Refused)?;
+    propose_result?.map_err(RestoreError::Refused)?;
     Ok(next_job)
 }
 
@@ -294,24 +312,24 @@ mod tests {
         let second = plan(&head, &state, NOW_MS + 1_000).unwrap();
         assert!(second.incarnation > first.incarnation && second.member > first.member);
         assert_eq!(second.last.index.0 - first.last.index.0, 1 << 20);
-        let later = BackupHead { incarnation: second.incarnation, last: second.last, ..head };
-        let third = plan(&later, &state, NOW_MS + 2_000).unwrap();
+        let later_head = BackupHead { incarnation: second.incarnation, last: second.last, ..head };
+        let third = plan(&later_head, &state, NOW_MS + 2_000).unwrap();
         assert!(third.incarnation > second.incarnation && third.last > second.last);
-        // One more than the life could be the number of a member that joined it.
-        let behind = plan(&later, &state, NOW_MS - 60_000);
-        assert!(matches!(behind, Err(RestoreError::Clock { behind_s: 62 })), "{behind:?}");
+        // With a clock behind the incarnation, adding one could reuse the id of a coordinator.
+        let result = plan(&later_head, &state, NOW_MS - 60_000);
+        assert!(matches!(result, Err(RestoreError::Clock { behind_s: 62 })), "{result:?}");
     }
 
     #[test]
     fn a_clock_that_is_wrong_is_refused() {
         let state = State::default();
-        let behind = plan(&head(NOW_MS), &state, NOW_MS - BEHIND_MS_MAX - 1_000);
-        assert!(matches!(behind, Err(RestoreError::Clock { behind_s: 601 })));
+        let clock_behind = plan(&head(NOW_MS), &state, NOW_MS - BEHIND_MS_MAX - 1_000);
+        assert!(matches!(clock_behind, Err(RestoreError::Clock { behind_s: 601 })));
         assert!(plan(&head(NOW_MS), &state, NOW_MS - BEHIND_MS_MAX).is_ok());
-        let far = plan(&head(NOW_MS), &state, u64::MAX);
-        assert!(matches!(far, Err(RestoreError::Far)));
+        let clock_ahead = plan(&head(NOW_MS), &state, u64::MAX);
+        assert!(matches!(clock_ahead, Err(RestoreError::Far)));
         let last = Position { index: LogIndex(u64::MAX), ..head(0).last };
-        let far = plan(&BackupHead { last, ..head(NOW_MS) }, &state, NOW_MS);
-        assert!(matches!(far, Err(RestoreError::Far)));
+        let clock_ahead = plan(&BackupHead { last, ..head(NOW_MS) }, &state, NOW_MS);
+        assert!(matches!(clock_ahead, Err(RestoreError::Far)));
     }
 }

@@ -1,6 +1,6 @@
-//! Restores the data outside the log: code, output copies, log copies and the attempt history.
+//! Restores the data outside the Raft log: code, output copies, log replicas and the history.
 //!
-//! **Invariant.** An item that fails never fails the restore. It is in the report instead.
+//! **Invariant.** An item that cannot be restored never fails the restore. The report lists it.
 
 use super::RestoreOptions;
 use crate::backup::{BackupError, Data, Directory, Evidence, Report, Source, code_of};
@@ -18,10 +18,10 @@ use yard_common::id::JobId;
 use yard_coordinator_files::backup::{Receiver, Stores};
 use yard_core::state::State;
 
-/// The stored files in the data directory of a coordinator. Blocks.
+/// Scans the stored files in a coordinator's data directory. Performs blocking I/O.
 #[must_use]
-pub fn stored_files(folder: &Path) -> Directory {
-    let DataDir { packs, outputs, copies, .. } = DataDir::of(folder);
+pub fn stored_files(data_dir: &Path) -> Directory {
+    let DataDir { packs, outputs, copies, .. } = DataDir::of(data_dir);
     Directory::scan(&packs, &outputs, &copies)
 }
 
@@ -29,62 +29,71 @@ pub fn stored_files(folder: &Path) -> Directory {
 pub(super) struct Target<'a> {
     pub(super) dir: &'a DataDir,
     pub(super) env: &'a Arc<dyn Env>,
-    /// The state before the restore.
+    /// The state in the backup.
     pub(super) state: &'a State,
     /// The ids that jobs newer than that state can have.
     pub(super) lost: &'a LostJobs,
 }
 
-/// Fills the stores from the source, and then from the other directories. Returns the report, and
-/// the jobs that are newer than the state and have copies.
+/// Fills the stores from `source`, and then from the directories in `options.copies_from`. Returns
+/// the report, and the jobs that are newer than the backup and have copies.
 pub(super) async fn restore(
     target: &Target<'_>,
     source: Source,
     options: &RestoreOptions,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(Report, BTreeSet<JobId>), BackupError> {
-    let Target { dir, env, state, lost } = *target;
-    let packs = |path: &PathBuf, bounds| Packs::new(path.clone(), Arc::clone(env), bounds);
+    let Target { dir, env, state, lost: lost_jobs } = *target;
+    let open_store = |path: &PathBuf, limits| Packs::new(path.clone(), Arc::clone(env), limits);
     let mut receiver = Receiver::storing(Stores {
-        code: packs(&dir.packs, packs::CODE),
+        code: open_store(&dir.packs, packs::CODE),
         // These are the only copies, so only the disk limits them.
-        outputs: packs(&dir.outputs, packs::OUTPUTS.with_evacuated(u64::MAX)),
+        outputs: open_store(&dir.outputs, packs::OUTPUTS.with_evacuated(u64::MAX)),
         logs: LogReplicas::new(dir.copies.clone(), Arc::clone(env)),
         wall_ms: env.wall_ms(),
     });
     receiver.database = Some(sink(dir.history.clone(), &**env));
-    let mut folders = options.copies_from.clone();
+    let mut source_dirs = options.copies_from.clone();
     let evidence = match source {
         Source::File(items) => {
             items.read(&mut receiver, options.allows_truncated, progress).await?
         }
-        Source::Directory(folder) => {
-            folders.insert(0, folder);
+        Source::Directory(source_dir) => {
+            source_dirs.insert(0, source_dir);
             Evidence::default()
         }
     };
-    let trees: Vec<_> = code_of(state).into_iter().map(|(tree, _)| tree).collect();
-    let mut unreadable = Vec::new();
-    for folder in &folders {
-        let directory = stored_files(folder);
-        directory.send_code(&mut receiver, &trees).await;
-        let is_wanted = |job| state.jobs.contains(job) || lost.contains(job);
+    let code_trees: Vec<_> = code_of(state).into_iter().map(|(tree, _)| tree).collect();
+    let mut read_errors = Vec::new();
+    for source_dir in &source_dirs {
+        let directory = stored_files(source_dir);
+        directory.send_code(&mut receiver, &code_trees).await;
+        let is_wanted = |job| state.jobs.contains(job) || lost_jobs.contains(job);
         directory.send_copies(&mut receiver, is_wanted).await;
-        offline_pages(&DataDir::of(folder).history).for_each(|page| receiver.database_page(page));
-        let path = DataDir::of(folder).attempts;
+        offline_pages(&DataDir::of(source_dir).history)
+            .for_each(|page| receiver.database_page(page));
+        let path = DataDir::of(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(noted) => evidence.history.told(noted),
-            Err(error) => unreadable.push(format!("cannot read {}: {error}", path.display())),
+            Ok(records) => evidence.history.told(records),
+            Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut history = evidence.history.all();
-    history.retain(|(id, kept)| *id < state.allocations.next_id() && state.jobs.contains(kept.job));
+    let mut attempt_records = evidence.history.all();
+    attempt_records.retain(|(id, record)| {
+        *id < state.allocations.next_id() && state.jobs.contains(record.job)
+    });
     let mut report = Report::of(Some(state), &evidence, &receiver.found);
-    unreadable.iter().for_each(|why| report.missing.add(Data::History, why, []));
-    if let Err(error) = AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &history) {
-        let why = format!("cannot write to the data directory: {error}");
-        report.missing.add(Data::History, &why, history.iter().map(|(_, kept)| kept.job));
+    read_errors.iter().for_each(|message| report.missing.add(Data::History, message, []));
+    if let Err(error) =
+        AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)
+    {
+        let message = format!("cannot write to the data directory: {error}");
+        report.missing.add(
+            Data::History,
+            &message,
+            attempt_records.iter().map(|(_, record)| record.job),
+        );
     }
-    let jobs = receiver.found.items.iter().filter_map(|key| key.job());
-    Ok((report, jobs.filter(|job| !state.jobs.contains(*job)).collect()))
+    let jobs_with_copies = receiver.found.items.iter().filter_map(|key| key.job());
+    Ok((report, jobs_with_copies.filter(|job| !state.jobs.contains(*job)).collect()))
 }

@@ -1,7 +1,7 @@
-//! The keys that seal secrets (docs/adr/0037).
+//! The sealing keys, which encrypt secrets (docs/adr/0037).
 //!
-//! The log and the state hold ciphertexts alone, each with the id of its key. The keys are files on
-//! the members, in a folder of their own; nothing replicated names them.
+//! The Raft log and the state hold only ciphertexts, each with the id of its key. The keys are
+//! files on each coordinator, in a separate directory, and never enter the log.
 //!
 //! **Invariant.** A secret is committed only once a majority of the voters has its key on disk.
 //! `replication` copies the key to all other coordinators.
@@ -22,55 +22,57 @@ use yard_runtime::files;
 use yard_runtime::seal::{SealError, SealingKey, sealing_key_of};
 use zeroize::Zeroizing;
 
-/// How the names of files end that hold a key.
+/// The file name suffix of key files.
 const SUFFIX: &str = ".key";
-/// A key as text, with the end of its line.
+/// The length of a key as text, including the newline.
 const LINE_BYTES: usize = 65;
+/// In a lookup, this id selects any available key.
+const ANY_KEY_ID: u64 = 0;
 
-/// Why a secret cannot be sealed or opened.
+/// Why a secret cannot be encrypted or decrypted.
 #[derive(Debug, Error)]
 pub(crate) enum SecretError {
-    /// The folder of the keys.
+    /// The key directory of this coordinator cannot be written.
     #[error(
         "cannot store the keys of secrets on coordinator {0}: {1}; run `yard coordinator \
          install` there again, or set `keys` in coordinator.toml to a directory that its \
          account owns"
     )]
     Keep(MemberId, io::Error),
-    /// Too few members have the key.
+    /// The key could not be stored on a majority of the voters.
     #[error("cannot store the key of the secret on a majority of the coordinators: {0}")]
     Spread(String),
-    /// Nobody has the key.
+    /// No coordinator has the key.
     #[error(
         "no coordinator has the key that the secret was encrypted with: copy the key file into a \
          coordinator's `keys` directory, with mode 0600 and the coordinator's account as its \
          owner (docs/secrets.md), or set the secret again"
     )]
     NoKey,
-    /// This member has no key, and others that may have it do not answer.
+    /// This coordinator lacks the key, and this many others, which may have it, are unreachable.
     #[error(
         "this coordinator lacks the key of a secret, and {0} coordinators that may have it \
          do not answer: `yard cluster status` shows which are unreachable"
     )]
     Away(usize),
-    /// What is there does not open.
+    /// The key or the ciphertext is invalid.
     #[error(transparent)]
     Seal(#[from] SealError),
 }
 
-/// Where the keys are unless a setting says otherwise.
-pub(crate) fn keys_beside(folder: &Path) -> PathBuf {
-    let mut name = folder.file_name().unwrap_or_default().to_os_string();
+/// The default key directory: next to the data directory, with the suffix `-keys`.
+pub(crate) fn keys_beside(data_dir: &Path) -> PathBuf {
+    let mut name = data_dir.file_name().unwrap_or_default().to_os_string();
     name.push("-keys");
-    folder.with_file_name(name)
+    data_dir.with_file_name(name)
 }
 
-/// Removes the keys of a folder; one that is not there has none.
+/// Deletes the key files in a directory. A missing directory is not an error.
 ///
 /// # Errors
-/// If one stays.
-pub(crate) fn remove_keys(folder: &Path) -> io::Result<()> {
-    let entries = match std::fs::read_dir(folder) {
+/// If the directory cannot be read, or a key file cannot be deleted.
+pub(crate) fn remove_keys(keys_dir: &Path) -> io::Result<()> {
+    let entries = match std::fs::read_dir(keys_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
@@ -80,105 +82,118 @@ pub(crate) fn remove_keys(folder: &Path) -> io::Result<()> {
             std::fs::remove_file(path)?;
         }
     }
-    // Unless somebody keeps something else there.
-    let _ = std::fs::remove_dir(folder);
+    // This fails, harmlessly, if the directory contains other files.
+    let _ = std::fs::remove_dir(keys_dir);
     Ok(())
 }
 
-/// The keys that a member has.
+/// The sealing keys of this coordinator.
 pub(crate) struct SealingKeys {
     folder: PathBuf,
+    /// The keys in memory, by id.
     known: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
 }
 
 impl SealingKeys {
-    /// Reads those that are there.
-    pub(crate) fn new(folder: PathBuf) -> SealingKeys {
-        let known = Mutex::new(read_all(&folder));
-        SealingKeys { folder, known }
+    /// Loads the keys from `directory`.
+    pub(crate) fn new(directory: PathBuf) -> SealingKeys {
+        let loaded = Mutex::new(read_all(&directory));
+        SealingKeys { folder: directory, known: loaded }
     }
 
-    /// The key of this id; of 0 the first that there is.
+    /// The loaded key with this id. For [`ANY_KEY_ID`], the one with the lowest id.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<SealingKey>> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if id == 0 { known.values().next().cloned() } else { known.get(&id).cloned() }
+        let loaded = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if id == ANY_KEY_ID { loaded.values().next().cloned() } else { loaded.get(&id).cloned() }
     }
 }
 
-fn read_all(folder: &Path) -> BTreeMap<u64, Arc<SealingKey>> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let keys = entries.map(|entry| entry.path());
-    let keys = keys.filter(|path| path.to_string_lossy().ends_with(SUFFIX)).filter_map(|path| {
-        let text = files::read_private(&path, CONFIG_FILE_BYTES_MAX).map(Zeroizing::new);
-        let key = text.map_err(|error| error.to_string());
-        let key = key.and_then(|text| SealingKey::from_text(&text).map_err(|e| e.to_string()));
-        key.inspect_err(
-            |error| tracing::error!(path = %path.display(), error, "cannot read a sealing key"),
-        )
-        .ok()
+fn read_all(directory: &Path) -> BTreeMap<u64, Arc<SealingKey>> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    let key_paths = paths.filter(|path| path.to_string_lossy().ends_with(SUFFIX));
+    let keys = key_paths.filter_map(|path| {
+        read_key_file(&path)
+            .inspect_err(
+                |error| tracing::error!(path = %path.display(), error, "cannot read a sealing key"),
+            )
+            .ok()
     });
     keys.map(|key| (key.id(), Arc::new(key))).collect()
 }
 
-/// The key of this id, as [`SealingKeys::get`] selects it. If it is unknown, the directory is read
-/// again: an operator may have copied the file there since the coordinator started.
+fn read_key_file(path: &Path) -> Result<SealingKey, String> {
+    let text = files::read_private(path, CONFIG_FILE_BYTES_MAX).map(Zeroizing::new);
+    let text = text.map_err(|error| error.to_string())?;
+    SealingKey::from_text(&text).map_err(|error| error.to_string())
+}
+
+/// The local key with this id, as [`SealingKeys::get`] selects it. If it is not loaded, the
+/// directory is read again: an operator may have copied the file there since the coordinator
+/// started.
 pub(crate) async fn find(member: &Member, id: u64) -> Option<Arc<SealingKey>> {
     let keys = &member.sealing_keys;
     if let Some(key) = keys.get(id) {
         return Some(key);
     }
-    let folder = keys.folder.clone();
-    let read = move || Ok::<_, io::Error>(read_all(&folder));
-    let found = run_blocking(&*member.env, read).await.ok()?;
-    keys.known.lock().unwrap_or_else(PoisonError::into_inner).extend(found);
+    let directory = keys.folder.clone();
+    let read = move || Ok::<_, io::Error>(read_all(&directory));
+    let keys_on_disk = run_blocking(&*member.env, read).await.ok()?;
+    keys.known.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
     keys.get(id)
 }
 
-/// What a secret belongs to: sealed with it, so that no value can take the place of another.
-fn label(cluster: ClusterId, of: &SecretName, version: u32) -> Vec<u8> {
-    format!("{cluster}/{}/{}/{version}", of.workspace, of.name).into_bytes()
+/// The associated data that binds a ciphertext to its cluster, name and version, so that one
+/// secret's value cannot be substituted for another's.
+fn label(cluster: ClusterId, secret_name: &SecretName, version: u32) -> Vec<u8> {
+    format!("{cluster}/{}/{}/{version}", secret_name.workspace, secret_name.name).into_bytes()
 }
 
 /// Stores a key on this coordinator's disk, unless its file is there and intact.
 pub(crate) async fn keep(member: &Member, text: &str) -> Result<Arc<SealingKey>, SecretError> {
     let key = Arc::new(SealingKey::from_text(text)?);
-    let folder = member.sealing_keys.folder.clone();
-    let same = SealingKey::from_text(text)?;
+    let directory = member.sealing_keys.folder.clone();
+    let key_to_write = SealingKey::from_text(text)?;
     let write = move || {
-        let stored = files::read_private(&file_of(&folder, &same), CONFIG_FILE_BYTES_MAX);
+        let stored =
+            files::read_private(&file_of(&directory, &key_to_write), CONFIG_FILE_BYTES_MAX);
         let stored = stored.map(Zeroizing::new);
-        if stored.is_ok_and(|stored| stored.trim() == same.to_text().as_str()) {
+        if stored.is_ok_and(|stored| stored.trim() == key_to_write.to_text().as_str()) {
             Ok(())
         } else {
-            put_keys(&folder, &[same])
+            put_keys(&directory, &[key_to_write])
         }
     };
-    let written = run_blocking(&*member.env, write).await;
-    written.map_err(|error| SecretError::Keep(member.id, error))?;
-    let mut known = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
-    known.insert(key.id(), Arc::clone(&key));
+    let write_result = run_blocking(&*member.env, write).await;
+    write_result.map_err(|error| SecretError::Keep(member.id, error))?;
+    let mut loaded = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
+    loaded.insert(key.id(), Arc::clone(&key));
     Ok(key)
 }
 
-/// Whether a key is on this coordinator's disk. A damaged file is written again from memory.
+/// Returns whether this coordinator has a key on disk, after rewriting a missing or damaged file
+/// from memory.
 pub(crate) async fn is_stored(member: &Member, id: u64) -> bool {
     let Some(key) = find(member, id).await else { return false };
-    let kept = keep(member, &key.to_text()).await;
-    kept.inspect_err(|error| tracing::warn!(%error, "cannot restore a sealing key file")).is_ok()
+    let store_result = keep(member, &key.to_text()).await;
+    store_result
+        .inspect_err(|error| tracing::warn!(%error, "cannot restore a sealing key file"))
+        .is_ok()
 }
 
-/// Seals a value, with a key that a majority has.
+/// Encrypts a secret's value, after ensuring that a majority of the voters has the key.
 pub(crate) async fn seal(
     member: &Arc<Member>,
-    of: &SecretName,
+    secret_name: &SecretName,
     version: u32,
     value: &[u8],
 ) -> Result<Vec<u8>, SecretError> {
-    let key = match find(member, 0).await {
+    let key = match find(member, ANY_KEY_ID).await {
         Some(key) => key,
-        None => match fetch(member, 0).await {
+        None => match fetch(member, ANY_KEY_ID).await {
             Ok(key) => key,
-            // Two keys harm nothing, and one that is away may be so for good.
+            // Generate a key: a second one is harmless, and an unreachable coordinator may never
+            // return.
             Err(SecretError::NoKey | SecretError::Away(_)) => {
                 keep(member, &SealingKey::generate().to_text()).await?
             }
@@ -186,13 +201,13 @@ pub(crate) async fn seal(
         },
     };
     spread_key(member, key.id()).await?;
-    Ok(key.seal(value, &label(member.cluster, of, version)))
+    Ok(key.seal(value, &label(member.cluster, secret_name, version)))
 }
 
-/// The value of a secret.
+/// Decrypts a secret's value. Fetches the key from another coordinator if necessary.
 pub(crate) async fn open(
     member: &Member,
-    of: &SecretName,
+    secret_name: &SecretName,
     secret: &Secret,
 ) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let id = sealing_key_of(&secret.ciphertext)?;
@@ -200,24 +215,26 @@ pub(crate) async fn open(
         Some(key) => key,
         None => match ask(member, id).await {
             Ok(text) => keep(member, &text).await.or_else(|error| {
-                // Jobs need not fail for a disk that takes no key: the next one is asked for again.
+                // Jobs need not fail because the key cannot be stored. The next call fetches it
+                // again.
                 tracing::warn!(%error, "cannot store a sealing key; using it from memory");
                 SealingKey::from_text(&text).map(Arc::new)
             })?,
             Err(error) => return Err(error),
         },
     };
-    Ok(key.open(&secret.ciphertext, &label(member.cluster, of, secret.version))?)
+    Ok(key.open(&secret.ciphertext, &label(member.cluster, secret_name, secret.version))?)
 }
 
-/// The texts of all keys that open a secret of this state, and of those that this member has beside
-/// them; a line for each. Those that nobody has any more are left out.
+/// Exports the keys for a backup, one per line: all that the state's secrets need, and any others
+/// that this coordinator has. Keys that no coordinator has are omitted.
 pub(crate) async fn all_keys(
     member: &Member,
     state: &State,
 ) -> Result<Zeroizing<String>, SecretError> {
-    let ids = state.secrets.iter().filter_map(|(_, one)| sealing_key_of(&one.ciphertext).ok());
-    for id in ids.collect::<BTreeSet<u64>>() {
+    let needed_ids =
+        state.secrets.iter().filter_map(|(_, secret)| sealing_key_of(&secret.ciphertext).ok());
+    for id in needed_ids.collect::<BTreeSet<u64>>() {
         if find(member, id).await.is_none() {
             match fetch(member, id).await {
                 Ok(_) => {}
@@ -229,40 +246,40 @@ pub(crate) async fn all_keys(
             }
         }
     }
-    let known = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut lines = Zeroizing::new(String::with_capacity(known.len() * LINE_BYTES));
-    for key in known.values() {
+    let loaded = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lines = Zeroizing::new(String::with_capacity(loaded.len() * LINE_BYTES));
+    for key in loaded.values() {
         lines.push_str(&key.to_text());
         lines.push('\n');
     }
     Ok(lines)
 }
 
-/// Puts keys where a member finds them that is started later.
+/// Writes keys to a key directory, from which a coordinator loads them.
 ///
 /// # Errors
-/// Those of the file system.
-pub fn put_keys(folder: &Path, keys: &[SealingKey]) -> io::Result<()> {
-    files::private_folder(folder).map_err(io::Error::other)?;
+/// If the directory or a file cannot be written.
+pub fn put_keys(keys_dir: &Path, keys: &[SealingKey]) -> io::Result<()> {
+    files::private_folder(keys_dir).map_err(io::Error::other)?;
     keys.iter().try_for_each(|key| {
-        let path = file_of(folder, key);
+        let path = file_of(keys_dir, key);
         let text = key.to_text();
         files::write_durably(&path, text.as_bytes(), files::PRIVATE).map_err(io::Error::other)
     })
 }
 
-fn file_of(folder: &Path, key: &SealingKey) -> PathBuf {
-    folder.join(format!("{:016x}{SUFFIX}", key.id()))
+fn file_of(keys_dir: &Path, key: &SealingKey) -> PathBuf {
+    keys_dir.join(format!("{:016x}{SUFFIX}", key.id()))
 }
 
-/// Asks the others for a key, and keeps it.
+/// Fetches a key from another coordinator, and stores it locally.
 pub(crate) async fn fetch(member: &Member, id: u64) -> Result<Arc<SealingKey>, SecretError> {
     keep(member, &ask(member, id).await?).await
 }
 
-/// Asks the others for a key.
+/// Requests a key from each other coordinator in turn, and returns its text.
 async fn ask(member: &Member, id: u64) -> Result<Zeroizing<String>, SecretError> {
-    let mut away = 0;
+    let mut unreachable_count = 0;
     for (other, peer) in member.raft.peers().iter().filter(|(other, _)| **other != member.id) {
         let request = SealingKeyRequest { id, key: None };
         match member.peers.sealing_key(*other, &peer.address, request).await {
@@ -270,9 +287,13 @@ async fn ask(member: &Member, id: u64) -> Result<Zeroizing<String>, SecretError>
             Ok(SealingKeyResponse { key: None }) => {}
             Err(error) => {
                 tracing::debug!(%other, %error, "cannot query a coordinator for a sealing key");
-                away += 1;
+                unreachable_count += 1;
             }
         }
     }
-    Err(if away > 0 { SecretError::Away(away) } else { SecretError::NoKey })
+    Err(if unreachable_count > 0 {
+        SecretError::Away(unreachable_count)
+    } else {
+        SecretError::NoKey
+    })
 }
