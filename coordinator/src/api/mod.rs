@@ -1,9 +1,9 @@
 //! The gRPC services of a coordinator, one directory each. `agents` and `members` are the internal
 //! services; the others are the public API.
 //!
-//! `auth` authenticates and authorises every call before it reaches its service. `shared` holds
-//! what several services use. A read on any coordinator sees every write that was acknowledged
-//! before it; a write is forwarded to the leader.
+//! `auth` authenticates and authorizes every call before it reaches its service. `shared` holds the
+//! code that several services use. A read on any coordinator reflects every write that was
+//! acknowledged before it; a write is forwarded to the leader.
 
 mod agents;
 mod auth;
@@ -53,7 +53,7 @@ use yard_proto::v1::spending_service_server::SpendingServiceServer;
 use yard_proto::v1::user_service_server::UserServiceServer;
 use yard_proto::v1::volume_service_server::VolumeServiceServer;
 
-/// Serves the calls of one member.
+/// Implements all gRPC services of one coordinator.
 #[derive(Clone)]
 pub(crate) struct Api(Arc<Member>);
 
@@ -65,38 +65,39 @@ impl Deref for Api {
     }
 }
 
-/// All services of a member.
+/// The routes of all gRPC services of a coordinator.
 pub(crate) fn routes(member: &Arc<Member>) -> Routes {
     let api = Api(Arc::clone(member));
-    // A request is a job file and a little more; answers are pages.
-    macro_rules! public {
+    // The largest public request is a job file with its envelope. Responses are paginated, so they
+    // need no limit here.
+    macro_rules! public_service {
         ($server:ident) => {
             $server::new(api.clone()).max_decoding_message_size(PUBLIC_BYTES_MAX)
         };
     }
-    let agents = AgentServiceServer::new(api.clone());
-    let instances = InstanceServiceServer::new(api.clone());
-    let members = MemberServiceServer::new(api.clone());
+    let agent_service = AgentServiceServer::new(api.clone());
+    let instance_service = InstanceServiceServer::new(api.clone());
+    let member_service = MemberServiceServer::new(api.clone());
     let mut routes = Routes::builder();
     routes
-        .add_service(public!(JobServiceServer))
-        .add_service(public!(InteractiveServiceServer))
-        .add_service(public!(NodeServiceServer))
-        .add_service(public!(MachineServiceServer))
-        .add_service(public!(SpendingServiceServer))
-        .add_service(public!(SampleServiceServer))
-        .add_service(public!(MetricServiceServer))
-        .add_service(public!(HistoryServiceServer))
-        .add_service(public!(ImageServiceServer))
-        .add_service(public!(SecretServiceServer))
-        .add_service(public!(HolderServiceServer))
-        .add_service(public!(UserServiceServer))
-        .add_service(public!(VolumeServiceServer))
-        .add_service(public!(ClusterServiceServer))
-        .add_service(public!(CodeServiceServer))
-        .add_service(public!(ServiceServiceServer))
-        .add_service(instances.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))
-        .add_service(agents.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))
-        .add_service(members.max_decoding_message_size(MEMBER_FRAME_BYTES_MAX));
+        .add_service(public_service!(JobServiceServer))
+        .add_service(public_service!(InteractiveServiceServer))
+        .add_service(public_service!(NodeServiceServer))
+        .add_service(public_service!(MachineServiceServer))
+        .add_service(public_service!(SpendingServiceServer))
+        .add_service(public_service!(SampleServiceServer))
+        .add_service(public_service!(MetricServiceServer))
+        .add_service(public_service!(HistoryServiceServer))
+        .add_service(public_service!(ImageServiceServer))
+        .add_service(public_service!(SecretServiceServer))
+        .add_service(public_service!(HolderServiceServer))
+        .add_service(public_service!(UserServiceServer))
+        .add_service(public_service!(VolumeServiceServer))
+        .add_service(public_service!(ClusterServiceServer))
+        .add_service(public_service!(CodeServiceServer))
+        .add_service(public_service!(ServiceServiceServer))
+        .add_service(instance_service.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))
+        .add_service(agent_service.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))
+        .add_service(member_service.max_decoding_message_size(MEMBER_FRAME_BYTES_MAX));
     routes.routes()
 }

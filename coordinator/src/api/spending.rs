@@ -1,4 +1,4 @@
-//! The calls about costs and budgets.
+//! The gRPC service for costs and budgets.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -16,6 +16,8 @@ use yard_proto::v1::spending_service_server::SpendingService;
 
 /// The warning threshold of a budget that is set without one.
 const WARN_PERCENT_DEFAULT: u32 = 80;
+/// A longer webhook name is truncated in error messages.
+const SHOWN_NAME_CHARS_MAX: usize = 100;
 
 serve!(SpendingService [] {
     get_costs: v1::GetCostsRequest => v1::GetCostsResponse = cost_report;
@@ -26,16 +28,18 @@ serve!(SpendingService [] {
 impl Api {
     async fn cost_report(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetCostsRequest,
     ) -> Result<v1::GetCostsResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         check_level(&view.state)?;
-        let partial = !view.has_everywhere(Role::Viewer);
+        let is_partial = !view.has_everywhere(Role::Viewer);
         let is_visible = |key: &CostKey| {
-            !partial || view.state.workspaces.find(&key.workspace).is_some_and(|id| view.sees(id))
+            !is_partial
+                || view.state.workspaces.find(&key.workspace).is_some_and(|id| view.sees(id))
         };
-        // A pool or a workspace that was removed is still known by its costs.
+        // A name must exist, unless it has recorded costs: those of a removed pool or workspace can
+        // still be queried.
         let rows = || view.state.spending.costs.since(UNDATED).filter(|(key, _)| is_visible(key));
         if !request.pool.is_empty() && !rows().any(|(key, _)| *key.pool == *request.pool) {
             yard_convert::pool_id(&view.state, &request.pool)?;
@@ -45,15 +49,15 @@ impl Api {
             view.workspace(workspace)?;
         }
         let report = yard_convert::cost_report(&view.state, view.stamp(), &request, is_visible);
-        Ok(v1::GetCostsResponse { partial, ..report })
+        Ok(v1::GetCostsResponse { partial: is_partial, ..report })
     }
 
     async fn budgets(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         _: v1::ListBudgetsRequest,
     ) -> Result<v1::ListBudgetsResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let is_visible = |scope| match scope {
             BudgetScope::Pool(_) => true,
             BudgetScope::Workspace(id) => view.sees(id),
@@ -64,23 +68,25 @@ impl Api {
 
     async fn change_budget(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetBudgetRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         check_level(&view.state)?;
         let key = budget_key(&view, &request.key.unwrap_or_default())?;
-        let settings = request.settings.map(|given| budget_settings(&view.state, key, &given));
+        let settings =
+            request.settings.map(|requested| budget_settings(&view.state, key, &requested));
         let command = ProvisionCommand::SetBudget(key, settings.transpose()?);
-        self.changed(who, &request.request_id, Command::Provision(command)).await
+        self.changed(caller, &request.request_id, Command::Provision(command)).await
     }
 }
 
-/// Below this level nothing is metered, and an empty report would mislead.
+/// Refuses the call below the feature level of budgets. Nothing is metered there, and an empty
+/// report would mislead.
 fn check_level(state: &State) -> Result<(), Refusal> {
-    let have = state.feature_level;
-    if have < BUDGETS {
-        return Err(Rejection::FeatureLevelTooLow { needed: BUDGETS, have }.into());
+    let current_level = state.feature_level;
+    if current_level < BUDGETS {
+        return Err(Rejection::FeatureLevelTooLow { needed: BUDGETS, have: current_level }.into());
     }
     Ok(())
 }
@@ -95,11 +101,11 @@ fn budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Refusal> {
     Ok(BudgetKey { scope, period: yard_convert::budget_period(key)? })
 }
 
-/// Refuses settings that would have no effect.
+/// Converts the settings of a budget, and refuses those that would have no effect.
 fn budget_settings(
     state: &State,
     key: BudgetKey,
-    given: &v1::BudgetSettings,
+    requested: &v1::BudgetSettings,
 ) -> Result<BudgetSettings, Refusal> {
     if let BudgetScope::Pool(id) = key.scope
         && state.managed_pools.get(&id).is_some_and(|pool| !pool.settings.is_priced())
@@ -112,21 +118,21 @@ fn budget_settings(
         return Err(Refusal::invalid("pool", &problem));
     }
     let webhooks = &state.outbox.webhooks;
-    if !given.webhook.is_empty() && !webhooks.contains(&given.webhook) {
+    if !requested.webhook.is_empty() && !webhooks.contains(&requested.webhook) {
         let names: Vec<&str> = webhooks.iter().map(|(name, _)| name.as_str()).collect();
         let fix = if names.is_empty() {
             "define webhooks in the configuration of `yard portal`".into()
         } else {
             format!("use one of: {}", names.join(", "))
         };
-        let name: String = given.webhook.chars().take(100).collect();
+        let name: String = requested.webhook.chars().take(SHOWN_NAME_CHARS_MAX).collect();
         return Err(Refusal::invalid("webhook", &format!("there is no webhook {name:?}; {fix}")));
     }
-    let has_threshold = given.warn_percent > 0;
+    let has_threshold = requested.warn_percent > 0;
     Ok(BudgetSettings {
-        limit_micros: given.limit_micros,
-        warn_percent: if has_threshold { given.warn_percent } else { WARN_PERCENT_DEFAULT },
-        stops_jobs: given.stops_jobs,
-        webhook: (!given.webhook.is_empty()).then(|| given.webhook.as_str().into()),
+        limit_micros: requested.limit_micros,
+        warn_percent: if has_threshold { requested.warn_percent } else { WARN_PERCENT_DEFAULT },
+        stops_jobs: requested.stops_jobs,
+        webhook: (!requested.webhook.is_empty()).then(|| requested.webhook.as_str().into()),
     })
 }

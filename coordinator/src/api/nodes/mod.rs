@@ -1,4 +1,4 @@
-//! The calls about nodes.
+//! The gRPC service for nodes: details, drains, maintenance, notices and join tokens.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -21,8 +21,8 @@ use yard_proto::v1::node_service_server::NodeService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
-/// How long the silence of a machine that goes down means nothing, where the feature level does not
-/// let its jobs be stopped: by then it has ended them itself, or is about to.
+/// The longest maintenance window for a node that is shutting down, if the feature level is too low
+/// for `GoesDown`. By the end of the window, the node has stopped its jobs itself, or is about to.
 const GOES_DOWN_MS: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
@@ -39,42 +39,50 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     create_join_token: v1::CreateJoinTokenRequest => v1::CreateJoinTokenResponse = join_token;
 });
 
-/// Who speaks of a node, which its own agent may as well as people, and the node.
-fn agent_or_user(who: &ApiCaller, state: &State, name: &str) -> Result<(Actor, NodeId), Refusal> {
-    match who.node() {
-        Ok(own) if state.nodes.find(name) == Some(own) => Ok((Actor::Node(own), own)),
-        // Whether there is another node of this name is no business of an agent.
+/// Resolves the actor and the target node of a call that either a user or the node's own agent may
+/// make.
+fn agent_or_user(
+    caller: &ApiCaller,
+    state: &State,
+    name: &str,
+) -> Result<(Actor, NodeId), Refusal> {
+    match caller.node() {
+        Ok(caller_node) if state.nodes.find(name) == Some(caller_node) => {
+            Ok((Actor::Node(caller_node), caller_node))
+        }
+        // An agent must not learn whether another node has this name.
         Ok(_) => {
             let message = "an agent may query only its own node";
             Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
         }
-        Err(_) => Ok((Actor::User(who.user()?), yard_convert::node_id(state, name)?)),
+        Err(_) => Ok((Actor::User(caller.user()?), yard_convert::node_id(state, name)?)),
     }
 }
 
 impl Api {
-    /// A page of nodes. It is complete only on the leader.
+    /// A page of nodes. Only the leader has the agents' reports, so only its answer is complete.
     pub(crate) fn node_page(
         &self,
         view: &View,
         request: &v1::ListNodesRequest,
     ) -> Result<v1::ListNodesResponse, Refusal> {
         let state = &view.state;
-        let after = page::after_number::<u32>(request.page.as_ref())?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let pool = match request.pool.as_str() {
             "" => None,
             name => Some(yard_convert::pool_id(state, name)?),
         };
         let states = convert::known_all::<v1::NodeState, NodeState>("states", &request.states)?;
         let nodes = state.nodes.iter().filter(|(id, node)| {
-            after.is_none_or(|after| id.0 > after)
+            after_id.is_none_or(|after_id| id.0 > after_id)
                 && pool.is_none_or(|pool| pool == node.pool)
                 && (states.is_empty() || states.contains(&node.state))
         });
         let rows = nodes.map(|(id, node)| {
-            let silent_ms = Some(self.leases.silent_ms(id));
-            let convert = if request.shares { yard_convert::node } else { yard_convert::node_row };
-            let row = convert(state, id, node, silent_ms);
+            let heartbeat_age_ms = Some(self.leases.silent_ms(id));
+            let to_message =
+                if request.shares { yard_convert::node } else { yard_convert::node_row };
+            let row = to_message(state, id, node, heartbeat_age_ms);
             (id, view.redact_node(self.with_session_status(row)))
         });
         let (nodes, next_key) = page_of(rows, request.page.as_ref());
@@ -85,7 +93,8 @@ impl Api {
         })
     }
 
-    /// All about one node. It is complete only on the leader.
+    /// The details of one node. Only the leader has the agents' reports, so only its answer is
+    /// complete.
     pub(crate) fn node_details(
         &self,
         view: &View,
@@ -93,21 +102,21 @@ impl Api {
     ) -> Result<v1::GetNodeResponse, Refusal> {
         let id = yard_convert::node_id(&view.state, &request.node)?;
         let node = view.state.nodes.get(id).map(|node| {
-            let silent_ms = Some(self.leases.silent_ms(id));
-            let node = yard_convert::node(&view.state, id, node, silent_ms);
+            let heartbeat_age_ms = Some(self.leases.silent_ms(id));
+            let node = yard_convert::node(&view.state, id, node, heartbeat_age_ms);
             view.redact_node(self.with_session_status(node))
         });
-        let mut facts = node.as_ref().and_then(|_| self.sessions.facts(id));
-        if let Some(facts) = &mut facts {
-            view.redact_facts(facts);
+        let mut inventory = node.as_ref().and_then(|_| self.sessions.facts(id));
+        if let Some(inventory) = &mut inventory {
+            view.redact_facts(inventory);
         }
         let applied_index = view.applied_index();
         let now = view.now();
-        let kept_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
-        let leaving = drains::of_nodes(view, [id]);
+        let cached_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
+        let drain_descriptions = drains::of_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
         let machine = machine.map(|machine| view.machine(machine));
-        let warnings = Vec::from_iter(facts.is_none().then(|| {
+        let warnings = Vec::from_iter(inventory.is_none().then(|| {
             format!(
                 "the inventory of {} is unknown: its agent is not connected to the leader, or has \
                  not reported yet",
@@ -118,15 +127,16 @@ impl Api {
             node,
             applied_index,
             now,
-            facts,
-            kept_bytes,
-            leaving,
+            facts: inventory,
+            kept_bytes: cached_bytes,
+            leaving: drain_descriptions,
             machine,
             warnings,
         })
     }
 
-    /// Adds what its stream tells: how the leader reaches it, and what else is wrong with it.
+    /// Adds the status of the node's control stream: the coordinator that relays it, if any, and
+    /// further health conditions.
     fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.through(id).map(|member| member.0);
@@ -135,88 +145,89 @@ impl Api {
         v1::Node { through_member_id, health, ..node }
     }
 
-    async fn node_named(&self, who: &ApiCaller, name: &str) -> Result<NodeId, Refusal> {
-        let view = self.view(who, None).await?;
+    async fn node_named(&self, caller: &ApiCaller, name: &str) -> Result<NodeId, Refusal> {
+        let view = self.view(caller, None).await?;
         Ok(yard_convert::node_id(&view.state, name)?)
     }
 
     async fn drain_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::DrainRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(who, &request.node).await?;
+        let node = self.node_named(caller, &request.node).await?;
         let v1::DrainRequest { in_ms, deadline_ms, reason, gpu, request_id, .. } = request;
-        let command = match gpu.is_empty() {
-            true => NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } },
-            false if in_ms > 0 || deadline_ms.is_some() => {
-                return Err(Refusal::not_yet("in_ms and deadline_ms for a single GPU"));
-            }
-            false => NodeCommand::DrainGpu { node, gpu, reason },
+        let command = if gpu.is_empty() {
+            NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } }
+        } else if in_ms > 0 || deadline_ms.is_some() {
+            return Err(Refusal::not_yet("in_ms and deadline_ms for a single GPU"));
+        } else {
+            NodeCommand::DrainGpu { node, gpu, reason }
         };
-        self.changed(who, &request_id, Command::Node(command)).await
+        self.changed(caller, &request_id, Command::Node(command)).await
     }
 
     async fn undrain_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::UndrainRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(who, &request.node).await?;
+        let node = self.node_named(caller, &request.node).await?;
         let command = if request.gpu.is_empty() {
             NodeCommand::Undrain(node)
         } else {
             NodeCommand::UndrainGpu { node, gpu: request.gpu }
         };
-        self.changed(who, &request.request_id, Command::Node(command)).await
+        self.changed(caller, &request.request_id, Command::Node(command)).await
     }
 
     async fn check_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CheckNodeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(who, &request.node).await?;
+        let node = self.node_named(caller, &request.node).await?;
         let command = Command::Node(NodeCommand::Check(node));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn confirm_dead(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ConfirmDeadRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(who, &request.node).await?;
+        let node = self.node_named(caller, &request.node).await?;
         let command = Command::Node(NodeCommand::ConfirmDead(node));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn remove_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
         check_serves_nothing(&view.state, node)?;
         let command = Command::Node(NodeCommand::Remove(node));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn maintain_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::MaintenanceRequest,
     ) -> Result<v1::Changed, Refusal> {
         let state = self.fresh(LogIndex(0)).await?;
-        let (actor, node) = agent_or_user(who, &state, &request.node)?;
-        let command = match (request.back, request.for_ms) {
+        let (actor, node) = agent_or_user(caller, &state, &request.node)?;
+        let ends_maintenance = request.back;
+        let command = match (ends_maintenance, request.for_ms) {
             (false, for_ms) if request.goes_down => {
                 let command = NodeCommand::GoesDown { node, for_ms };
                 if requires(&Command::Node(command.clone())) <= state.feature_level {
                     command
                 } else {
-                    // What runs there is given up once the machine is silent for longer than this.
+                    // After this window, the node can be marked `Lost`, which ends its attempts.
                     NodeCommand::Maintenance { node, for_ms: for_ms.min(GOES_DOWN_MS) }
                 }
             }
@@ -224,41 +235,42 @@ impl Api {
             (true, 0) => NodeCommand::Back(node),
             (true, _) => return Err(Refusal::invalid("for_ms", "cannot be combined with `back`")),
         };
-        let written = self.write(actor, &request.request_id, Command::Node(command)).await?;
-        Ok(v1::Changed { applied_index: written.index.0 })
+        let outcome = self.write(actor, &request.request_id, Command::Node(command)).await?;
+        Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
     async fn set_notice(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetNoticeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let state = self.fresh(LogIndex(0)).await?;
-        let (actor, node) = agent_or_user(who, &state, &request.node)?;
+        let (actor, node) = agent_or_user(caller, &state, &request.node)?;
         let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
+        // An unspecified kind (0) withdraws the notice.
         let kind = (kind != 0).then(|| NoticeKind::from_number("kind", kind));
         let plan = kind.transpose()?.map(|kind| NoticePlan { kind, name, in_ms, lead_ms });
         let command = Command::Node(NodeCommand::Notice { node, plan });
-        let written = self.write(actor, &request_id, command).await?;
-        Ok(v1::Changed { applied_index: written.index.0 })
+        let outcome = self.write(actor, &request_id, command).await?;
+        Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
     async fn join_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Refusal> {
         if !request.renew_node.is_empty() {
             return Err(Refusal::not_yet("renew_node"));
         }
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let pool = yard_convert::pool_id(&view.state, &request.pool)?;
-        let what = (TokenKind::Join, Scope::Join(pool));
-        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
+        let purpose = (TokenKind::Join, Scope::Join(pool));
+        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {
-            token: Some(minted.text),
-            token_id: convert::token_id_bytes(minted.id),
-            expires_wall_ms: minted.expires_wall_ms,
+            token: Some(token.text),
+            token_id: convert::token_id_bytes(token.id),
+            expires_wall_ms: token.expires_wall_ms,
         })
     }
 }

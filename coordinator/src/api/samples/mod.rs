@@ -1,4 +1,4 @@
-//! Resource usage of running jobs, asked of all their machines at once.
+//! Resource usage of running jobs, queried from their nodes concurrently.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -20,30 +20,30 @@ use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SamplesW
 use yard_proto::v1;
 use yard_proto::v1::sample_service_server::SampleService;
 
-/// How long a machine may take.
+/// How long a node may take to return its samples.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long it may take where its answer adds to another one.
+/// A shorter timeout, for samples that only supplement another response.
 const SOON: Duration = Duration::from_secs(1);
-/// Machines that are asked at the same time.
+/// The number of nodes that are queried concurrently.
 const AT_ONCE: usize = 32;
 
 serve!(SampleService [] {
     latest: v1::LatestSamplesRequest => v1::LatestSamplesResponse = latest_samples;
 });
 
-/// What each machine is asked.
+/// The assignments to sample, grouped by node.
 #[derive(Default)]
 struct NodeRequests {
     nodes: BTreeMap<NodeId, Vec<AssignmentRef>>,
     count: usize,
-    /// Whether something was left out.
+    /// Whether assignments were omitted because of a limit.
     more: bool,
 }
 
 impl Api {
     async fn latest_samples(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::LatestSamplesRequest,
     ) -> Result<v1::LatestSamplesResponse, Refusal> {
         if request.job_ids.len() > SAMPLE_JOBS_MAX {
@@ -51,37 +51,37 @@ impl Api {
                 format!("{} jobs exceed the limit of {SAMPLE_JOBS_MAX}", request.job_ids.len());
             return Err(Refusal::invalid("job_ids", &problem));
         }
-        let view = self.view(who, None).await?;
-        let named: Result<BTreeSet<JobId>, Refusal> =
+        let view = self.view(caller, None).await?;
+        let requested_jobs: Result<BTreeSet<JobId>, Refusal> =
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
-        let named = named?;
-        let is_meant = |id: JobId, job: &Job| {
-            if named.is_empty() {
+        let requested_jobs = requested_jobs?;
+        let is_selected = |id: JobId, job: &Job| {
+            if requested_jobs.is_empty() {
                 view.sees_job(id) && (request.all_users || job.owner == view.user)
             } else {
-                named.contains(&id)
+                requested_jobs.contains(&id)
             }
         };
-        let mut wanted = NodeRequests::default();
+        let mut requests = NodeRequests::default();
         for (id, allocation) in view.state.allocations.iter() {
             let job = view.state.jobs.get(allocation.job);
-            if job.is_some_and(|job| is_meant(allocation.job, job)) {
-                wanted.add(id, allocation);
+            if job.is_some_and(|job| is_selected(allocation.job, job)) {
+                requests.add(id, allocation);
             }
         }
-        let more = wanted.more;
-        let answers = stream::iter(wanted.nodes).map(|(node, assignments)| async move {
-            let want = SamplesWant { assignments, ranks: false };
-            (node, self.samples_of(node, want, PATIENCE).await)
+        let is_truncated = requests.more;
+        let answers = stream::iter(requests.nodes).map(|(node, assignments)| async move {
+            let query = SamplesWant { assignments, ranks: false };
+            (node, self.samples_of(node, query, PATIENCE).await)
         });
         let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
         let mut samples = Vec::new();
         let mut missing_nodes = Vec::new();
         for (node, answer) in answers {
             match answer {
-                Ok(found) => {
-                    samples.extend(found.iter().filter_map(|s| sample_message(&view, node, s)))
-                }
+                Ok(node_samples) => samples.extend(
+                    node_samples.iter().filter_map(|sample| sample_message(&view, node, sample)),
+                ),
                 Err(_) => missing_nodes.push(name_of(&view.state, node)),
             }
         }
@@ -89,44 +89,47 @@ impl Api {
             (a.job_id, a.task_index, &a.node).cmp(&(b.job_id, b.task_index, &b.node))
         });
         missing_nodes.sort_unstable();
-        Ok(v1::LatestSamplesResponse { samples, missing_nodes, more })
+        Ok(v1::LatestSamplesResponse { samples, missing_nodes, more: is_truncated })
     }
 
-    /// For how long each rank of an attempt has been silent, as far as its machines say so soon.
+    /// How long each rank of an attempt has been stalled. Omits the ranks of nodes that do not
+    /// answer within a short timeout.
     pub(crate) async fn silent_ranks(
         &self,
         state: &State,
         id: AllocationId,
         allocation: &Allocation,
     ) -> Vec<v1::SilentRank> {
-        let mut wanted = NodeRequests::default();
-        wanted.add(id, allocation);
-        let name = |node| name_of(state, node);
-        let answers = stream::iter(wanted.nodes).map(|(node, assignments)| async move {
-            let want = SamplesWant { assignments, ranks: true };
-            (name(node), self.samples_of(node, want, SOON).await.unwrap_or_default())
+        let mut requests = NodeRequests::default();
+        requests.add(id, allocation);
+        let node_name = |node| name_of(state, node);
+        let answers = stream::iter(requests.nodes).map(|(node, assignments)| async move {
+            let query = SamplesWant { assignments, ranks: true };
+            (node_name(node), self.samples_of(node, query, SOON).await.unwrap_or_default())
         });
         let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
         let mut ranks = Vec::new();
         for (node, samples) in answers {
-            for RankSample { rank, silent_ms } in samples.into_iter().flat_map(|one| one.ranks) {
+            for RankSample { rank, silent_ms } in
+                samples.into_iter().flat_map(|sample| sample.ranks)
+            {
                 ranks.push(v1::SilentRank { rank, node: node.clone(), silent_ms });
             }
         }
-        // A machine says what it likes.
-        ranks.sort_by_key(|one| one.rank);
-        ranks.dedup_by_key(|one| one.rank);
+        // Nodes are not trusted: two of them may report the same rank.
+        ranks.sort_by_key(|entry| entry.rank);
+        ranks.dedup_by_key(|entry| entry.rank);
         ranks
     }
 
-    /// What one machine has.
+    /// Queries one node for its samples.
     async fn samples_of(
         &self,
         node: NodeId,
-        want: SamplesWant,
-        patience: Duration,
+        query: SamplesWant,
+        timeout: Duration,
     ) -> Result<Vec<AssignmentSample>, Refusal> {
-        match self.ask_once(node, member_data::What::Samples(want), patience).await? {
+        match self.ask_once(node, member_data::What::Samples(query), timeout).await? {
             What::Samples(list) => Ok(list.samples),
             _ => Err(unexpected_reply()),
         }
@@ -140,78 +143,83 @@ pub(crate) async fn gpu_utilization(
     state: &State,
     attempts: &[AllocationId],
 ) -> BTreeMap<AllocationId, u32> {
-    let with_gpus = |id: AllocationId| {
+    let gpu_assignments = |id: AllocationId| {
         state.allocations[id]
             .shares
             .iter()
-            .filter(|it| !it.gpus.devices.is_empty() && !it.is_over())
+            .filter(|assignment| !assignment.gpus.devices.is_empty() && !assignment.is_over())
     };
-    let mut wanted: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
+    let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
     for id in attempts {
-        for share in with_gpus(*id) {
-            wanted.entry(share.node).or_default().push(assignment_ref(
+        for assignment in gpu_assignments(*id) {
+            assignments_by_node.entry(assignment.node).or_default().push(assignment_ref(
                 *id,
                 state.allocations[*id].job,
-                share,
+                assignment,
             ));
         }
     }
     let api = &Api(Arc::clone(member));
-    let answers = stream::iter(wanted).map(|(node, assignments)| {
+    let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
         api.samples_of(node, SamplesWant { assignments, ranks: false }, PATIENCE)
     });
     let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
-    let mut found: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    let mut percents_by_attempt: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for sample in answers.into_iter().flatten().flatten() {
-        if let Some((of, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
-            found.entry(of.allocation_id).or_default().push(percent);
+        if let Some((assignment_id, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
+            percents_by_attempt.entry(assignment_id.allocation_id).or_default().push(percent);
         }
     }
-    let highest = |id: &AllocationId| {
-        let all = found.get(&id.0).filter(|all| all.len() == with_gpus(*id).count())?;
-        Some((*id, *all.iter().max()?))
+    let highest_percent = |id: &AllocationId| {
+        let percents = percents_by_attempt
+            .get(&id.0)
+            .filter(|percents| percents.len() == gpu_assignments(*id).count())?;
+        Some((*id, *percents.iter().max()?))
     };
-    attempts.iter().filter_map(highest).collect()
+    attempts.iter().filter_map(highest_percent).collect()
 }
 
 impl NodeRequests {
     fn add(&mut self, id: AllocationId, allocation: &Allocation) {
-        for share in allocation.shares.iter().filter(|share| !share.is_over()) {
-            let is_known = self.nodes.contains_key(&share.node);
-            if self.count >= SAMPLES_MAX || !is_known && self.nodes.len() >= SAMPLE_NODES_MAX {
+        for assignment in allocation.shares.iter().filter(|assignment| !assignment.is_over()) {
+            let is_new_node = !self.nodes.contains_key(&assignment.node);
+            if self.count >= SAMPLES_MAX || is_new_node && self.nodes.len() >= SAMPLE_NODES_MAX {
                 self.more = true;
                 continue;
             }
             self.count += 1;
-            let assignment = assignment_ref(id, allocation.job, share);
-            self.nodes.entry(share.node).or_default().push(assignment);
+            let reference = assignment_ref(id, allocation.job, assignment);
+            self.nodes.entry(assignment.node).or_default().push(reference);
         }
     }
 }
 
-/// A sample as people see it; none if its allocation is gone by now, or another one's.
+/// Converts a sample to its API message. Returns `None` if the allocation no longer exists, or has
+/// no such assignment on `node`.
 fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
-    let of = sample.assignment?;
-    let allocation = view.state.allocations.get(AllocationId(of.allocation_id))?;
-    let has = |share: &&Share| share.node == node && u32::from(share.group) == of.group;
-    let share = allocation.shares.iter().find(has)?;
+    let reference = sample.assignment?;
+    let allocation = view.state.allocations.get(AllocationId(reference.allocation_id))?;
+    let is_sampled = |assignment: &&Share| {
+        assignment.node == node && u32::from(assignment.group) == reference.group
+    };
+    let assignment = allocation.shares.iter().find(is_sampled)?;
     let job = view.state.jobs.get(allocation.job)?;
-    let group = job.plan.shape.groups.get(usize::from(share.group))?;
+    let group = job.plan.shape.groups.get(usize::from(assignment.group))?;
     let owner = view.state.principals.get(job.owner);
     Some(v1::Sample {
         job_id: allocation.job.0,
         job_name: job.plan.name.to_string(),
         owner: owner.map_or(String::new(), |owner| owner.name.to_string()),
-        task_index: TaskIndices::of(&job.plan).shown_one(of.task_index),
-        attempt: of.attempt,
+        task_index: TaskIndices::of(&job.plan).shown_one(reference.task_index),
+        attempt: reference.attempt,
         node: name_of(&view.state, node),
         ranks: group.ranks_per_node,
         age_ms: sample.age_ms,
         cpu_milli: sample.cpu_milli,
-        granted_cpu_milli: share.amounts.cpu_milli,
+        granted_cpu_milli: assignment.amounts.cpu_milli,
         memory_bytes: sample.memory_bytes,
         memory_peak_bytes: sample.memory_peak_bytes,
-        granted_memory_bytes: share.amounts.memory_bytes,
+        granted_memory_bytes: assignment.amounts.memory_bytes,
         read_bytes_per_s: sample.read_bytes_per_s,
         write_bytes_per_s: sample.write_bytes_per_s,
         log_bytes_per_s: sample.log_bytes_per_s,

@@ -1,5 +1,5 @@
-//! The calls about secrets: set by admins of a workspace, given to nodes that run a job which names
-//! them, and to nobody else.
+//! The gRPC service for secrets. A workspace's admins set them, and only nodes that run a job which
+//! uses them receive their values.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -25,7 +25,7 @@ use yard_runtime::mask::Masker;
 use yard_runtime::seal::SEAL_BYTES;
 use zeroize::Zeroizing;
 
-/// Replaces an excerpt in which secrets cannot be masked.
+/// Shown instead of a log excerpt in which secrets cannot be masked.
 const WITHHELD: &str =
     "[not shown: cannot decrypt the job's secrets to mask them; use yard logs]\n";
 
@@ -38,26 +38,28 @@ serve!(SecretService [] {
 impl Api {
     async fn set_secret(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetSecretRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let value = request.value.unwrap_or_default().data;
         let key = name_of(&view, &request.workspace, &request.name)?;
         let workspace = key.workspace;
         let name = key.name.to_string();
-        let put = |ciphertext, version| Access::PutSecret { workspace, name, ciphertext, version };
-        self.put_sealed(who, &view, &request.request_id, (&key, &value), put).await
+        let make_command =
+            |ciphertext, version| Access::PutSecret { workspace, name, ciphertext, version };
+        self.put_sealed(caller, &view, &request.request_id, (&key, &value), make_command).await
     }
 
-    /// Seals the next value of a secret, and stores it by the command that `put` makes.
+    /// Encrypts the next version of a secret, and commits it with the command that `make_command`
+    /// builds from the ciphertext and the version.
     pub(crate) async fn put_sealed(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         view: &View,
         request_id: &[u8],
         (key, value): (&SecretName, &[u8]),
-        put: impl FnOnce(Vec<u8>, u32) -> Access,
+        make_command: impl FnOnce(Vec<u8>, u32) -> Access,
     ) -> Result<v1::Changed, Refusal> {
         let bytes_max = SECRET_BYTES_MAX - SEAL_BYTES;
         if value.is_empty() || value.len() > bytes_max {
@@ -67,38 +69,39 @@ impl Api {
         }
         let version = view.state.secrets.get(key).map_or(0, |secret| secret.version) + 1;
         let ciphertext = secrets::seal(self, key, version, value).await?;
-        let put = Command::Access(put(ciphertext, version));
-        let changed = self.changed(who, request_id, put).await;
-        // A retry seals anew, and so asks for something else than the first try did.
-        match changed {
+        let command = Command::Access(make_command(ciphertext, version));
+        let outcome = self.changed(caller, request_id, command).await;
+        // A retry produces a different ciphertext, so apply rejects it as a reused request id. If
+        // the first try was applied, report success.
+        match outcome {
             Err(refusal) if !refusal.is_unavailable() => {
-                let view = self.view(who, None).await?;
+                let view = self.view(caller, None).await?;
                 let request = convert::request_id(request_id)?;
-                let first = view.state.dedup.get(Actor::User(view.user), request);
+                let first_try = view.state.dedup.get(Actor::User(view.user), request);
                 let applied_index = view.applied_index();
-                first.map(|_| v1::Changed { applied_index }).ok_or(refusal)
+                first_try.map(|_| v1::Changed { applied_index }).ok_or(refusal)
             }
-            changed => changed,
+            outcome => outcome,
         }
     }
 
     async fn list_secrets(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListSecretsRequest,
     ) -> Result<v1::ListSecretsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let after = page::after_name(request.page.as_ref());
-        let from = SecretName { workspace, name: after.into() };
-        let behind = view.state.secrets.range(from..);
-        let behind = behind.take_while(|(key, _)| key.workspace == workspace);
-        let name = |id| view.state.principals.get(id).map(|user| user.name.to_string());
-        let rows = behind.filter(|(key, _)| *key.name != *after).map(|(key, secret)| {
-            let set_by = name(secret.by).unwrap_or_default();
-            let told =
+        let after_name = page::after_name(request.page.as_ref());
+        let start_key = SecretName { workspace, name: after_name.into() };
+        let remaining = view.state.secrets.range(start_key..);
+        let remaining = remaining.take_while(|(key, _)| key.workspace == workspace);
+        let user_name = |id| view.state.principals.get(id).map(|user| user.name.to_string());
+        let rows = remaining.filter(|(key, _)| *key.name != *after_name).map(|(key, secret)| {
+            let set_by = user_name(secret.by).unwrap_or_default();
+            let info =
                 v1::SecretInfo { name: key.name.to_string(), version: secret.version, set_by };
-            (key.name.clone(), told)
+            (key.name.clone(), info)
         });
         let (secrets, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListSecretsResponse { secrets, page: Some(view.page_info(next_key)) })
@@ -106,17 +109,17 @@ impl Api {
 
     async fn remove_secret(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveSecretRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let SecretName { workspace, name } = name_of(&view, &request.workspace, &request.name)?;
-        let drop = Access::DropSecret { workspace, name: name.into() };
-        self.changed(who, &request.request_id, Command::Access(drop)).await
+        let command = Access::DropSecret { workspace, name: name.into() };
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 
-    /// The secrets of a job, for a node that has an assignment of it. Which ones follows from the
-    /// job, and never from the question.
+    /// The secrets of a job, for a node that has one of its assignments. The job and the node's
+    /// pool determine which secrets are returned; the request cannot name any.
     pub(crate) async fn secrets_of(
         &self,
         node: NodeId,
@@ -125,39 +128,44 @@ impl Api {
         let state = self.fresh(LogIndex(0)).await?;
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
         let group = u8::try_from(request.group).ok();
-        let held =
-            allocation.filter(|one| group.is_some_and(|at| one.share_of(node, at).is_some()));
-        let job = held.and_then(|held| state.jobs.get(held.job));
+        let allocation = allocation.filter(|allocation| {
+            group.is_some_and(|group| allocation.share_of(node, group).is_some())
+        });
+        let job = allocation.and_then(|allocation| state.jobs.get(allocation.job));
         let job = job.ok_or_else(|| Refusal::no_such("assignment", request.allocation_id))?;
         let workspace = job.workspace;
-        let text = job.spec.clone();
-        let known = state.clone();
+        let spec_json = job.spec.clone();
+        let state_snapshot = state.clone();
         let pool = state.nodes.get(node).map(|node| node.pool);
         let volumes_only = request.volumes_only;
-        let read = move || -> io::Result<BTreeMap<String, WorkspaceId>> {
-            let spec = JobSpec::from_json(&text);
+        let list_secret_names = move || -> io::Result<BTreeMap<String, WorkspaceId>> {
+            let spec = JobSpec::from_json(&spec_json);
             let spec = spec.map_err(|error| io::Error::other(error.to_string()))?;
-            let of_pool = pool.map(|pool| launch::pool_volumes(&known, pool, workspace));
-            let own = || spec.mounts.iter().map(|mount| mount.path.as_str());
-            let of_pool = of_pool.into_iter().flatten();
-            let of_pool = of_pool.filter(|(_, volume)| launch::is_beside(volume, own()));
-            let of_pool = of_pool.filter_map(|(of, volume)| Some((volume.secret?.to_string(), of)));
-            // By one name the job and the pool mean the same secret.
-            let names = if volumes_only {
-                names_of_volumes(&known, workspace, &spec)
+            let pool_volumes =
+                pool.map(|pool| launch::pool_volumes(&state_snapshot, pool, workspace));
+            let job_mount_paths = || spec.mounts.iter().map(|mount| mount.path.as_str());
+            let pool_secrets = pool_volumes
+                .into_iter()
+                .flatten()
+                .filter(|(_, volume)| launch::is_beside(volume, job_mount_paths()))
+                .filter_map(|(owner, volume)| Some((volume.secret?.to_string(), owner)));
+            // If the job and the pool use the same name, they refer to the same secret.
+            let job_secrets = if volumes_only {
+                names_of_volumes(&state_snapshot, workspace, &spec)
             } else {
-                names(&known, workspace, &spec)
+                names(&state_snapshot, workspace, &spec)
             };
-            let names = names.into_iter().map(|name| (name, workspace));
-            Ok(names.chain(of_pool).collect())
+            let job_secrets = job_secrets.into_iter().map(|name| (name, workspace));
+            Ok(job_secrets.chain(pool_secrets).collect())
         };
-        let all = run_blocking(&*self.env, read).await;
-        let all = all.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))?;
+        let secret_names = run_blocking(&*self.env, list_secret_names).await;
+        let secret_names =
+            secret_names.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))?;
         let mut secrets = Vec::new();
-        for (name, workspace) in all {
-            // That of another workspace is told with it.
-            let own = name.rsplit_once('/').map_or(&*name, |(_, own)| own);
-            let key = SecretName { workspace, name: own.into() };
+        for (name, workspace) in secret_names {
+            // The name of another workspace's secret has the prefix `<workspace id>/`.
+            let bare_name = name.rsplit_once('/').map_or(&*name, |(_, bare_name)| bare_name);
+            let key = SecretName { workspace, name: bare_name.into() };
             if volumes_only && !state.secrets.contains(&key) {
                 continue;
             }
@@ -175,16 +183,17 @@ impl Api {
         Ok(internal::SecretsResponse { secrets })
     }
 
-    /// Masks the values of a job's secrets in an excerpt of its output. If a value cannot be
+    /// Masks the values of a job's secrets in an excerpt of its logs. If a value cannot be
     /// decrypted, the excerpt is withheld.
     pub(crate) async fn mask_secrets(&self, state: &State, job: &Job, excerpt: &[u8]) -> Vec<u8> {
         if excerpt.is_empty() {
             return Vec::new();
         }
-        let text = job.spec.clone();
-        let read =
-            move || JobSpec::from_json(&text).map_err(|error| io::Error::other(error.to_string()));
-        let Ok(spec) = run_blocking(&*self.env, read).await else { return WITHHELD.into() };
+        let spec_json = job.spec.clone();
+        let parse_spec = move || {
+            JobSpec::from_json(&spec_json).map_err(|error| io::Error::other(error.to_string()))
+        };
+        let Ok(spec) = run_blocking(&*self.env, parse_spec).await else { return WITHHELD.into() };
         let mut values = Vec::new();
         for name in names(state, job.workspace, &spec) {
             let key = SecretName { workspace: job.workspace, name: name.into() };
@@ -195,7 +204,8 @@ impl Api {
         Masker::new(values.iter().map(|value| value.as_slice())).mask_excerpt(excerpt)
     }
 
-    /// Another member asks for a key, or has this one keep it.
+    /// Handles another coordinator's request: stores the sealing key in the request, or, if it
+    /// contains none, returns the key with the requested id.
     pub(crate) async fn sealing_key_of_another(
         &self,
         request: internal::SealingKeyRequest,
@@ -212,9 +222,9 @@ impl Api {
 
 /// The secrets that a job names, and those of its volumes and its image.
 pub(crate) fn names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
-    let own = spec.secrets.values().map(|secret| secret.secret.to_string());
-    let own = own.chain(spec.container().and_then(|image| Some(image.login.as_ref()?.to_string())));
-    own.chain(names_of_volumes(state, workspace, spec)).collect()
+    let declared = spec.secrets.values().map(|secret| secret.secret.to_string());
+    let registry_login = spec.container().and_then(|image| Some(image.login.as_ref()?.to_string()));
+    declared.chain(registry_login).chain(names_of_volumes(state, workspace, spec)).collect()
 }
 
 /// The secrets of the volumes that a job names.
@@ -224,12 +234,12 @@ fn names_of_volumes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BT
     volumes.filter_map(|volume| volume.secret.map(String::from)).collect()
 }
 
-/// Refuses a job whose secrets are not there: it would fail when it starts.
+/// Refuses a job that uses a secret which does not exist, since the job would fail at its start.
 pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
     let names = names(state, workspace, spec).into_iter();
     let mut keys = names.map(|name| SecretName { workspace, name: name.into() });
-    let lacking = keys.find(|key| state.secrets.get(key).is_none());
-    lacking.map_or(Ok(()), |key| Err(missing(state, &key)))
+    let missing_key = keys.find(|key| state.secrets.get(key).is_none());
+    missing_key.map_or(Ok(()), |key| Err(missing(state, &key)))
 }
 
 fn missing(state: &State, key: &SecretName) -> Refusal {
@@ -250,7 +260,8 @@ impl From<SecretError> for Refusal {
     fn from(error: SecretError) -> Refusal {
         tracing::warn!(%error, "cannot encrypt or decrypt a secret");
         match error {
-            // These two hold on every member, and agents ask no other one.
+            // `NoKey` and `Seal` would occur on every coordinator, so their codes keep agents from
+            // retrying on another one.
             SecretError::NoKey => Refusal::plain(Code::NotFound, error.to_string()),
             SecretError::Seal(_) => Refusal::plain(Code::DataLoss, error.to_string()),
             SecretError::Keep(..) => Refusal::plain(Code::FailedPrecondition, error.to_string()),

@@ -1,4 +1,5 @@
-//! The calls about services, and the stream of their instances.
+//! The gRPC services that manage services (providers and portals), and that serve the streams of
+//! their instances.
 
 pub(super) mod portal;
 mod stream;
@@ -35,7 +36,7 @@ serve!(InstanceService [AttachStream = InstanceReply] {
 impl Api {
     async fn add_service(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::AddServiceRequest,
     ) -> Result<v1::Changed, Refusal> {
         let kind = match request.kind() {
@@ -45,56 +46,62 @@ impl Api {
                 return Err(Refusal::invalid("kind", "expected `provider` or `portal`"));
             }
         };
-        let add = ProvisionCommand::AddService { name: request.service, kind };
-        self.changed(who, &request.request_id, Command::Provision(add)).await
+        let command = ProvisionCommand::AddService { name: request.service, kind };
+        self.changed(caller, &request.request_id, Command::Provision(command)).await
     }
 
     async fn service_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateServiceTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
-        let service = self.service_id(who, &request.service).await?;
-        let what = (TokenKind::Login, Scope::Login(service));
-        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
+        let service = self.service_id(caller, &request.service).await?;
+        let purpose = (TokenKind::Login, Scope::Login(service));
+        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
-            token: Some(minted.text),
-            token_id: convert::token_id_bytes(minted.id),
-            expires_wall_ms: minted.expires_wall_ms,
+            token: Some(token.text),
+            token_id: convert::token_id_bytes(token.id),
+            expires_wall_ms: token.expires_wall_ms,
         })
     }
 
     async fn list_services(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         _: v1::ListServicesRequest,
     ) -> Result<v1::ListServicesResponse, Refusal> {
         if !self.leads() {
             return Err(self.not_leading());
         }
-        let view = self.view(who, None).await?;
-        let all = view.state.services.iter();
-        let mut services: Vec<_> =
-            all.map(|(id, service)| self.service_row(&view.state, *id, service)).collect();
+        let view = self.view(caller, None).await?;
+        let mut services: Vec<_> = view
+            .state
+            .services
+            .iter()
+            .map(|(id, service)| self.service_row(&view.state, *id, service))
+            .collect();
         services.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(v1::ListServicesResponse { services, now: view.now() })
     }
 
     async fn remove_service(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveServiceRequest,
     ) -> Result<v1::Changed, Refusal> {
         let name = &request.service;
-        let state = self.view(who, None).await?.state;
+        let state = self.view(caller, None).await?.state;
         let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
-        let unknown = &state.services[id].unknown_machines;
+        let unknown_machines = &state.services[id].unknown_machines;
         // Apply refuses a provider that a pool uses, and `force` does not change that.
-        if !request.force && !unknown.is_empty() && state.pools_of_provider(id).next().is_none() {
+        if !request.force
+            && !unknown_machines.is_empty()
+            && state.pools_of_provider(id).next().is_none()
+        {
             let message = format!(
                 "cannot remove service {name}: nothing else would report its unknown VMs, {}; \
                  delete them, or use `yard service rm {name} --force` to leave them running",
-                unknown.join(", ")
+                unknown_machines.join(", ")
             );
             return Err(Refusal::new(
                 Code::FailedPrecondition,
@@ -102,13 +109,13 @@ impl Api {
                 message,
             ));
         }
-        let remove = ProvisionCommand::RemoveService(id);
-        self.changed(who, &request.request_id, Command::Provision(remove)).await
+        let command = ProvisionCommand::RemoveService(id);
+        self.changed(caller, &request.request_id, Command::Provision(command)).await
     }
 
-    async fn service_id(&self, who: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
-        let found = self.view(who, None).await?.state.service_named(name);
-        found.ok_or_else(|| Refusal::no_such("service", name))
+    async fn service_id(&self, caller: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
+        let id = self.view(caller, None).await?.state.service_named(name);
+        id.ok_or_else(|| Refusal::no_such("service", name))
     }
 
     fn service_row(&self, state: &State, id: PrincipalId, service: &Service) -> v1::Service {

@@ -1,4 +1,5 @@
-//! Notifications: the portal's work and reports, and what a job's owner sees of them.
+//! Webhook notifications: the pending ones that are sent to the portal, its delivery reports, and
+//! the warnings that a job's owner gets about them.
 
 use crate::api::shared::refusal::Refusal;
 use crate::instances::Close;
@@ -22,10 +23,12 @@ use yard_proto::internal::{
 /// A notification that has been pending for this long gets a warning.
 const OVERDUE_MS: u64 = 10_000;
 
-/// The instance that sent a hello, and the warnings about its configuration.
+/// Decodes a portal's hello. Returns the instance, and warnings about its configuration.
 pub(super) fn instance(state: &State, hello: &[u8]) -> Result<(Instance, Vec<String>), Close> {
     let PortalHello { host, version, url, issuer, workspaces } =
         PortalHello::decode(hello).map_err(unreadable)?;
+    // `Instance` and its validation are shared with providers. For a portal, `driver` holds the
+    // OIDC issuer, and `account` the portal's URL.
     let instance = Instance {
         host: host.into(),
         version: version.into(),
@@ -41,8 +44,8 @@ pub(super) fn instance(state: &State, hello: &[u8]) -> Result<(Instance, Vec<Str
 fn missing_workspace(state: &State, workspace: &ConfiguredWorkspace) -> Option<String> {
     let ConfiguredWorkspace { name, setting } = workspace;
     state.workspaces.find(name).is_none().then(|| {
-        let known = state.workspaces.iter().map(|(_, workspace)| &*workspace.name);
-        let fix = match yard_common::spec::nearest(name, known) {
+        let existing_names = state.workspaces.iter().map(|(_, workspace)| &*workspace.name);
+        let fix = match yard_common::spec::nearest(name, existing_names) {
             Some(nearest) => format!("did you mean {nearest}?"),
             None => format!("correct the name, or run `yard workspace create {name}`"),
         };
@@ -50,25 +53,28 @@ fn missing_workspace(state: &State, workspace: &ConfiguredWorkspace) -> Option<S
     })
 }
 
-/// The oldest notification of each webhook, so that an unreachable one delays no other.
+/// Encodes the portal's work: the oldest notification of each webhook, so that an unreachable
+/// webhook delays no other.
 pub(super) fn work(state: &State) -> Bytes {
-    let mut oldest = BTreeMap::new();
-    for (id, one) in state.outbox.pending.iter() {
-        let first = oldest.entry(&one.subscription.webhook).or_insert((id, one));
-        if id.index < first.0.index {
-            *first = (id, one);
+    let mut oldest_by_webhook = BTreeMap::new();
+    for (id, pending) in state.outbox.pending.iter() {
+        let oldest =
+            oldest_by_webhook.entry(&pending.subscription.webhook).or_insert((id, pending));
+        let (oldest_id, _) = *oldest;
+        if id.index < oldest_id.index {
+            *oldest = (id, pending);
         }
     }
-    let notifications = oldest.into_values().map(|(id, one)| Notification {
+    let notifications = oldest_by_webhook.into_values().map(|(id, pending)| Notification {
         key: Some(NotificationKey {
             job_id: id.job.0,
             index: id.index.0,
             position: id.position,
             alert: None,
         }),
-        webhook: one.subscription.webhook.to_string(),
-        event: one.subscription.trigger.event().as_str().into(),
-        wall_ms: one.wall_ms,
+        webhook: pending.subscription.webhook.to_string(),
+        event: pending.subscription.trigger.event().as_str().into(),
+        wall_ms: pending.wall_ms,
         job: Some(yard_convert::job(state, id.job, &state.jobs[id.job])),
         budget: None,
     });
@@ -79,13 +85,13 @@ pub(super) fn work(state: &State) -> Bytes {
 
 /// The oldest budget alert of each webhook.
 fn budget_alerts(state: &State) -> Vec<Notification> {
-    let mut oldest = BTreeMap::new();
+    let mut oldest_by_webhook = BTreeMap::new();
     for (number, alert) in state.spending.alerts.iter() {
         let event = match alert.change.level {
             BudgetLevel::Exhausted => "exhausted",
             BudgetLevel::Ok | BudgetLevel::Warning => "warning",
         };
-        oldest.entry(&alert.webhook).or_insert_with(|| Notification {
+        oldest_by_webhook.entry(&alert.webhook).or_insert_with(|| Notification {
             key: Some(NotificationKey { alert: Some(*number), ..Default::default() }),
             webhook: alert.webhook.to_string(),
             event: event.into(),
@@ -94,10 +100,10 @@ fn budget_alerts(state: &State) -> Vec<Notification> {
             budget: Some(yard_convert::budget_change(state, &alert.change)),
         });
     }
-    oldest.into_values().collect()
+    oldest_by_webhook.into_values().collect()
 }
 
-/// Commits a report.
+/// Commits a portal's report: its list of webhooks, or the result of a delivery.
 pub(super) async fn record(
     member: &Member,
     service: PrincipalId,
@@ -105,11 +111,11 @@ pub(super) async fn record(
 ) -> Result<(), Close> {
     let command = match PortalReport::decode(report).map_err(unreadable)?.what {
         Some(What::Webhooks(list)) => {
-            let all = list
+            let webhooks = list
                 .webhooks
                 .into_iter()
-                .map(|it| Webhook { name: it.name, workspaces: it.workspaces });
-            Command::Portal(PortalCommand::SetWebhooks(all.collect()))
+                .map(|webhook| Webhook { name: webhook.name, workspaces: webhook.workspaces });
+            Command::Portal(PortalCommand::SetWebhooks(webhooks.collect()))
         }
         Some(What::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
             NotificationKey { alert: Some(number), .. } => {
@@ -120,57 +126,65 @@ pub(super) async fn record(
                 Command::Portal(PortalCommand::Acknowledge(id, failure))
             }
         },
-        // A report of a later version.
+        // A kind of report that a later version has added.
         None => return Ok(()),
     };
-    let why = match member.raft.propose(Actor::User(service), None, &command).await {
+    let reason = match member.raft.propose(Actor::User(service), None, &command).await {
         Ok(Ok(_)) => return Ok(()),
-        Ok(Err(rejection)) => rejection.describe(&member.raft.state().1),
+        Ok(Err(rejection)) => {
+            let (_, state) = member.raft.state();
+            rejection.describe(&state)
+        }
         Err(error) => error.to_string(),
     };
-    Err(Close::Redirect(format!("a report was not committed: {why}")))
+    Err(Close::Redirect(format!("a report was not committed: {reason}")))
 }
 
 /// Refuses a job that names a webhook which its workspace does not have.
 pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusal> {
     let workspace = spec.workspace.as_str();
-    let is_open =
-        |it: &&Webhook| it.workspaces.is_empty() || it.workspaces.iter().any(|it| it == workspace);
-    let names =
-        || state.outbox.webhooks.iter().map(|(_, it)| it).filter(is_open).map(|it| &*it.name);
-    let is_unknown = |name: &str| !names().any(|known| known == name);
-    let Some(at) = spec.notify.iter().position(|it| is_unknown(it.webhook.as_str())) else {
+    let is_available = |webhook: &&Webhook| {
+        webhook.workspaces.is_empty() || webhook.workspaces.iter().any(|name| name == workspace)
+    };
+    let available_names = || {
+        let webhooks = state.outbox.webhooks.iter().map(|(_, webhook)| webhook);
+        webhooks.filter(is_available).map(|webhook| &*webhook.name)
+    };
+    let is_unknown = |name: &str| !available_names().any(|available| available == name);
+    let Some(index) = spec.notify.iter().position(|entry| is_unknown(entry.webhook.as_str()))
+    else {
         return Ok(());
     };
-    let fix = match names().collect::<Vec<_>>().join(", ") {
-        none if none.is_empty() => {
-            "an operator defines webhooks in the configuration of `yard portal`".into()
-        }
-        list => format!("use one of: {list}"),
+    let list = available_names().collect::<Vec<_>>().join(", ");
+    let fix = if list.is_empty() {
+        "an operator defines webhooks in the configuration of `yard portal`".into()
+    } else {
+        format!("use one of: {list}")
     };
     let problem = format!(
         "workspace {workspace} has no webhook {:?}; {fix}",
-        spec.notify[at].webhook.as_str()
+        spec.notify[index].webhook.as_str()
     );
-    Err(Refusal::invalid(&format!("notify[{at}].webhook"), &problem))
+    Err(Refusal::invalid(&format!("notify[{index}].webhook"), &problem))
 }
 
-/// Warnings about notifications of a job that have failed or are overdue.
+/// Warnings about a job's failed or overdue notifications.
 pub(crate) fn warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
-    let is_connected = state.portal().is_some_and(|(_, it)| it.active.is_some());
+    let is_connected = state.portal().is_some_and(|(_, portal)| portal.active.is_some());
     let mut pending = state.outbox.pending.range(NotificationId::of_job(job));
-    let overdue = pending
-        .find(|(_, it)| !is_connected || it.wall_ms.saturating_add(OVERDUE_MS) < now_wall_ms);
-    let overdue = overdue.map(|(_, it)| {
+    let overdue = pending.find(|(_, notification)| {
+        !is_connected || notification.wall_ms.saturating_add(OVERDUE_MS) < now_wall_ms
+    });
+    let overdue = overdue.map(|(_, notification)| {
         let cause = if is_connected {
             "the webhook is failing or rate-limited; see the portal's log"
         } else {
             "the portal service is not connected"
         };
-        format!("webhook {} has not been notified yet: {cause}", it.subscription.webhook)
+        format!("webhook {} has not been notified yet: {cause}", notification.subscription.webhook)
     });
-    let failed = state.outbox.failures.get(&job).map(ToString::to_string);
-    failed.into_iter().chain(overdue).map(|text| format!("warning: notify: {text}")).collect()
+    let failure = state.outbox.failures.get(&job).map(ToString::to_string);
+    failure.into_iter().chain(overdue).map(|text| format!("warning: notify: {text}")).collect()
 }
 
 fn unreadable(error: prost::DecodeError) -> Close {

@@ -1,5 +1,5 @@
-//! The stream of one service instance: work goes out, and reports come in. The payloads depend on
-//! the kind of the service.
+//! The stream of one service instance: the leader sends it work, and receives its reports. The
+//! payloads depend on the kind of the service.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
@@ -30,29 +30,31 @@ use yard_proto::internal::{
     InstanceStandby, InstanceWelcome,
 };
 
-/// The pause after computing the work is this many times as long as that took.
+/// The pause after computing the work, as a multiple of the time that the computation took.
 const REST: u32 = 9;
-/// The shortest such pause.
+/// The minimum length of that pause.
 const REST_MIN: Duration = Duration::from_millis(20);
 
-/// An attached instance. Dropping it lets the next one take over.
+/// The session of a connected instance. Dropping it lets a standby instance take over.
 struct Session {
     api: Api,
     who: ApiCaller,
     service: PrincipalId,
     kind: ServiceKind,
+    /// Identifies the instance in the leader's registry of instances.
     serial: u64,
+    /// Cancelled when the instance becomes active.
     activated: CancellationToken,
     inbound: Streaming<InstanceMessage>,
     applied: watch::Receiver<LogIndex>,
-    /// The last work that was sent; none: the instance has not been active.
+    /// The last work that was sent; `None` if the instance has not been active yet.
     work: Option<Bytes>,
-    /// The work is not computed again before this.
+    /// The work is not recomputed before this time.
     rest_until: Instant,
     /// The log index of the last list of coordinators that was sent.
     members_index: u64,
     queries: mpsc::Receiver<Query>,
-    /// The queries that await an answer, by id.
+    /// The reply channels of the queries that await an answer, by query id.
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_query: u64,
 }
@@ -63,24 +65,27 @@ type Opened = (Session, Vec<Reply>, oneshot::Receiver<Close>);
 impl Api {
     pub(super) async fn attach_instance(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         inbound: Streaming<InstanceMessage>,
     ) -> Result<Answers<InstanceReply>, Refusal> {
-        let (api, who, service) = (self.clone(), who.clone(), who.user()?);
-        // Driven by the connection, so no task is left behind.
+        let api = self.clone();
+        let caller = caller.clone();
+        let service = caller.user()?;
+        // The connection polls this future, so no Tokio task outlives the connection.
         let replies = async move {
-            match Session::open(api.clone(), who, service, inbound).await {
-                Ok((session, first, closed)) => {
-                    stream::iter(first).chain(session.replies(closed)).left_stream()
+            match Session::open(api.clone(), caller, service, inbound).await {
+                Ok((session, first_replies, closed)) => {
+                    stream::iter(first_replies).chain(session.replies(closed)).left_stream()
                 }
-                Err(why) => stream::iter([api.last_reply(service, why)]).right_stream(),
+                Err(close) => stream::iter([api.last_reply(service, close)]).right_stream(),
             }
         };
-        Ok(Box::pin(replies.flatten_stream().map(|what| Ok(InstanceReply { what: Some(what) }))))
+        Ok(Box::pin(replies.flatten_stream().map(|reply| Ok(InstanceReply { what: Some(reply) }))))
     }
 
-    fn last_reply(&self, service: PrincipalId, why: Close) -> Reply {
-        match why {
+    /// The reply that ends a stream, and that gives the instance the reason.
+    fn last_reply(&self, service: PrincipalId, close: Close) -> Reply {
+        match close {
             Close::Redirect(reason) => {
                 tracing::debug!(%service, reason, "the stream of a service instance closed");
                 let leader = self.leader().filter(|leader| *leader != self.id);
@@ -95,20 +100,21 @@ impl Api {
     }
 
     async fn confirm_leadership(&self) -> Result<(), Close> {
-        let confirmed = timeout(TIMEOUT, self.raft.read_barrier()).await;
-        if matches!(confirmed, Ok(Ok(_))) { Ok(()) } else { Err(Close::not_leader()) }
+        let barrier = timeout(TIMEOUT, self.raft.read_barrier()).await;
+        if matches!(barrier, Ok(Ok(_))) { Ok(()) } else { Err(Close::not_leader()) }
     }
 }
 
 impl Session {
     async fn open(
         api: Api,
-        who: ApiCaller,
+        caller: ApiCaller,
         service: PrincipalId,
         mut inbound: Streaming<InstanceMessage>,
     ) -> Result<Opened, Close> {
-        let first = timeout(TIMEOUT, inbound.message()).await;
-        let Ok(Ok(Some(InstanceMessage { what: Some(Received::Hello(hello)) }))) = first else {
+        let first_message = timeout(TIMEOUT, inbound.message()).await;
+        let Ok(Ok(Some(InstanceMessage { what: Some(Received::Hello(hello)) }))) = first_message
+        else {
             return Err(Close::Redirect("the stream did not begin with a hello".into()));
         };
         if hello.incarnation > api.incarnation.0 {
@@ -130,20 +136,22 @@ impl Session {
             api.instances.attach(service, instance)?;
         let members = api.members();
         let members_index = members.index;
-        let mut first = vec![Reply::Welcome(InstanceWelcome {
+        let mut first_replies = vec![Reply::Welcome(InstanceWelcome {
             service: state.principals[service].name.to_string(),
             incarnation: api.incarnation.0,
             members: Some(members),
             warnings,
         })];
-        if let Some(other) = api.instances.first(service).filter(|other| other.serial != serial) {
-            first.push(Reply::Standby(InstanceStandby { active_host: other.instance.host.into() }));
+        if let Some(active) = api.instances.first(service).filter(|active| active.serial != serial)
+        {
+            first_replies
+                .push(Reply::Standby(InstanceStandby { active_host: active.instance.host.into() }));
         }
         let mut applied = api.raft.applied();
         applied.mark_changed();
         let session = Session {
             api,
-            who,
+            who: caller,
             service,
             kind,
             serial,
@@ -157,24 +165,24 @@ impl Session {
             asked: BTreeMap::new(),
             last_query: 0,
         };
-        Ok((session, first, closed))
+        Ok((session, first_replies, closed))
     }
 
     fn replies(self, closed: oneshot::Receiver<Close>) -> impl stream::Stream<Item = Reply> + Send {
-        stream::unfold(Some((self, closed)), |open| async move {
-            let (mut session, mut closed) = open?;
+        stream::unfold(Some((self, closed)), |stream_state| async move {
+            let (mut session, mut closed) = stream_state?;
             let stop = session.api.stop.clone();
-            let next = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => {
                     Err(Close::Redirect("this coordinator is stopping".into()))
                 }
-                why = &mut closed => Err(why.unwrap_or_else(|_| Close::not_leader())),
-                next = session.next() => next,
+                close = &mut closed => Err(close.unwrap_or_else(|_| Close::not_leader())),
+                outcome = session.next() => outcome,
             };
-            Some(match next {
+            Some(match outcome {
                 Ok(reply) => (reply, Some((session, closed))),
-                Err(why) => (session.api.last_reply(session.service, why), None),
+                Err(close) => (session.api.last_reply(session.service, close), None),
             })
         })
     }
@@ -188,17 +196,18 @@ impl Session {
                 return Ok(Reply::Members(members));
             }
             let activated = &self.activated;
-            let applied = &mut self.applied;
-            let rest = self.rest_until;
-            let work_is_due = async move {
+            let applied_index = &mut self.applied;
+            let paused_until = self.rest_until;
+            let work_due = async move {
                 activated.cancelled().await;
-                sleep_until(rest).await;
-                applied.changed().await
+                sleep_until(paused_until).await;
+                applied_index.changed().await
             };
             let reply = tokio::select! {
-                // Work first, or an instance that reports without a pause would get none.
+                // Work has priority; otherwise an instance that reports continuously would get
+                // none.
                 biased;
-                Ok(()) = work_is_due => self.new_work().await?,
+                Ok(()) = work_due => self.new_work().await?,
                 Some(query) = self.queries.recv() => self.on_query(query)?,
                 message = self.inbound.message() => match message {
                     Ok(Some(message)) => self.on_message(message).await?,
@@ -213,14 +222,16 @@ impl Session {
         }
     }
 
-    fn on_query(&mut self, (payload, answer): Query) -> Result<Option<Reply>, Close> {
+    /// Returns the message that forwards a query, or drops the query if too many are pending.
+    fn on_query(&mut self, (payload, answer_tx): Query) -> Result<Option<Reply>, Close> {
         self.check_caller()?;
-        self.asked.retain(|_, answer| !answer.is_closed());
-        Ok((self.asked.len() < QUERIES_MAX).then(|| {
-            self.last_query += 1;
-            self.asked.insert(self.last_query, answer);
-            Reply::Query(InstanceQuery { id: self.last_query, payload })
-        }))
+        self.asked.retain(|_, sender| !sender.is_closed());
+        if self.asked.len() >= QUERIES_MAX {
+            return Ok(None);
+        }
+        self.last_query += 1;
+        self.asked.insert(self.last_query, answer_tx);
+        Ok(Some(Reply::Query(InstanceQuery { id: self.last_query, payload })))
     }
 
     async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, Close> {
@@ -236,24 +247,24 @@ impl Session {
                 ServiceKind::Portal => portal::record(&self.api, self.service, &report).await?,
             },
             Some(Received::Answer(answer)) => {
-                // The caller may have given up.
-                let _ = self.asked.remove(&answer.id).map(|caller| caller.send(answer.payload));
+                // The sender of the query may have stopped waiting.
+                let _ = self.asked.remove(&answer.id).map(|sender| sender.send(answer.payload));
             }
-            // `None` is a message of a later version.
+            // `None` is a kind of message that a later version has added.
             Some(Received::Report(_) | Received::Hello(_)) | None => {}
         }
         Ok(None)
     }
 
-    /// The work, if it has changed.
+    /// Recomputes the work, and returns it as a reply if it has changed.
     async fn new_work(&mut self) -> Result<Option<Reply>, Close> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (_, state) = self.api.raft.state();
         let work = match self.kind {
             ServiceKind::Provider => provider::work(&self.api, &state, self.service)?,
             ServiceKind::Portal => portal::work(&state),
         };
-        self.rest_until = Instant::now() + REST_MIN.max(began.elapsed() * REST);
+        self.rest_until = Instant::now() + REST_MIN.max(started_at.elapsed() * REST);
         if self.work.as_ref() == Some(&work) {
             return Ok(None);
         }
@@ -265,7 +276,7 @@ impl Session {
 
     fn check_caller(&self) -> Result<(), Close> {
         if !self.who.peer().is_ok_and(|peer| peer.is_current(self.api.env.wall_ms())) {
-            // The instance has probably renewed it since it connected.
+            // The instance has probably renewed its certificate since it connected.
             return Err(Close::Redirect("the certificate of this stream has expired".into()));
         }
         self.who.admitted(&self.api).map_err(|_| revoked())
@@ -279,7 +290,7 @@ impl Drop for Session {
 }
 
 fn revoked() -> Close {
-    let why = "the service was removed, or this instance's certificate was revoked; `yard service \
-               token NAME` creates a new token";
-    Close::Refuse(why.into())
+    let reason = "the service was removed, or this instance's certificate was revoked; `yard \
+                  service token NAME` creates a new token";
+    Close::Refuse(reason.into())
 }

@@ -1,5 +1,4 @@
-//! Locations of attempts: which node has what of one, and questions to nodes that one message
-//! answers.
+//! Finds the nodes and ranks of an attempt, and sends agents requests that have a single reply.
 
 use super::read::View;
 use super::refusal::Refusal;
@@ -15,54 +14,57 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
 use yard_proto::{internal, v1};
 
-/// One attempt of one task, and where its shares are.
+/// Longer error messages of agents are truncated.
+const AGENT_MESSAGE_CHARS_MAX: usize = 1_000;
+
+/// One attempt of one task, and the nodes of its assignments.
 pub(crate) struct AttemptLocation {
-    /// The attempt.
+    /// The attempt's number.
     pub(crate) attempt: AttemptNumber,
-    /// Its shares in the order of the gang.
+    /// Its assignments, in rank order.
     pub(crate) shares: Vec<ShareLocation>,
-    /// The names of its nodes.
+    /// The recorded names of its nodes, which may have been removed since.
     pub(crate) names: NodeNames,
 }
 
-/// One share of an attempt.
+/// The node and the ranks of one assignment.
 pub(crate) struct ShareLocation {
-    /// The node.
     pub(crate) node: NodeId,
-    /// What its agent knows it by.
+    /// The id by which the node's agent knows the assignment.
     pub(crate) assignment: AssignmentRef,
-    /// Its ranks.
+    /// The number of ranks on the node.
     pub(crate) ranks: u32,
-    /// The first of them within the attempt.
+    /// The attempt-wide number of the node's first rank.
     pub(crate) first_rank: u32,
 }
 
 impl AttemptLocation {
-    /// Ranks of the attempt in all.
+    /// The total number of ranks in the attempt.
     pub(crate) fn ranks(&self) -> u32 {
-        self.shares.iter().fold(0, |sum, share| sum.saturating_add(share.ranks))
+        self.shares.iter().fold(0, |sum, assignment| sum.saturating_add(assignment.ranks))
     }
 }
 
 impl Api {
-    /// Asks a node what it answers with one message. That is soon over, and nobody's share.
+    /// Sends a node a request that has a single reply. Such a request is short, so it does not
+    /// count against any user's limit.
     pub(crate) async fn ask_once(
         &self,
         node: NodeId,
-        question: member_data::What,
-        patience: Duration,
+        request: member_data::What,
+        reply_timeout: Duration,
     ) -> Result<What, Refusal> {
-        let asked = async {
-            match ask(self, node, None, question).await?.next().await {
-                Ok(what) => what.ok_or_else(unexpected_reply),
+        let exchange = async {
+            match ask(self, node, None, request).await?.next().await {
+                Ok(reply) => reply.ok_or_else(unexpected_reply),
                 Err(status) => Err(Refusal::unavailable(status.message())),
             }
         };
-        let late = |_| Refusal::unavailable("the node does not answer");
-        timeout(patience, asked).await.map_err(late)?
+        let timeout_error = |_| Refusal::unavailable("the node does not answer");
+        timeout(reply_timeout, exchange).await.map_err(timeout_error)?
     }
 
-    /// Where an attempt of a task is, or was; 0: the latest.
+    /// Locates a running or finished attempt of a task. Attempt number 0 selects the latest.
     pub(crate) fn location(
         &self,
         view: &View,
@@ -72,34 +74,36 @@ impl Api {
         attempt: AttemptNumber,
     ) -> Result<AttemptLocation, Refusal> {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::no_such("task", task))?;
-        let wanted = if attempt.0 == 0 { status.attempt } else { attempt };
-        if wanted.0 == 0 {
+        let number = if attempt.0 == 0 { status.attempt } else { attempt };
+        if number.0 == 0 {
             return Err(Refusal::new(
                 tonic::Code::FailedPrecondition,
                 yard_common::ErrorCode::WrongState,
                 format!("task {task} of job {id} has had no attempt yet"),
             ));
         }
-        // What is held now is in the state; what was is remembered.
-        let held = status.phase.allocation().filter(|_| wanted == status.attempt);
-        let held = held.and_then(|held| Some((held, view.state.allocations.get(held)?)));
-        let (allocation, shares, names) = match held {
-            Some((allocation, record)) => {
-                let shares = record.shares.iter().map(|share| (share.node, share.group));
-                (allocation, shares.collect(), NodeNames::default())
+        // A running attempt is in the state; a finished one is in the attempt journal.
+        let live_id = status.phase.allocation().filter(|_| number == status.attempt);
+        let live =
+            live_id.and_then(|live_id| Some((live_id, view.state.allocations.get(live_id)?)));
+        let (allocation_id, assignments, names) = match live {
+            Some((allocation_id, allocation)) => {
+                let assignments =
+                    allocation.shares.iter().map(|assignment| (assignment.node, assignment.group));
+                (allocation_id, assignments.collect(), NodeNames::default())
             }
             None => {
-                let (allocation, kept) = self
+                let (allocation_id, record) = self
                     .attempts
-                    .find(id, task, wanted)
-                    .ok_or_else(|| not_in_history(id, task, wanted, status.attempt))?;
-                (allocation, kept.shares, kept.names)
+                    .find(id, task, number)
+                    .ok_or_else(|| not_in_history(id, task, number, status.attempt))?;
+                (allocation_id, record.shares, record.names)
             }
         };
         Ok(AttemptLocation {
-            attempt: wanted,
+            attempt: number,
             names,
-            shares: share_locations(job, allocation, &shares, (id, task, wanted)),
+            shares: share_locations(job, allocation_id, &assignments, (id, task, number)),
         })
     }
 }
@@ -108,11 +112,11 @@ impl Api {
 fn not_in_history(
     id: JobId,
     task: TaskIndex,
-    wanted: AttemptNumber,
+    requested: AttemptNumber,
     latest: AttemptNumber,
 ) -> Refusal {
-    let name = format!("{id}[{task}]#{wanted}");
-    let message = if wanted.0 > latest.0 {
+    let name = format!("{id}[{task}]#{requested}");
+    let message = if requested.0 > latest.0 {
         format!("there is no attempt {name}: the task's latest attempt is {latest}")
     } else {
         format!(
@@ -121,22 +125,23 @@ fn not_in_history(
              logs/{id}/ in the agent's data directory"
         )
     };
-    let refused = Refused::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
-    refused.with("object", format!("attempt {name} in this coordinator's history")).into()
+    let error = Refused::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
+    error.with("object", format!("attempt {name} in this coordinator's history")).into()
 }
 
-/// The shares of an attempt in the order of the gang.
+/// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
+/// index of each, in rank order.
 pub(crate) fn share_locations(
     job: &Job,
     allocation: AllocationId,
-    shares: &[(NodeId, u8)],
+    assignments: &[(NodeId, u8)],
     (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
 ) -> Vec<ShareLocation> {
     let mut first_rank = 0u32;
-    let share = |(node, group): &(NodeId, u8)| {
-        let shape = job.plan.shape.groups.get(usize::from(*group));
-        let ranks = shape.map_or(0, |group| group.ranks_per_node);
-        let share = ShareLocation {
+    let locate = |(node, group): &(NodeId, u8)| {
+        let group_shape = job.plan.shape.groups.get(usize::from(*group));
+        let ranks = group_shape.map_or(0, |shape| shape.ranks_per_node);
+        let location = ShareLocation {
             node: *node,
             assignment: AssignmentRef {
                 allocation_id: allocation.0,
@@ -149,19 +154,19 @@ pub(crate) fn share_locations(
             first_rank,
         };
         first_rank = first_rank.saturating_add(ranks);
-        share
+        location
     };
-    shares.iter().map(share).collect()
+    assignments.iter().map(locate).collect()
 }
 
-/// What an agent could not do.
+/// Converts an agent's error to the error of the call.
 pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
-    let message = error.message.chars().take(1_000).collect::<String>();
+    let message = error.message.chars().take(AGENT_MESSAGE_CHARS_MAX).collect::<String>();
     match error.kind() {
         DataErrorKind::NotFound => Refusal::plain(tonic::Code::NotFound, message),
         DataErrorKind::NotAllowed => Refusal::plain(tonic::Code::PermissionDenied, message),
         DataErrorKind::Limit => Refusal::plain(tonic::Code::ResourceExhausted, message),
-        // Whoever follows a job asks until there is a place.
+        // A client that follows a job retries until the agent has capacity.
         DataErrorKind::Busy => Refusal::unavailable(message),
         DataErrorKind::Io | DataErrorKind::Unspecified => {
             Refusal::plain(tonic::Code::Internal, message)
@@ -169,41 +174,46 @@ pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
     }
 }
 
-/// The node of a share by its name; the first one without a name.
+/// The attempt's assignment on the node with this name, or its first assignment if the name is
+/// empty.
 pub(crate) fn share_on<'a>(
     view: &View,
     location: &'a AttemptLocation,
     node: &str,
 ) -> Result<&'a ShareLocation, Refusal> {
-    // By the name that listings show: a removed node still has copies of its outputs.
-    let named = |share: &&ShareLocation| {
-        node.is_empty() || location.names.of(&view.state, share.node) == node
+    // Match the name that listings show, since a removed node still has copies of its outputs.
+    let is_on_node = |assignment: &&ShareLocation| {
+        node.is_empty() || location.names.of(&view.state, assignment.node) == node
     };
-    location.shares.iter().find(named).ok_or_else(|| Refusal::no_such("node of this attempt", node))
+    location
+        .shares
+        .iter()
+        .find(is_on_node)
+        .ok_or_else(|| Refusal::no_such("node of this attempt", node))
 }
 
-/// What an agent knows a share by, whatever task of it runs.
-pub(crate) fn assignment_ref(id: AllocationId, job: JobId, share: &Share) -> AssignmentRef {
+/// The id by which an agent knows an assignment, regardless of which task of its chain is running.
+pub(crate) fn assignment_ref(id: AllocationId, job: JobId, assignment: &Share) -> AssignmentRef {
     AssignmentRef {
         allocation_id: id.0,
-        group: u32::from(share.group),
+        group: u32::from(assignment.group),
         job_id: job.0,
         task_index: 0,
         attempt: 0,
     }
 }
 
-/// A node as people know it.
+/// The display name of a node.
 pub(crate) fn name_of(state: &State, node: NodeId) -> String {
     yard_convert::node_name(state, node)
 }
 
-/// An answer of an agent that has nothing to do with the question.
+/// The error for an agent's reply whose type does not match the request.
 pub(crate) fn unexpected_reply() -> Refusal {
     Refusal::plain(tonic::Code::Internal, "unexpected response from the agent")
 }
 
-/// A log stream by its number, both for none.
+/// The log streams that a request selects: both, if it specifies none.
 pub(crate) fn streams(stream: v1::LogStream) -> &'static [v1::LogStream] {
     match stream {
         v1::LogStream::Unspecified => &[v1::LogStream::Stdout, v1::LogStream::Stderr],

@@ -1,7 +1,7 @@
-//! Issues certificates and tokens, on members that hold the keys of the authority.
+//! Issues certificates and tokens, on coordinators that hold the certificate authority's keys.
 //!
-//! **Invariants.** Names come from the state, never from a request. A request is looked at before
-//! a token is used up, so that a bad one costs nobody a token.
+//! **Invariants.** The names in a certificate come from the state, never from a request. A request
+//! is validated before its token is consumed, so that an invalid request does not waste the token.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -20,13 +20,13 @@ use yard_runtime::identity::{
     Authority, CERTIFICATE_LIFE_MS, Issued, Principal, Secret as TokenSecret, TokenKind, key_sha256,
 };
 
-/// A token that was shown: its public part, and the hash of its secret.
+/// A token that a caller presented: its id, and the hash of its secret.
 pub(crate) struct PresentedToken {
     pub(crate) token: TokenId,
     pub(crate) secret_sha256: [u8; 32],
 }
 
-/// A token that was made.
+/// A newly created token.
 pub(crate) struct NewToken {
     pub(crate) text: Secret,
     pub(crate) id: TokenId,
@@ -43,108 +43,114 @@ impl Api {
         })
     }
 
-    /// Issues a certificate. `names`: the names and addresses of the holder's server.
+    /// Issues a certificate. `server_names` has the host names and addresses of the subject's
+    /// server.
     pub(crate) fn issue(
         &self,
         csr: &[u8],
         principal: Principal,
-        names: &[String],
+        server_names: &[String],
     ) -> Result<Issued, Refusal> {
-        self.issue_at(csr, principal, names, self.env.wall_ms())
+        self.issue_at(csr, principal, server_names, self.env.wall_ms())
     }
 
-    /// The same as if it was this time, in milliseconds UTC since 1970.
+    /// Issues a certificate that is dated `issued_wall_ms`, in milliseconds since the Unix epoch.
     pub(crate) fn issue_at(
         &self,
         csr: &[u8],
         principal: Principal,
-        names: &[String],
-        wall_ms: u64,
+        server_names: &[String],
+        issued_wall_ms: u64,
     ) -> Result<Issued, Refusal> {
         let authority = self.authority()?;
-        Ok(authority.issue(csr, principal, names, wall_ms, CERTIFICATE_LIFE_MS)?)
+        Ok(authority.issue(csr, principal, server_names, issued_wall_ms, CERTIFICATE_LIFE_MS)?)
     }
 
-    /// What the holder of a certificate trusts.
+    /// The cluster's CA certificates, DER-encoded.
     fn trust_der(&self) -> Result<Vec<bytes::Bytes>, Refusal> {
         let certificates = self.authority()?.trust().certificates();
         Ok(certificates.iter().map(|der| bytes::Bytes::copy_from_slice(der)).collect())
     }
 
-    /// A certificate for an agent.
+    /// Builds the response that delivers a certificate to an agent.
     pub(crate) fn agent_certificate(
         &self,
-        issued: Issued,
+        issuance: Issued,
     ) -> Result<internal::AgentCertificate, Refusal> {
         Ok(internal::AgentCertificate {
-            chain_der: vec![issued.certificate.into()],
+            chain_der: vec![issuance.certificate.into()],
             trust_der: self.trust_der()?,
-            expires_wall_ms: issued.peer.not_after_wall_ms,
+            expires_wall_ms: issuance.peer.not_after_wall_ms,
         })
     }
 
-    /// A certificate for a user.
+    /// Builds the response that delivers a certificate to a user.
     pub(crate) fn user_certificate(
         &self,
-        issued: Issued,
+        issuance: Issued,
         name: String,
     ) -> Result<v1::CertificateResponse, Refusal> {
         Ok(v1::CertificateResponse {
-            chain_der: vec![issued.certificate.into()],
+            chain_der: vec![issuance.certificate.into()],
             trust_der: self.trust_der()?,
-            expires_wall_ms: issued.peer.not_after_wall_ms,
-            principal: issued.peer.principal.uri(self.cluster),
+            expires_wall_ms: issuance.peer.not_after_wall_ms,
+            principal: issuance.peer.principal.uri(self.cluster),
             name,
             cluster_id: convert::cluster_id_bytes(self.cluster),
         })
     }
 
-    /// Makes a token, and stores its hash.
+    /// Creates a token, and commits its hash. A lifetime of 0 selects the maximum.
     pub(crate) async fn mint(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         (kind, scope): (TokenKind, Scope),
-        life_ms: u64,
+        lifetime_ms: u64,
     ) -> Result<NewToken, Refusal> {
-        let life_ms = if life_ms == 0 { TOKEN_LIFE_MS_MAX } else { life_ms };
-        // Asked again, the same request gets the same token: apply would refuse another one.
-        let user = who.user()?;
+        let lifetime_ms = if lifetime_ms == 0 { TOKEN_LIFE_MS_MAX } else { lifetime_ms };
+        // The token is derived from the request, so that a retry gets the same one. Apply would
+        // reject a different token under the same request id.
+        let user = caller.user()?;
         let request = convert::request_id(request_id)?;
-        let mut asked = format!("{user}.{}.{life_ms}.", request.to_u128()).into_bytes();
-        // By its numbered fields, which other releases know too.
-        minicbor::encode(scope, &mut asked).expect("writing to memory does not fail");
-        let token = self.authority()?.token(kind, &asked);
-        let add = Access::AddToken {
+        let mut derivation_input =
+            format!("{user}.{}.{lifetime_ms}.", request.to_u128()).into_bytes();
+        // CBOR with numbered fields is stable across releases.
+        minicbor::encode(scope, &mut derivation_input).expect("writing to memory does not fail");
+        let token = self.authority()?.token(kind, &derivation_input);
+        let command = Access::AddToken {
             token: token.id,
             secret_sha256: token.secret.sha256(),
             scope,
-            life_ms,
+            life_ms: lifetime_ms,
         };
-        self.change(who, request_id, Command::Access(add)).await?;
+        self.change(caller, request_id, Command::Access(command)).await?;
         let text = Secret::from(token.reveal().to_string());
-        // Counted from when it was made. It may be used up by now, if this is a retry.
+        // The lifetime counts from the token's creation. On a retry, the token may already be
+        // consumed.
         let (_, state) = self.raft.state();
-        let ends_ms = state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.ends_ms);
-        let left_ms = ends_ms.saturating_sub(state.now_ms());
-        let expires_wall_ms = self.env.wall_ms().saturating_add(left_ms);
+        let expires_at_ms =
+            state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.ends_ms);
+        let remaining_ms = expires_at_ms.saturating_sub(state.now_ms());
+        let expires_wall_ms = self.env.wall_ms().saturating_add(remaining_ms);
         Ok(NewToken { text, id: token.id, expires_wall_ms })
     }
 }
 
 impl Api {
-    /// Looks whether a token can be good, before anything is signed or written to the log for
-    /// somebody whom nobody knows. A request that was answered before finds its answer.
+    /// Checks that a token is valid, before anything is signed or written to the log for an
+    /// unauthenticated caller. A retry of an applied request passes, although its token is
+    /// consumed.
     pub(crate) async fn check_token(
         &self,
-        shown: &PresentedToken,
+        presented: &PresentedToken,
         request_id: &[u8],
     ) -> Result<(), Refusal> {
         let request = convert::request_id(request_id)?;
         let state = self.fresh(LogIndex(0)).await?;
-        let known = state.tokens.get(&shown.token);
-        let good = known.is_some_and(|token| token.matches(&shown.secret_sha256));
-        if good || state.dedup.get(Actor::Bearer, request).is_some() {
+        let stored = state.tokens.get(&presented.token);
+        let is_valid = stored.is_some_and(|token| token.matches(&presented.secret_sha256));
+        if is_valid || state.dedup.get(Actor::Bearer, request).is_some() {
             Ok(())
         } else {
             Err(invalid_token())
@@ -152,10 +158,11 @@ impl Api {
     }
 }
 
-/// The id of a request of somebody whom only a token introduces, for the key that it brings. Who
-/// repeats a request gets the answer once more, and with it a certificate: with another key it is
-/// another request, for which the token is used up. Agents of before feature level 3 make a new key
-/// for each try.
+/// Binds the request id of a token-authenticated call to the public key in its CSR.
+///
+/// A retry gets the original reply, and with it a certificate. With this binding, a retry with
+/// another key is a new request, which fails because the token is consumed. Below feature level 3
+/// the id is returned unchanged, since older agents generate a new key for each try.
 pub(crate) fn request_of_key(
     state: &State,
     request_id: &bytes::Bytes,
@@ -169,17 +176,17 @@ pub(crate) fn request_of_key(
     hash.update(&key_sha256(csr)?);
     hash.update(&request.to_u128().to_be_bytes());
     let hash = hash.finish();
-    let bytes = std::array::from_fn(|at| hash[at]);
+    let bytes = std::array::from_fn(|index| hash[index]);
     Ok(convert::request_id_bytes(RequestId::from_u128(u128::from_be_bytes(bytes))))
 }
 
-/// Whatever is wrong with a token, the answer is the same.
+/// The same error for every invalid token, so that the cause is not revealed.
 pub(crate) fn invalid_token() -> Refusal {
     let message = "the token is not valid";
     Refusal::new(Code::Unauthenticated, ErrorCode::BadToken, message)
 }
 
-/// Reads a token that was shown.
+/// Parses a token that a caller presented.
 pub(crate) fn parse_token(
     token_id: &[u8],
     secret: Option<&Secret>,

@@ -19,15 +19,16 @@ use yard_proto::internal::{EvacuatedHead, PutOutputRequest, PutOutputResponse};
 use yard_runtime::archive::Manifest;
 
 impl Api {
-    /// Stores an evacuated copy, or answers a probe for one.
+    /// Stores an evacuated copy. If the request is only a probe, reports whether the copy is
+    /// already stored.
     pub(super) async fn receive_evacuated(
         &self,
         label: Label,
         allocation_id: u64,
         head: EvacuatedHead,
-        mut pieces: Streaming<PutOutputRequest>,
+        mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        // An outdated state could report a job as removed.
+        // With an outdated state, an existing job could be reported as removed.
         if !self.caught_up.is_done() {
             return Err(Refusal::unavailable("it is still starting"));
         }
@@ -38,38 +39,47 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // A job from before a restore may be missing although nobody has removed it.
-        let is_current = allocation_id >= state.incarnation.first_number();
-        if is_current && label.job < state.jobs.next_id() && state.jobs.get(label.job).is_none() {
+        // A job from before a restore may be missing from the state even if it was never removed.
+        let is_current_incarnation = allocation_id >= state.incarnation.first_number();
+        if is_current_incarnation
+            && label.job < state.jobs.next_id()
+            && state.jobs.get(label.job).is_none()
+        {
             return Ok(PutOutputResponse { is_stored: false, is_forgotten: true });
         }
-        // One user must not fill the space: then the machines of the others could not be deleted.
-        let share = if has_several_submitters(&state) { Share::Half } else { Share::All };
+        // One user must not fill the whole space, or the machines with other users' data could not
+        // be deleted.
+        let user_quota = if has_several_submitters(&state) { Share::Half } else { Share::All };
         drop(state);
         let owner = self.owner_of_copy(&label)?;
         let pin = pin(&head, self.env.wall_ms())?;
         if head.is_probe {
             let probe =
-                self.outputs.probe(owner, (label, pin.version), head.size_bytes, share).await;
+                self.outputs.probe(owner, (label, pin.version), head.size_bytes, user_quota).await;
             return Ok(PutOutputResponse {
                 is_stored: probe.map_err(refusal)?,
                 is_forgotten: false,
             });
         }
-        let (list, rest) = read_list(&mut pieces, EVACUATED_LIST_BYTES_MAX).await?;
-        let bytes = list.clone();
-        let parse = move || Manifest::from_bytes(&bytes).map_err(io::Error::other);
+        let (list_bytes, initial_data) = read_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+        let manifest_bytes = list_bytes.clone();
+        let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
         let manifest = run_blocking(&*self.env, parse).await;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
         if manifest.entries().len() > EVACUATED_FILES_MAX {
             let problem = format!("it has more than {EVACUATED_FILES_MAX} files");
             return Err(Refusal::invalid("list", &problem));
         }
-        let begun =
-            self.outputs.begin_evacuated(owner, list, manifest.contents(), (label, pin), share);
-        let mut upload = begun.await.map_err(refusal)?;
-        upload.write(rest).await.map_err(refusal)?;
-        while let Some(data) = next_data(&mut pieces).await? {
+        let upload_start = self.outputs.begin_evacuated(
+            owner,
+            list_bytes,
+            manifest.contents(),
+            (label, pin),
+            user_quota,
+        );
+        let mut upload = upload_start.await.map_err(refusal)?;
+        upload.write(initial_data).await.map_err(refusal)?;
+        while let Some(data) = next_data(&mut messages).await? {
             upload.write(data).await.map_err(refusal)?;
         }
         upload.finish().await.map_err(refusal)?;
@@ -82,22 +92,26 @@ fn has_several_submitters(state: &State) -> bool {
     let users = state.principals.iter().filter(|(id, _)| !state.services.contains(id));
     let mut submitters = users
         .filter(|(_, user)| user.grants.iter().any(|grant| user.has(Role::User, grant.workspace)));
-    submitters.nth(1).is_some()
+    let second_submitter = submitters.nth(1);
+    second_submitter.is_some()
 }
 
-/// The copy is kept until the date that the node has shown, even if the node's clock is behind.
-fn pin(head: &EvacuatedHead, wall_ms: u64) -> Result<Pin, Refusal> {
+/// Builds the retention record of a copy. The copy is kept at least until the expiry date that the
+/// node has shown to users, and for the remaining retention time even if the node's clock is
+/// behind. `ENDED_LIFE_MS` limits both.
+fn pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<Pin, Refusal> {
     let version = head.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
     let listing = head.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
     if listing.len() > LISTING_BYTES_MAX {
         return Err(Refusal::invalid("listing", &format!("exceeds {LISTING_BYTES_MAX} bytes")));
     }
-    let until_wall_ms = head.until_wall_ms.max(wall_ms.saturating_add(head.remaining_ms));
-    Ok(Pin { until_wall_ms: until_wall_ms.min(wall_ms + ENDED_LIFE_MS), version, listing })
+    let until_wall_ms = head.until_wall_ms.max(now_wall_ms.saturating_add(head.remaining_ms));
+    Ok(Pin { until_wall_ms: until_wall_ms.min(now_wall_ms + ENDED_LIFE_MS), version, listing })
 }
 
-/// The agent shows these messages to operators, after the coordinator's id.
+/// Converts a storage error. The agent shows the message to operators, prefixed with the
+/// coordinator's id.
 fn refusal(error: PacksError) -> Refusal {
     match error {
         PacksError::Full(shortage) => Refusal::plain(Code::ResourceExhausted, shortage.to_string()),
@@ -117,14 +131,18 @@ mod tests {
 
     #[test]
     fn a_copy_outlives_the_date_that_its_node_has_shown() {
-        let until = |until_wall_ms, remaining_ms| {
+        let now_wall_ms = 5_000;
+        let expiry = |until_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
             let head = EvacuatedHead { until_wall_ms, remaining_ms, version, ..Default::default() };
-            pin(&head, 5_000).ok().map(|pin| pin.until_wall_ms)
+            pin(&head, now_wall_ms).ok().map(|pin| pin.until_wall_ms)
         };
-        assert_eq!(until(9_000, 1_000), Some(9_000), "the node's clock is ahead");
-        assert_eq!(until(2_000, 1_000), Some(6_000), "the node's clock is behind");
-        assert_eq!(until(u64::MAX, u64::MAX), Some(5_000 + ENDED_LIFE_MS));
-        assert!(pin(&EvacuatedHead::default(), 0).is_err(), "it has no version");
+        assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
+        assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");
+        assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + ENDED_LIFE_MS));
+        assert!(
+            pin(&EvacuatedHead::default(), 0).is_err(),
+            "a request without a version is invalid"
+        );
     }
 }

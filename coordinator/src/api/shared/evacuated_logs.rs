@@ -1,6 +1,7 @@
 //! Reads the logs that a node has evacuated, and answers a request as its agent would have.
 //!
-//! The copy has one file per stream, without the gaps, and an index with the gaps and timestamps.
+//! The copy has one file per stream, which omits the gaps (ranges that the node dropped). An index
+//! lists the gaps, and the marks: the size of each stream at known times.
 
 use super::log_replicas::{last_lines_at, may_be_evacuated};
 use super::refusal::Refusal;
@@ -16,10 +17,10 @@ use yard_proto::internal::{IndexedLog, LogData, LogEnd, LogGap, LogIndex, LogSou
 use yard_proto::v1::LogStream;
 use yard_proto::{EVACUATED_LOG_INDEX, EVACUATED_LOGS};
 
-/// The answer to one request for logs.
+/// Produces the response messages for one log request.
 pub(crate) struct EvacuatedLogs {
     reader: CopyReader,
-    /// The streams that have not ended yet.
+    /// One cursor for each stream that has not been read to its end.
     cursors: Vec<Cursor>,
 }
 
@@ -27,34 +28,41 @@ pub(crate) struct EvacuatedLogs {
 struct Cursor {
     source: LogSource,
     log: IndexedLog,
-    /// Where its file begins in the copy.
+    /// The offset of the stream's file in the copy.
     start: u64,
     /// Bytes that were read ahead, from `source.offset` on.
     buffer: Bytes,
 }
 
 impl EvacuatedLogs {
-    /// None: no coordinator that answers has the logs of this attempt and node.
+    /// Returns `None` if no reachable coordinator has the logs of this attempt and node.
     pub(crate) async fn open(
         api: &Api,
         node: NodeId,
         first_rank: u32,
-        want: &LogWant,
+        log_request: &LogWant,
     ) -> Option<EvacuatedLogs> {
-        let at = want.assignment.filter(|_| may_be_evacuated(&api.raft.state().1, node))?;
-        let mut reader = CopyReader::new(api, request(node, &at, EVACUATED_LOGS));
+        let assignment = log_request.assignment.filter(|_| {
+            let (_, state) = api.raft.state();
+            may_be_evacuated(&state, node)
+        })?;
+        let mut reader = CopyReader::new(api, request(node, &assignment, EVACUATED_LOGS));
         let files = reader.list().await?;
-        let index = files.find(EVACUATED_LOG_INDEX)?;
-        let index = Some(index).filter(|file| file.end - file.start <= LOG_INDEX_BYTES_MAX)?;
-        let index = LogIndex::decode(reader.read_range(index).await?).ok()?;
+        let index_range = files
+            .find(EVACUATED_LOG_INDEX)
+            .filter(|range| range.end - range.start <= LOG_INDEX_BYTES_MAX)?;
+        let index = LogIndex::decode(reader.read_range(index_range).await?).ok()?;
         let mut cursors = Vec::new();
-        for source in &want.sources {
-            let log = choose(&index, source, first_rank, want.prepare).cloned().unwrap_or_default();
-            let start = files.find(&log.name).map_or(0, |file| file.start);
-            let mut cursor = Cursor { source: *source, log, start, buffer: Bytes::new() };
-            let tail = cursor.tail_offset(&mut reader, want.tail_lines).await?;
-            let since = since_offset(&cursor.log, want.since_wall_ms);
-            cursor.source.offset = source.offset.max(tail).max(since);
+        for source in &log_request.sources {
+            let log = choose(&index, source, first_rank, log_request.prepare)
+                .cloned()
+                .unwrap_or_default();
+            let file_offset = files.find(&log.name).map_or(0, |file| file.start);
+            let mut cursor =
+                Cursor { source: *source, log, start: file_offset, buffer: Bytes::new() };
+            let tail_start = cursor.tail_offset(&mut reader, log_request.tail_lines).await?;
+            let since_start = since_offset(&cursor.log, log_request.since_wall_ms);
+            cursor.source.offset = source.offset.max(tail_start).max(since_start);
             cursors.push(cursor);
         }
         Some(EvacuatedLogs { reader, cursors })
@@ -62,16 +70,18 @@ impl EvacuatedLogs {
 
     /// The next message, in the order in which the streams were written.
     pub(crate) async fn next(&mut self) -> Result<Option<What>, Refusal> {
-        let order = |at: &usize| {
-            let Cursor { source, log, .. } = &self.cursors[*at];
-            let Written { is_last, wall_ms, .. } = written(log, source.offset);
-            (source.offset >= log.size_bytes, is_last, wall_ms)
+        let sort_key = |cursor_index: &usize| {
+            let Cursor { source, log, .. } = &self.cursors[*cursor_index];
+            let Written { is_last: is_after_last_mark, wall_ms, .. } = written(log, source.offset);
+            (source.offset >= log.size_bytes, is_after_last_mark, wall_ms)
         };
-        let Some(at) = (0..self.cursors.len()).min_by_key(order) else { return Ok(None) };
-        let cursor = &mut self.cursors[at];
+        let Some(cursor_index) = (0..self.cursors.len()).min_by_key(sort_key) else {
+            return Ok(None);
+        };
+        let cursor = &mut self.cursors[cursor_index];
         let LogSource { local_rank, stream, offset } = cursor.source;
         if offset >= cursor.log.size_bytes {
-            self.cursors.remove(at);
+            self.cursors.remove(cursor_index);
             return Ok(Some(What::LogEnd(LogEnd { local_rank, stream, offset, complete: true })));
         }
         let gap = cursor.log.gaps.iter().find(|gap| gap_end(gap) > offset);
@@ -82,44 +92,47 @@ impl EvacuatedLogs {
             return Ok(Some(What::LogGap(LogGap { local_rank, stream, offset, len, reason })));
         }
         if cursor.buffer.is_empty() {
-            let left = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
+            let bytes_before_gap = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
             cursor.buffer = self.reader.read(cursor.position(offset)).await.data;
-            cursor.buffer.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+            cursor.buffer.truncate(usize::try_from(bytes_before_gap).unwrap_or(usize::MAX));
         }
         if cursor.buffer.is_empty() {
             return Err(Refusal::unavailable("no coordinator that has a copy of the log responds"));
         }
-        let Written { upto, wall_ms: written_wall_ms, .. } = written(&cursor.log, offset);
-        let data = cursor.buffer.split_to(whole_lines(&cursor.buffer, upto - offset));
+        let Written { upto: range_end, wall_ms: written_wall_ms, .. } =
+            written(&cursor.log, offset);
+        let data = cursor.buffer.split_to(whole_lines(&cursor.buffer, range_end - offset));
         cursor.source.offset += data.len() as u64;
         Ok(Some(What::Log(LogData { local_rank, stream, offset, data, written_wall_ms })))
     }
 }
 
 impl Cursor {
-    /// Where a byte of the stream is stored in the copy.
+    /// Maps an offset in the stream to its offset in the copy.
     fn position(&self, offset: u64) -> u64 {
-        let before = self.log.gaps.iter().filter(|gap| gap.offset < offset);
-        self.start.saturating_add(before.fold(offset, |at, gap| at.saturating_sub(gap.len)))
+        let earlier_gaps = self.log.gaps.iter().filter(|gap| gap.offset < offset);
+        let offset_in_file = earlier_gaps.fold(offset, |rest, gap| rest.saturating_sub(gap.len));
+        self.start.saturating_add(offset_in_file)
     }
 
-    /// Where the last lines begin, after the last gap; 0 lines: all.
+    /// The offset of the last `lines` lines, but not before the end of the last gap. With 0 lines,
+    /// the whole stream is selected.
     async fn tail_offset(&self, reader: &mut CopyReader, lines: u32) -> Option<u64> {
         if lines == 0 {
             return Some(0);
         }
         let size = self.log.size_bytes;
-        let least =
+        let min_offset =
             self.log.gaps.last().map_or(0, gap_end).max(size.saturating_sub(TAIL_BYTES_MAX));
-        let mut window = LOG_READ_BYTES_MAX as u64;
+        let mut window_bytes = LOG_READ_BYTES_MAX as u64;
         loop {
-            let begin = size.saturating_sub(window).max(least);
-            let bytes = reader.read_range(self.position(begin)..self.position(size)).await?;
-            let at = last_lines_at(&bytes, lines) as u64;
-            if at > 0 || begin == least {
-                return Some(begin + at);
+            let window_start = size.saturating_sub(window_bytes).max(min_offset);
+            let bytes = reader.read_range(self.position(window_start)..self.position(size)).await?;
+            let offset_in_window = last_lines_at(&bytes, lines) as u64;
+            if offset_in_window > 0 || window_start == min_offset {
+                return Some(window_start + offset_in_window);
             }
-            window *= 4;
+            window_bytes *= 4;
         }
     }
 }
@@ -128,38 +141,40 @@ fn gap_end(gap: &LogGap) -> u64 {
     gap.offset.saturating_add(gap.len)
 }
 
-/// The log that a source stands for. If the first rank of a node wrote nothing, it shows what its
-/// launcher wrote, or why it was never started.
+/// Selects the log for a requested source. If the first rank of a node wrote nothing, falls back to
+/// the launcher's log, and then to the preparation log, which shows why the rank never started.
 fn choose<'a>(
     index: &'a LogIndex,
     source: &LogSource,
     first_rank: u32,
-    prepare: bool,
+    wants_prepare_log: bool,
 ) -> Option<&'a IndexedLog> {
-    let named = |name: &str| index.logs.iter().find(|log| log.name == name);
-    let kind = if source.stream() == LogStream::Stderr { "err" } else { "out" };
-    let of = |writer: &str| named(&format!("{writer}.{kind}"));
-    match (prepare, source.local_rank) {
-        (true, Finding::LOG_SOURCE) => named("findings"),
-        (true, _) => of("prepare"),
+    let log_named = |name: &str| index.logs.iter().find(|log| log.name == name);
+    let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
+    let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
+    match (wants_prepare_log, source.local_rank) {
+        (true, Finding::LOG_SOURCE) => log_named("findings"),
+        (true, _) => log_of("prepare"),
         (false, 0) => {
-            let own = of(&first_rank.to_string()).filter(|log| log.size_bytes > 0);
-            own.or_else(|| of("launcher")).or_else(|| of("prepare"))
+            let rank_log = log_of(&first_rank.to_string()).filter(|log| log.size_bytes > 0);
+            rank_log.or_else(|| log_of("launcher")).or_else(|| log_of("prepare"))
         }
-        (false, local_rank) => of(&first_rank.saturating_add(local_rank).to_string()),
+        (false, local_rank) => log_of(&first_rank.saturating_add(local_rank).to_string()),
     }
 }
 
-/// When a range of a stream was written.
+/// The write time of a range of a stream.
 #[derive(Debug, PartialEq, Eq)]
 struct Written {
-    /// The end of the range.
+    /// The offset at which the range ends.
     upto: u64,
     wall_ms: u64,
-    /// It has no mark, so it was written after all marked bytes of all streams.
+    /// Whether the range follows the stream's last mark. It was then written after all marked bytes
+    /// of all streams.
     is_last: bool,
 }
 
+/// The write time of the range that contains `offset`.
 fn written(log: &IndexedLog, offset: u64) -> Written {
     match log.marks.get(log.marks.partition_point(|mark| mark.size_bytes <= offset)) {
         Some(mark) if mark.size_bytes > offset => {
@@ -169,18 +184,22 @@ fn written(log: &IndexedLog, offset: u64) -> Written {
     }
 }
 
-/// Where the bytes begin that were written at or after a time.
-fn since_offset(log: &IndexedLog, wall_ms: u64) -> u64 {
-    if log.modified_wall_ms < wall_ms {
+/// The offset of the first byte that was written at or after `since_wall_ms`.
+fn since_offset(log: &IndexedLog, since_wall_ms: u64) -> u64 {
+    if log.modified_wall_ms < since_wall_ms {
         return log.size_bytes;
     }
-    log.marks.iter().rfind(|mark| mark.wall_ms < wall_ms).map_or(0, |mark| mark.size_bytes)
+    log.marks.iter().rfind(|mark| mark.wall_ms < since_wall_ms).map_or(0, |mark| mark.size_bytes)
 }
 
-/// The length of a piece of at least one byte, extended to the end of its last line.
+/// The length of a prefix of `buffer` that has at least `len` bytes (and at least one), and that
+/// ends with a line. Returns the whole length if there is no such prefix.
 fn whole_lines(buffer: &[u8], len: u64) -> usize {
     let len = usize::try_from(len).unwrap_or(usize::MAX).clamp(1, buffer.len());
-    buffer[len - 1..].iter().position(|byte| *byte == b'\n').map_or(buffer.len(), |more| len + more)
+    buffer[len - 1..]
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .map_or(buffer.len(), |bytes_to_newline| len + bytes_to_newline)
 }
 
 #[cfg(test)]
@@ -196,16 +215,19 @@ mod tests {
     fn a_silent_first_rank_shows_why_it_never_started() {
         let logs = [("4.out", 3), ("4.err", 0), ("5.err", 1), ("prepare.err", 9), ("findings", 2)];
         let index = LogIndex { logs: logs.map(|(name, size)| log(name, size)).into() };
-        let name = |local_rank, stream: LogStream, prepare| {
+        let first_rank = 4;
+        let selected_name = |local_rank, stream: LogStream, wants_prepare_log| {
             let source = LogSource { local_rank, stream: stream.into(), offset: 0 };
-            choose(&index, &source, 4, prepare).map(|log| log.name.as_str())
+            choose(&index, &source, first_rank, wants_prepare_log).map(|log| log.name.as_str())
         };
-        assert_eq!(name(0, LogStream::Stdout, false), Some("4.out"));
-        assert_eq!(name(0, LogStream::Stderr, false), Some("prepare.err"));
-        assert_eq!(name(1, LogStream::Stderr, false), Some("5.err"));
-        assert_eq!(name(1, LogStream::Stdout, false), None);
-        assert_eq!(name(0, LogStream::Stderr, true), Some("prepare.err"));
-        assert_eq!(name(Finding::LOG_SOURCE, LogStream::Stderr, true), Some("findings"));
+        let rank_log = |local_rank, stream| selected_name(local_rank, stream, false);
+        let prepare_log = |local_rank, stream| selected_name(local_rank, stream, true);
+        assert_eq!(rank_log(0, LogStream::Stdout), Some("4.out"));
+        assert_eq!(rank_log(0, LogStream::Stderr), Some("prepare.err"));
+        assert_eq!(rank_log(1, LogStream::Stderr), Some("5.err"));
+        assert_eq!(rank_log(1, LogStream::Stdout), None);
+        assert_eq!(prepare_log(0, LogStream::Stderr), Some("prepare.err"));
+        assert_eq!(prepare_log(Finding::LOG_SOURCE, LogStream::Stderr), Some("findings"));
     }
 
     #[test]
@@ -217,7 +239,10 @@ mod tests {
             modified_wall_ms: 3_000,
             ..log("0.out", 100)
         };
-        assert_eq!([0, 1_001, 2_001, 3_001].map(|ms| since_offset(&log, ms)), [0, 10, 90, 100]);
+        assert_eq!(
+            [0, 1_001, 2_001, 3_001].map(|wall_ms| since_offset(&log, wall_ms)),
+            [0, 10, 90, 100]
+        );
         assert_eq!(written(&log, 10), Written { upto: 90, wall_ms: 2_000, is_last: false });
         assert_eq!(written(&log, 90), Written { upto: 100, wall_ms: 3_000, is_last: true });
         let cursor = Cursor { source: LogSource::default(), log, start: 500, buffer: Bytes::new() };

@@ -1,7 +1,7 @@
 //! Reads that need the agents' reports, which only the leader has.
 //!
 //! **Invariant:** a follower returns the leader's answer. If it cannot get one, it answers from its
-//! own state, and says what that answer lacks.
+//! own state, with a warning that the agents' reports are missing.
 
 use super::read::View;
 use super::refusal::Refusal;
@@ -16,50 +16,50 @@ use yard_proto::v1;
 impl Api {
     pub(crate) async fn get_node(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetNodeRequest,
     ) -> Result<v1::GetNodeResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         Ok(self.read_on_leader(view, Read::Node(request)).await?.node.unwrap_or_default())
     }
 
     pub(crate) async fn list_nodes(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListNodesRequest,
     ) -> Result<v1::ListNodesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         Ok(self.read_on_leader(view, Read::Nodes(request)).await?.nodes.unwrap_or_default())
     }
 
     pub(crate) async fn explain_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         Ok(self.read_on_leader(view, Read::Explain(request)).await?.explain.unwrap_or_default())
     }
 
     pub(crate) async fn get_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetPoolRequest,
     ) -> Result<v1::GetPoolResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         Ok(self.read_pools(view, Read::Pool(request)).await?.pool.unwrap_or_default())
     }
 
     pub(crate) async fn list_pools(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListPoolsRequest,
     ) -> Result<v1::ListPoolsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         Ok(self.read_pools(view, Read::Pools(request)).await?.pools.unwrap_or_default())
     }
 
-    /// Answers for a follower.
+    /// On the leader, answers a read that a follower has forwarded.
     pub(crate) async fn answer_forwarded_read(
         &self,
         request: ForwardReadRequest,
@@ -72,7 +72,8 @@ impl Api {
         self.read_here(self.view_of(state, PrincipalId(request.user_id)), read).await
     }
 
-    /// Only the status of a pool's images comes from the agents.
+    /// Forwards the read only if a pool has images, since their status is the only part of a pool
+    /// that comes from the agents.
     async fn read_pools(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
         let has_images = |pool: &Pool| pool.set.image.is_some() || pool.set.preload.is_some();
         if view.state.pools.iter().any(|(_, pool)| has_images(pool)) {
@@ -90,7 +91,7 @@ impl Api {
             Ok(response) => return Ok(response),
             Err(cause) => cause,
         };
-        // If the leader has refused the request itself, this coordinator does so too.
+        // If the leader refused the request as invalid, the local read fails with the same error.
         let mut response = self.read_here(view, read).await?;
         let warning = format!(
             "the agents' latest reports are missing (inventory, health warnings, caches and \

@@ -1,7 +1,7 @@
-//! Calls about log replicas: agents bring them, and whoever asks for the output of a node that is
-//! gone gets them.
+//! Receives log replicas from agents, and reads them back when the logs of a lost or removed node
+//! are requested.
 //!
-//! **Invariant.** An agent brings output of ranks that ran on its own node, and of no others.
+//! **Invariant.** An agent can only upload the logs of ranks that ran on its own node.
 
 use super::attempt_location::share_locations;
 use super::refusal::Refusal;
@@ -22,77 +22,79 @@ use yard_core::state::State;
 use yard_proto::internal::{self, LogCopy, ReadLogCopyRequest, ReadLogCopyResponse};
 use yard_proto::v1::LogStream;
 
-/// All that there can be of one stream.
+/// The maximum size of the replica of one stream: its head and its tail.
 const COPY_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
-/// No log is that long. Offsets that are counted from here do not overflow.
+/// Exceeds the size of any log, but is small enough that adding a length cannot overflow.
 const OFFSET_MAX: u64 = u64::MAX / 2;
 
 impl Api {
-    /// Takes what an agent brings.
+    /// Stores the log chunks and end markers that an agent uploads. The response lists the indexes
+    /// of the refused ones.
     pub(crate) async fn receive_log_copies(
         &self,
         node: NodeId,
         request: internal::CopyLogsRequest,
     ) -> Result<internal::CopyLogsResponse, Refusal> {
         let copies = request.copies;
-        let bytes = copies.iter().map(|copy| copy.data.len()).sum::<usize>();
+        let total_bytes = copies.iter().map(|copy| copy.data.len()).sum::<usize>();
         if copies.len() > LOG_REPLICA_PIECES_MAX
-            || bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
+            || total_bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
         {
             let problem = format!(
-                "{} log replicas with {bytes} bytes exceed the limit of one request",
+                "{} log replicas with {total_bytes} bytes exceed the limit of one request",
                 copies.len()
             );
             return Err(Refusal::invalid("copies", &problem));
         }
-        let mut known = BTreeMap::new();
+        let mut ranks_by_attempt = BTreeMap::new();
         let mut pieces = Vec::new();
-        let mut positions = Vec::new();
-        let mut refused = Vec::new();
+        let mut request_indexes = Vec::new();
+        let mut refused_indexes = Vec::new();
         let mut ends = Vec::new();
-        let mut end_positions = Vec::new();
-        for (position, copy) in (0u32..).zip(copies) {
+        let mut end_indexes = Vec::new();
+        for (index, copy) in (0u32..).zip(copies) {
             let job = JobId(copy.job_id);
             let task = copy.task_index;
             let attempt = AttemptNumber(copy.attempt);
-            let ranks = known
+            let ranks = ranks_by_attempt
                 .entry((job, task, attempt))
                 .or_insert_with(|| ranks_on(self, node, (job, task, attempt)));
             if copy.offset > OFFSET_MAX || !ranks.contains(&copy.rank) {
-                refused.push(position);
+                refused_indexes.push(index);
                 continue;
             }
             let stream = stream_id((job, task, attempt), copy.rank, copy.stream());
             let LogCopy { offset, data, is_end, other_is_empty, .. } = copy;
             if is_end {
-                end_positions.push(position);
+                end_indexes.push(index);
                 ends.push((stream, End { size: offset, other_is_empty }));
             } else {
-                positions.push(position);
+                request_indexes.push(index);
                 pieces.push(Piece { stream, offset, data });
             }
         }
         let (_, state) = self.raft.state();
         let owner_of = move |job: JobId| state.jobs.get(job).map(|job| job.owner);
-        let mut taken = self.log_replicas.take_with_owners(pieces, owner_of).await;
+        let mut stored_flags = self.log_replicas.take_with_owners(pieces, owner_of).await;
         if !ends.is_empty() {
-            taken.extend(self.log_replicas.finish(ends).await);
-            positions.extend(end_positions);
+            stored_flags.extend(self.log_replicas.finish(ends).await);
+            request_indexes.extend(end_indexes);
         }
-        let untaken = positions.into_iter().zip(taken).filter(|(_, taken)| !taken);
-        refused.extend(untaken.map(|(position, _)| position));
-        Ok(internal::CopyLogsResponse { refused })
+        let not_stored =
+            request_indexes.into_iter().zip(stored_flags).filter(|(_, is_stored)| !is_stored);
+        refused_indexes.extend(not_stored.map(|(index, _)| index));
+        Ok(internal::CopyLogsResponse { refused: refused_indexes })
     }
 
-    /// A piece of the copy that this member has.
+    /// Reads a chunk of this coordinator's replica, for another coordinator.
     pub(crate) async fn own_copy(&self, request: ReadLogCopyRequest) -> ReadLogCopyResponse {
         read_own(self, &request).await
     }
 }
 
 async fn read_own(member: &Member, request: &ReadLogCopyRequest) -> ReadLogCopyResponse {
-    let of = (JobId(request.job_id), request.task_index, AttemptNumber(request.attempt));
-    let stream = stream_id(of, request.rank, request.stream());
+    let attempt_key = (JobId(request.job_id), request.task_index, AttemptNumber(request.attempt));
+    let stream = stream_id(attempt_key, request.rank, request.stream());
     let Some((offset, data)) = member.log_replicas.read(stream, request.offset).await else {
         return ReadLogCopyResponse::default();
     };
@@ -109,7 +111,8 @@ fn stream_id(
     StreamId { job, task, attempt, rank, is_err: stream == LogStream::Stderr }
 }
 
-/// The ranks of an attempt that are, or were, on a node, as far as this member knows.
+/// The ranks of an attempt that run or ran on a node. Empty if this coordinator has no record of
+/// the attempt.
 pub(crate) fn ranks_on(
     member: &Member,
     node: NodeId,
@@ -118,35 +121,42 @@ pub(crate) fn ranks_on(
     let (_, state) = member.raft.state();
     let Some(job) = state.jobs.get(id) else { return BTreeSet::new() };
     let status = job.tasks.get(task);
-    let held = status.filter(|status| status.attempt == attempt);
-    let held = held.and_then(|status| status.phase.allocation());
-    let held = held.and_then(|held| Some((held, state.allocations.get(held)?)));
-    let (allocation, shares) = match held {
-        Some((allocation, record)) => {
-            let shares = record.shares.iter().map(|share| (share.node, share.group));
-            (allocation, shares.collect())
+    let live_id = status
+        .filter(|status| status.attempt == attempt)
+        .and_then(|status| status.phase.allocation());
+    let live = live_id.and_then(|live_id| Some((live_id, state.allocations.get(live_id)?)));
+    let (allocation_id, assignments) = match live {
+        Some((allocation_id, allocation)) => {
+            let assignments =
+                allocation.shares.iter().map(|assignment| (assignment.node, assignment.group));
+            (allocation_id, assignments.collect())
         }
         None => match member.attempts.find(id, task, attempt) {
-            Some((allocation, kept)) if attempt.0 > 0 => (allocation, kept.shares),
+            Some((allocation_id, record)) if attempt.0 > 0 => (allocation_id, record.shares),
             Some(_) | None => return BTreeSet::new(),
         },
     };
-    let shares = share_locations(job, allocation, &shares, (id, task, attempt));
-    let on_it = shares.iter().filter(|share| share.node == node);
-    on_it.flat_map(|share| share.first_rank..share.first_rank.saturating_add(share.ranks)).collect()
+    let locations = share_locations(job, allocation_id, &assignments, (id, task, attempt));
+    locations
+        .iter()
+        .filter(|location| location.node == node)
+        .flat_map(|location| {
+            location.first_rank..location.first_rank.saturating_add(location.ranks)
+        })
+        .collect()
 }
 
-/// Whether a node is gone, so that nothing is to be had of it but copies.
+/// Whether a node is lost or removed, so that its files can only be read from copies.
 pub(crate) fn is_away(member: &Member, node: NodeId) -> bool {
     let (_, state) = member.raft.state();
-    let found = state.nodes.get(node).map(|node| node.state);
-    match found {
+    let node_state = state.nodes.get(node).map(|node| node.state);
+    match node_state {
         Some(NodeState::Up | NodeState::Suspect) => is_removed(&state, node),
         Some(NodeState::Lost | NodeState::Removed) | None => true,
     }
 }
 
-/// Whether a node is gone for good: it was removed, or its machine is being deleted.
+/// Whether a node was removed, or its machine is being deleted.
 pub(crate) fn is_removed(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_none_or(|node| {
         let machine = state.machine_of(node);
@@ -155,24 +165,26 @@ pub(crate) fn is_removed(state: &State, node: NodeId) -> bool {
     })
 }
 
-/// Whether coordinators can have evacuated copies from a node.
+/// Whether coordinators may have evacuated copies from a node: it is in a managed pool, or no
+/// longer in the state.
 pub(crate) fn may_be_evacuated(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_none_or(|node| node.machine.is_some())
 }
 
-/// Where the last lines of a text begin.
+/// The offset at which the last `lines` lines of `text` begin.
 pub(crate) fn last_lines_at(text: &[u8], lines: u32) -> usize {
-    let breaks = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
-    // The end of the last line does not begin another one.
-    let begins = breaks.map(|(at, _)| at + 1).filter(|at| *at < text.len());
-    let nth = usize::try_from(lines).unwrap_or(usize::MAX).saturating_sub(1);
-    begins.into_iter().nth(nth).unwrap_or(0)
+    let newlines = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
+    // A final newline does not begin another line.
+    let mut line_starts =
+        newlines.map(|(offset, _)| offset + 1).filter(|start| *start < text.len());
+    let skipped_lines = usize::try_from(lines).unwrap_or(usize::MAX).saturating_sub(1);
+    line_starts.nth(skipped_lines).unwrap_or(0)
 }
 
-/// Reads copies of the streams of one attempt, from whichever members have them.
+/// Reads the log replicas of one attempt, from whichever coordinators have them.
 pub(crate) struct ReplicaReader {
     of: (JobId, TaskIndex, AttemptNumber),
-    /// Members that did not answer; they are not asked again.
+    /// Coordinators that did not answer; they are not queried again.
     silent: BTreeSet<MemberId>,
 }
 
@@ -181,8 +193,8 @@ impl ReplicaReader {
         ReplicaReader { of: (job, task, attempt), silent: BTreeSet::new() }
     }
 
-    /// The first piece of a stream from an offset on, and where it begins; empty: no member has
-    /// more. None: no member has a copy.
+    /// Returns the offset and the data of the first chunk at or after `offset`. The data is empty
+    /// if no coordinator has more. Returns `None` if no coordinator has a replica of the stream.
     pub(crate) async fn read(
         &mut self,
         member: &Member,
@@ -190,26 +202,28 @@ impl ReplicaReader {
         stream: LogStream,
         offset: u64,
     ) -> Option<(u64, Bytes)> {
-        let mut best: Option<(u64, Bytes)> = None;
-        for id in log_replica_members(self.of.0, member.raft.peers().into_keys()) {
+        let mut earliest: Option<(u64, Bytes)> = None;
+        let (job, ..) = self.of;
+        for id in log_replica_members(job, member.raft.peers().into_keys()) {
             let answer = self.ask(member, id, self.request(rank, stream, offset)).await;
-            let ReadLogCopyResponse { found: true, offset: at, data, .. } = answer else {
+            let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = answer else {
                 continue;
             };
-            if at == offset && !data.is_empty() {
-                return Some((at, data));
+            if chunk_offset == offset && !data.is_empty() {
+                return Some((chunk_offset, data));
             }
-            // What another member begins with earlier is better.
-            let is_better =
-                |best: &(u64, Bytes)| !data.is_empty() && (best.1.is_empty() || at < best.0);
-            if best.as_ref().is_none_or(is_better) {
-                best = Some((at, data));
+            // Prefer the non-empty chunk that begins first.
+            let is_better = |(earliest_offset, earliest_data): &(u64, Bytes)| {
+                !data.is_empty() && (earliest_data.is_empty() || chunk_offset < *earliest_offset)
+            };
+            if earliest.as_ref().is_none_or(is_better) {
+                earliest = Some((chunk_offset, data));
             }
         }
-        best
+        earliest
     }
 
-    /// Whether a stream is known to have no bytes from an offset on.
+    /// Whether a stream is known to have ended at or before `offset`.
     pub(crate) async fn is_complete(
         &mut self,
         member: &Member,
@@ -217,13 +231,17 @@ impl ReplicaReader {
         stream: LogStream,
         offset: u64,
     ) -> bool {
-        let other = if stream == LogStream::Stderr { LogStream::Stdout } else { LogStream::Stderr };
-        for id in log_replica_members(self.of.0, member.raft.peers().into_keys()) {
-            let own = self.ask(member, id, self.request(rank, stream, offset)).await;
-            // An empty stream has no replica: that of the rank's other stream records it.
-            let beyond = self.request(rank, other, OFFSET_MAX);
-            if (1..=offset).contains(&own.final_size)
-                || (!own.found && self.ask(member, id, beyond).await.other_is_empty)
+        let other_stream =
+            if stream == LogStream::Stderr { LogStream::Stdout } else { LogStream::Stderr };
+        let (job, ..) = self.of;
+        for id in log_replica_members(job, member.raft.peers().into_keys()) {
+            let response = self.ask(member, id, self.request(rank, stream, offset)).await;
+            // An empty stream has no replica. The replica of the rank's other stream records that
+            // it is empty.
+            let other_stream_request = self.request(rank, other_stream, OFFSET_MAX);
+            if (1..=offset).contains(&response.final_size)
+                || (!response.found
+                    && self.ask(member, id, other_stream_request).await.other_is_empty)
             {
                 return true;
             }
@@ -231,7 +249,7 @@ impl ReplicaReader {
         false
     }
 
-    /// The answer of one coordinator. One that does not answer has no replica.
+    /// Queries one coordinator. An unreachable one is treated as having no replica.
     async fn ask(
         &mut self,
         member: &Member,
@@ -250,8 +268,8 @@ impl ReplicaReader {
         })
     }
 
-    /// The end of a stream as far as it is there without a gap, and where it begins. None: no
-    /// member has a copy.
+    /// Returns the offset and the data of the last contiguous range of a stream, at or after
+    /// `from`. Returns `None` if no coordinator has a replica.
     pub(crate) async fn read_end(
         &mut self,
         member: &Member,
@@ -259,22 +277,24 @@ impl ReplicaReader {
         stream: LogStream,
         from: u64,
     ) -> Option<(u64, Vec<u8>)> {
-        let mut begin = from;
+        let mut tail_start = from;
         let mut bytes = Vec::new();
-        let mut at = from;
+        let mut next_offset = from;
         loop {
-            let (offset, data) = self.read(member, rank, stream, at).await?;
+            let (offset, data) = self.read(member, rank, stream, next_offset).await?;
             if data.is_empty() {
-                return Some((begin, bytes));
+                return Some((tail_start, bytes));
             }
-            if offset != at {
-                (begin, bytes) = (offset, Vec::new());
+            if offset != next_offset {
+                // A gap precedes this chunk: drop the bytes before it.
+                tail_start = offset;
+                bytes = Vec::new();
             }
             bytes.extend_from_slice(&data);
-            at = offset + data.len() as u64;
-            let over = bytes.len().saturating_sub(COPY_BYTES_MAX);
-            bytes.drain(..over);
-            begin += over as u64;
+            next_offset = offset + data.len() as u64;
+            let excess_bytes = bytes.len().saturating_sub(COPY_BYTES_MAX);
+            bytes.drain(..excess_bytes);
+            tail_start += excess_bytes as u64;
         }
     }
 

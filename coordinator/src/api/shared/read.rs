@@ -1,5 +1,4 @@
-//! Reads: the state as it was after everything that was answered before the call, and who may see
-//! what of it.
+//! Linearizable reads of the state, and the checks of which objects a user may see.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -14,60 +13,65 @@ use yard_core::command::{Role, Stamp};
 use yard_core::state::{Job, State};
 use yard_proto::{convert, v1};
 
-/// How long a read waits until this member is as far as it must be.
+/// How long a read waits for this coordinator to apply the log up to the read index.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
-/// A state that is not stale, and who looks at it.
+/// A snapshot of the state, and the user who reads it.
 pub(crate) struct View {
-    /// The state.
     pub(crate) state: Arc<State>,
-    /// Who looks.
+    /// The caller, whose roles determine which objects are visible.
     pub(crate) user: PrincipalId,
-    /// The time, which runs on while nothing is applied. For people: nothing decides by it.
+    /// The current time, which advances even while no entry is applied. It is for display only: no
+    /// decision depends on it.
     now: Stamp,
 }
 
 impl Api {
-    /// The state for a user, as it is here: for what apply checks again.
-    pub(crate) fn local_view(&self, who: &ApiCaller) -> Result<View, Refusal> {
-        let user = who.user()?;
+    /// A view of the local state, which may be stale. Use it only for checks that apply repeats.
+    pub(crate) fn local_view(&self, caller: &ApiCaller) -> Result<View, Refusal> {
+        let user = caller.user()?;
         let (_, state) = self.raft.state();
         Ok(self.view_of(state, user))
     }
 
-    /// The state for a user, as fresh as anybody has seen it.
+    /// A view that reflects every acknowledged write, and that is at least as new as the previous
+    /// page.
     pub(crate) async fn view(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         page: Option<&v1::Page>,
     ) -> Result<View, Refusal> {
-        let user = who.user()?;
+        let user = caller.user()?;
         let state = self.fresh(LogIndex(convert::page::index_min(page))).await?;
         Ok(self.view_of(state, user))
     }
 
-    /// A user's look at a state.
+    /// A view of the given state for `user`.
     pub(crate) fn view_of(&self, state: Arc<State>, user: PrincipalId) -> View {
         let now = self.now(&state);
         View { state, user, now }
     }
 
-    /// The time, as this member keeps it.
+    /// The current cluster time and wall time, by this coordinator's clocks.
     pub(crate) fn now(&self, state: &State) -> Stamp {
         let cluster_ms = self.raft.time_ms().max(state.now_ms());
         Stamp { cluster_ms, wall_ms: self.env.wall_ms() }
     }
 
-    /// The state, as fresh as anybody has seen it, and at least as far as this.
-    pub(crate) async fn fresh(&self, least: LogIndex) -> Result<Arc<State>, Refusal> {
-        let index = self.read_index.index().await?.max(least);
-        match timeout(CATCH_UP, self.applied(index)).await {
-            Ok(true) => Ok(self.raft.state().1),
-            Ok(false) => Err(ReadIndexError::Stopped.into()),
-            Err(_) => {
-                Err(Refusal::unavailable("this coordinator has not caught up; ask another one"))
-            }
+    /// Waits until the state reflects every acknowledged write and has reached `min_index`, and
+    /// returns it.
+    pub(crate) async fn fresh(&self, min_index: LogIndex) -> Result<Arc<State>, Refusal> {
+        let index = self.read_index.index().await?.max(min_index);
+        let Ok(is_applied) = timeout(CATCH_UP, self.applied(index)).await else {
+            return Err(Refusal::unavailable(
+                "this coordinator has not caught up; ask another one",
+            ));
+        };
+        if !is_applied {
+            return Err(ReadIndexError::Stopped.into());
         }
+        let (_, state) = self.raft.state();
+        Ok(state)
     }
 }
 
@@ -77,18 +81,19 @@ impl View {
         self.state.principals.get(self.user).is_some_and(|user| user.has(role, Some(workspace)))
     }
 
-    /// Whether a job is the user's own, or the user has this role where the job is.
+    /// Whether the user has `role` in the job's workspace. For the job's owner, `Role::User` is
+    /// enough.
     pub(crate) fn owns_or_is(&self, job: &Job, role: Role) -> bool {
-        let least = if job.owner == self.user { Role::User } else { role };
-        self.has(least, job.workspace)
+        let required_role = if job.owner == self.user { Role::User } else { role };
+        self.has(required_role, job.workspace)
     }
 
-    /// Whether the user has a role in the whole cluster.
+    /// Whether the user has a cluster-wide role.
     pub(crate) fn has_everywhere(&self, role: Role) -> bool {
         self.state.principals.get(self.user).is_some_and(|user| user.has(role, None))
     }
 
-    /// Whether the user may know that a workspace, and what is in it, exists.
+    /// Whether the user may know that a workspace and its contents exist.
     pub(crate) fn sees(&self, workspace: WorkspaceId) -> bool {
         self.has(Role::Viewer, workspace)
     }
@@ -98,14 +103,14 @@ impl View {
         self.state.jobs.get(id).is_some_and(|job| self.sees(job.workspace))
     }
 
-    /// A job that the user may see. One in a foreign workspace does not exist.
+    /// Looks up a job. A job that the user may not see is reported as not found.
     pub(crate) fn job(&self, number: u64) -> Result<(JobId, &Job), Refusal> {
         let id = yard_convert::job_id(&self.state, number)?;
         let job = self.state.jobs.get(id).filter(|job| self.sees(job.workspace));
         job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", number))
     }
 
-    /// A workspace that the user may see.
+    /// Looks up a workspace. A workspace that the user may not see is reported as not found.
     pub(crate) fn workspace(&self, name: &str) -> Result<WorkspaceId, Refusal> {
         let id = yard_convert::workspace_id(&self.state, name)?;
         if self.sees(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
@@ -117,12 +122,13 @@ impl View {
         user.map(|user| yard_convert::user(&self.state, self.user, user).grants).unwrap_or_default()
     }
 
-    /// Where the log is.
+    /// The index of the last log entry that the state reflects.
     pub(crate) fn applied_index(&self) -> u64 {
         self.state.applied.0
     }
 
-    /// What is told about a page that was read. `next_key`: of its last row, if there are more.
+    /// The pagination metadata of a response. `next_key` is the key of the page's last row, if more
+    /// rows follow.
     pub(crate) fn page_info(&self, next_key: Option<String>) -> v1::PageInfo {
         v1::PageInfo { now: self.now(), ..yard_convert::page_info(&self.state, next_key) }
     }
@@ -137,27 +143,27 @@ impl View {
         self.now.cluster_ms
     }
 
-    /// The cluster's time.
+    /// The cluster's time and the wall time, as an API message.
     pub(crate) fn now(&self) -> Option<v1::Stamp> {
         Some(self.now.to_proto())
     }
 }
 
-/// A page of rows, in the order of their keys: `rows` begins behind the key of the page before.
-/// Returns the rows, and the key to go on behind.
+/// Collects one page. `rows` must be sorted by key, and start after the last key of the previous
+/// page. Returns the page's rows, and its last key if more rows follow.
 pub(crate) fn page_of<K: ToString, T>(
     rows: impl Iterator<Item = (K, T)>,
     page: Option<&v1::Page>,
 ) -> (Vec<T>, Option<String>) {
     let rows_max = convert::page::rows_max(page);
-    let mut found = Vec::new();
-    let mut last = None;
+    let mut page_rows = Vec::new();
+    let mut last_key = None;
     for (key, row) in rows {
-        if found.len() >= rows_max {
-            return (found, last);
+        if page_rows.len() >= rows_max {
+            return (page_rows, last_key);
         }
-        last = Some(key.to_string());
-        found.push(row);
+        last_key = Some(key.to_string());
+        page_rows.push(row);
     }
-    (found, None)
+    (page_rows, None)
 }

@@ -12,18 +12,18 @@ use yard_core::launch::{is_served, volume};
 use yard_core::state::Pool;
 use yard_proto::v1;
 
-/// Follows a text whose details were removed.
+/// Appended to a message whose details were removed.
 const DETAILS: &str = "an operator can see the details";
 
 impl View {
-    /// Removes what belongs to other workspaces from a node.
+    /// Removes the jobs and paths of other workspaces from a node.
     pub(crate) fn redact_node(&self, mut node: v1::Node) -> v1::Node {
-        let sees = |job: &u64| self.sees_job(JobId(*job));
-        node.job_ids.retain(sees);
-        node.shares.retain(|share| sees(&share.job_id));
-        node.spares.retain(|share| sees(&share.job_id));
-        node.reserved_for_job_ids.retain(sees);
-        node.leftovers.retain(|left| sees(&left.job_id));
+        let is_visible = |job: &u64| self.sees_job(JobId(*job));
+        node.job_ids.retain(is_visible);
+        node.shares.retain(|entry| is_visible(&entry.job_id));
+        node.spares.retain(|entry| is_visible(&entry.job_id));
+        node.reserved_for_job_ids.retain(is_visible);
+        node.leftovers.retain(|leftover| is_visible(&leftover.job_id));
         if !self.has_everywhere(Role::Viewer) {
             node.health.iter_mut().for_each(redact_condition);
             node.cordon.iter_mut().for_each(redact_cordon);
@@ -31,19 +31,21 @@ impl View {
         node
     }
 
-    /// Removes what belongs to other workspaces from a node's detailed report.
-    pub(crate) fn redact_facts(&self, facts: &mut v1::NodeFacts) {
-        let sees = |job| self.sees_job(JobId(job));
-        facts.stuck.retain(|one| sees(one.job_id));
-        facts.preparing.retain(|one| sees(one.job_id));
-        facts.late.retain(|one| sees(one.job_id));
+    /// Removes the jobs, mounts and exports of other workspaces from a node's inventory.
+    pub(crate) fn redact_facts(&self, inventory: &mut v1::NodeFacts) {
+        let is_visible = |job| self.sees_job(JobId(job));
+        inventory.stuck.retain(|entry| is_visible(entry.job_id));
+        inventory.preparing.retain(|entry| is_visible(entry.job_id));
+        inventory.late.retain(|entry| is_visible(entry.job_id));
         let is_operator = self.has_everywhere(Role::Operator);
-        facts.mounts.iter_mut().for_each(|one| one.uses.retain(|one| sees(one.job_id)));
-        facts.mounts.retain(|one| is_operator || !one.uses.is_empty());
+        for mount in &mut inventory.mounts {
+            mount.uses.retain(|mount_use| is_visible(mount_use.job_id));
+        }
+        inventory.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
         if !self.has_everywhere(Role::Viewer) {
-            facts.conditions.iter_mut().for_each(redact_condition);
+            inventory.conditions.iter_mut().for_each(redact_condition);
             let exports = self.visible_exports();
-            facts.served.retain(|one| exports.contains(one.name.as_str()));
+            inventory.served.retain(|directory| exports.contains(directory.name.as_str()));
         }
     }
 
@@ -62,11 +64,11 @@ impl View {
     pub(crate) fn pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
         let mut message = yard_convert::pool(&self.state, id, pool);
         let mounts = message.settings.as_mut().and_then(|settings| settings.mounts.as_mut());
-        let shown = mounts.into_iter().flat_map(|all| &mut all.mounts);
-        for (shown, mount) in shown.zip(pool.set.mounts.iter().flatten()) {
+        let mount_messages = mounts.into_iter().flat_map(|list| &mut list.mounts);
+        for (mount_message, mount) in mount_messages.zip(pool.set.mounts.iter().flatten()) {
             if !self.sees(mount.workspace) {
-                shown.workspace.clear();
-                shown.name.clear();
+                mount_message.workspace.clear();
+                mount_message.name.clear();
             }
         }
         message
@@ -75,9 +77,15 @@ impl View {
     /// The export names of the file servers in the user's workspaces.
     fn visible_exports(&self) -> BTreeSet<Box<str>> {
         let mounts = self.state.mounts.iter().map(|(_, mount)| mount);
-        let own = mounts.filter(|mount| self.sees(mount.workspace) && is_served(&mount.definition));
-        let own = own.filter_map(|mount| volume(&self.state, mount.workspace, &mount.name));
-        own.filter_map(|volume| Some(volume.options.into_iter().next()?.1)).collect()
+        mounts
+            .filter(|mount| self.sees(mount.workspace) && is_served(&mount.definition))
+            .filter_map(|mount| volume(&self.state, mount.workspace, &mount.name))
+            .filter_map(|volume| {
+                // The first option of a served volume is its export name.
+                let (_, export) = volume.options.into_iter().next()?;
+                Some(export)
+            })
+            .collect()
     }
 }
 
@@ -95,9 +103,10 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
 
 /// Removes the list of job ids from a reason such as `attempts of jobs 1, 2 failed on this node`.
 fn redact_cordon(cordon: &mut v1::Cordon) {
-    if let Some(rest) = cordon.reason.strip_prefix("attempts of jobs ") {
-        let rest = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
-        cordon.reason = format!("attempts of several jobs {rest}");
+    if let Some(suffix) = cordon.reason.strip_prefix("attempts of jobs ") {
+        let suffix =
+            suffix.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',' || c == ' ');
+        cordon.reason = format!("attempts of several jobs {suffix}");
     }
 }
 
@@ -108,15 +117,15 @@ mod tests {
     #[test]
     fn conditions_lose_the_paths_of_jobs_and_volumes() {
         use v1::ConditionKind as Kind;
-        let redacted = |kind: Kind| {
-            let why = "/srv/speech is missing".into();
+        let is_redacted = |kind: Kind| {
+            let reason = "/srv/speech is missing".into();
             let mut condition =
-                v1::HealthCondition { kind: kind.into(), why, ..Default::default() };
+                v1::HealthCondition { kind: kind.into(), why: reason, ..Default::default() };
             redact_condition(&mut condition);
             !condition.why.contains("speech")
         };
-        assert!([Kind::Missing, Kind::Litter, Kind::Volume].into_iter().all(redacted));
-        assert!(!redacted(Kind::NotMounted), "the pool's paths are public");
+        assert!([Kind::Missing, Kind::Litter, Kind::Volume].into_iter().all(is_redacted));
+        assert!(!is_redacted(Kind::NotMounted), "the pool's paths are public");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Errors of calls: every error of every part, as one status with a stable code.
+//! The error type of API calls. It converts the errors of all components to a gRPC status.
 
 use crate::member::dry_runs::TooManyDryRuns;
 use crate::member::read_index::ReadIndexError;
@@ -15,14 +15,14 @@ use yard_proto::convert::ConvertError;
 use yard_proto::convert::error::Refused;
 use yard_runtime::identity::IdentityError;
 
-/// When to come back, in milliseconds, if nothing better is known.
+/// The default retry delay that is suggested to clients.
 const AGAIN_MS: u64 = 100;
 
-/// A refusal. Small, since most calls are not refused.
+/// The error of an API call. It is boxed to keep results small, since most calls succeed.
 pub(crate) struct Refusal(Box<Refused>);
 
 impl Refusal {
-    /// Whether another member may do what this one cannot.
+    /// Whether the failure is transient, so that a retry or another coordinator may succeed.
     pub(crate) fn is_unavailable(&self) -> bool {
         self.0.code == Code::Unavailable
     }
@@ -32,53 +32,53 @@ impl Refusal {
         self.0.code == Code::NotFound
     }
 
-    /// A refusal with a stable code.
+    /// A refusal with a stable Trainyard error code.
     pub(crate) fn new(code: Code, error: ErrorCode, message: impl Into<String>) -> Refusal {
         Refused::new(code, error, message).into()
     }
 
-    /// A refusal without one.
+    /// A refusal that has only a gRPC code.
     pub(crate) fn plain(code: Code, message: impl Into<String>) -> Refusal {
         Refused::plain(code, message).into()
     }
 
-    /// This can be tried again soon.
+    /// A transient failure, which the client should retry soon.
     pub(crate) fn unavailable(message: impl Into<String>) -> Refusal {
         Refused::plain(Code::Unavailable, message).retry_after(AGAIN_MS).into()
     }
 
-    /// What came of a command, in the names that people know.
+    /// Converts the rejection of a command. The message shows names from `state` instead of ids.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
         Refused { message: rejection.describe(state), ..rejection.to_proto() }.into()
     }
 
-    /// There is no such thing, or none that the caller may see.
-    pub(crate) fn no_such(what: &'static str, name: impl fmt::Display) -> Refusal {
+    /// The object does not exist, or the caller may not see it.
+    pub(crate) fn no_such(object_kind: &'static str, name: impl fmt::Display) -> Refusal {
         let name = name.to_string();
-        (&ConvertError::NoSuch { what, name }).into()
+        (&ConvertError::NoSuch { what: object_kind, name }).into()
     }
 
-    /// What people are told.
+    /// The message for the user.
     pub(crate) fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// Appends remarks to the message.
+    /// Appends notes to the message.
     pub(crate) fn with_notes(mut self, notes: &[String]) -> Refusal {
         self.0.message.extend(notes.iter().flat_map(|note| ["; ", note]));
         self
     }
 
-    /// An argument that makes no sense.
+    /// A field of the request is invalid.
     pub(crate) fn invalid(field: &str, problem: &str) -> Refusal {
         let message = format!("{field}: {problem}");
         let refused = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
         refused.with("field", field).into()
     }
 
-    /// Something that this version cannot do.
-    pub(crate) fn not_yet(what: &str) -> Refusal {
-        let message = format!("{what}: not in this version");
+    /// This version does not support the requested feature.
+    pub(crate) fn not_yet(feature: &str) -> Refusal {
+        let message = format!("{feature}: not in this version");
         Refusal::new(Code::Unimplemented, ErrorCode::NotInThisVersion, message)
     }
 }
@@ -150,13 +150,14 @@ impl From<TooManyDryRuns> for Refusal {
 
 impl From<AskError> for Refusal {
     fn from(error: AskError) -> Refusal {
-        // Each of them passes: whoever follows a job asks again.
+        // All of these errors are transient, so a client that follows a job should retry.
         Refusal::unavailable(error.to_string())
     }
 }
 
 impl From<IdentityError> for Refusal {
-    /// Faults of the request are told; those of this member are logged, and not told.
+    /// Errors in the request are returned to the caller. The details of the coordinator's own
+    /// errors are only logged.
     fn from(error: IdentityError) -> Refusal {
         match error {
             IdentityError::LargeRequest(_)

@@ -1,11 +1,11 @@
-//! Turns the functions of the API into the services that tonic wants.
+//! Implements tonic's service traits by delegating to the methods of `Api`.
 
 use futures_util::future::BoxFuture;
 
 /// The future that a method of a service returns.
 pub(crate) type Reply<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
-/// Declares a service as a list of its calls, each with the function that answers it.
+/// Implements a service from a list of its RPCs, each with the `Api` method that handles it.
 ///
 /// The methods have the signature that `async_trait` generates, but box their future in an inner
 /// function. Under the lifetime bounds of that signature, rustc caches no trait proofs, and would
@@ -33,8 +33,8 @@ macro_rules! serve {
                         request: tonic::Request<$request>,
                     ) -> $crate::api::shared::serve::Reply<'_, $response> {
                         Box::pin(async move {
-                            let who = $crate::api::auth::ApiCaller::of(&request);
-                            let response = api.$function(&who, request.into_inner()).await?;
+                            let caller = $crate::api::auth::ApiCaller::of(&request);
+                            let response = api.$function(&caller, request.into_inner()).await?;
                             Ok(tonic::Response::new(response))
                         })
                     }

@@ -1,4 +1,5 @@
-//! Writes: a command goes to the leader, whoever was asked, until it is known what came of it.
+//! Writes. Any coordinator accepts a command, forwards it to the leader, and retries until the
+//! outcome is known.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -18,59 +19,61 @@ use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 
-/// How long a write may take, all tries together.
+/// How long a write may take, including all retries.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// When to ask again while the disk is full, in milliseconds.
+/// The retry delay that is suggested to clients while a disk is full.
 const DISK_FULL_MS: u64 = 5_000;
+/// The retry delay that is suggested to clients while the leader is overloaded.
+const OVERLOADED_RETRY_AFTER_MS: u64 = 50;
 
-/// What came of a command, and where it stands in the log.
+/// The result of an accepted command.
 pub(crate) struct WriteOutcome {
-    /// Everybody who has applied this sees it.
+    /// A coordinator that has applied the log up to this index reflects the command.
     pub(crate) index: LogIndex,
-    /// The answer.
+    /// The reply of the state machine.
     pub(crate) reply: Reply,
 }
 
-/// What came of one try.
+/// The result of one try to commit a command.
 enum TryOutcome {
     Answered(LogIndex, Result<Reply, Rejection>),
-    /// It had no effect; somebody else leads, or nobody.
+    /// The try had no effect: the target is not the leader, or no leader is known.
     Elsewhere,
-    /// It may have had an effect.
+    /// The command may or may not have been committed.
     Unknown,
     Refused(Refusal),
 }
 
 impl Api {
-    /// Asks for a change as a user. The request id makes a retry harmless.
+    /// Commits a command on behalf of the calling user. The request id makes a retry harmless.
     pub(crate) async fn change(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
-        let user = who.user()?;
+        let user = caller.user()?;
         self.write(Actor::User(user), request_id, command).await
     }
 
-    /// The id of a request that the client gave none, since it may be asked again.
+    /// A random id, for a write whose caller supplies none. Forwarding needs an id to retry safely.
     pub(crate) fn any_request_id(&self) -> bytes::Bytes {
         let bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         convert::request_id_bytes(RequestId::from_u128(bits))
     }
 
-    /// Asks for a change that answers nothing.
+    /// Commits a command on behalf of the calling user, and returns the `Changed` response.
     pub(crate) async fn changed(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         command: Command,
     ) -> Result<v1::Changed, Refusal> {
-        let written = self.change(who, request_id, command).await?;
-        Ok(v1::Changed { applied_index: written.index.0 })
+        let outcome = self.change(caller, request_id, command).await?;
+        Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
-    /// Asks for a change. It is applied here, too, when this returns.
+    /// Commits a command. On success, this coordinator has applied it too.
     pub(crate) async fn write(
         &self,
         actor: Actor,
@@ -79,9 +82,9 @@ impl Api {
     ) -> Result<WriteOutcome, Refusal> {
         let request = convert::request_id(request_id)?;
         tokio::select! {
-            // Nothing that is decided elsewhere from here on is heard of any more.
+            // A stopping coordinator receives no more entries, so it would never learn the outcome.
             () = self.stop.cancelled() => Err(stopping()),
-            written = self.write_as(actor, request, command) => written,
+            outcome = self.write_as(actor, request, command) => outcome,
         }
     }
 
@@ -92,11 +95,14 @@ impl Api {
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
         let deadline = Instant::now() + PATIENCE;
-        let answered = timeout_at(deadline, self.try_until_known(actor, request, command)).await;
-        let (index, outcome) = answered.unwrap_or_else(|_| Err(unknown()))?;
-        let reply = outcome
-            .map_err(|rejection| Refusal::from_rejection(&rejection, &self.raft.state().1))?;
-        // A state that is behind what was just answered would contradict it.
+        let timed_outcome =
+            timeout_at(deadline, self.try_until_known(actor, request, command)).await;
+        let (index, outcome) = timed_outcome.unwrap_or_else(|_| Err(unknown()))?;
+        let reply = outcome.map_err(|rejection| {
+            let (_, state) = self.raft.state();
+            Refusal::from_rejection(&rejection, &state)
+        })?;
+        // Wait for the local state, so that a later read here cannot contradict the response.
         match timeout_at(deadline, self.applied(index)).await {
             Ok(true) => Ok(WriteOutcome { index, reply }),
             Ok(false) | Err(_) => Err(unknown()),
@@ -110,34 +116,36 @@ impl Api {
         command: Command,
     ) -> Result<(LogIndex, Result<Reply, Rejection>), Refusal> {
         let forward = Forward { actor, request: Some(request), command };
-        let mut pause = Backoff::new(20, 500);
+        let mut backoff = Backoff::new(20, 500);
         let mut leadership = self.raft.leadership();
-        let until = Instant::now() + self.timeouts.search();
+        let deadline = Instant::now() + self.timeouts.search();
         for _ in 0..FORWARD_TRIES_MAX {
-            let now = *leadership.borrow_and_update();
-            let mut later = leadership.clone();
-            let tried = match now {
+            let current = *leadership.borrow_and_update();
+            let mut leadership_changes = leadership.clone();
+            let try_outcome = match current {
                 Leadership::Leader { .. } => self.try_here(&forward).await,
-                // A leader that is gone holds up nobody once there is another one.
+                // Stop waiting for an unresponsive leader as soon as another one is elected.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    tried = timeout_at(until, self.try_at(leader, &forward)) => {
-                        tried.unwrap_or(TryOutcome::Unknown)
+                    try_outcome = timeout_at(deadline, self.try_at(leader, &forward)) => {
+                        try_outcome.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = later.wait_for(|now| now.is_past(leader)) => TryOutcome::Unknown,
+                    _ = leadership_changes.wait_for(|latest| latest.is_past(leader)) => {
+                        TryOutcome::Unknown
+                    }
                 },
                 Leadership::Follower { leader: None } => TryOutcome::Elsewhere,
             };
-            match tried {
+            match try_outcome {
                 TryOutcome::Answered(index, outcome) => return Ok((index, outcome)),
                 TryOutcome::Refused(refusal) => return Err(refusal),
-                // The same request takes effect once, so that it can be asked again either way.
+                // A request id takes effect at most once, so a retry is safe in both cases.
                 TryOutcome::Elsewhere | TryOutcome::Unknown => {}
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 break;
             }
-            // Whether it changed or the time is over: the next try sees.
-            let _ = timeout(pause.next(self.env.random()), leadership.changed()).await;
+            // Retry when the leadership changes, or after the backoff.
+            let _ = timeout(backoff.next(self.env.random()), leadership.changed()).await;
         }
         Err(unknown())
     }
@@ -145,12 +153,15 @@ impl Api {
     async fn try_here(&self, forward: &Forward) -> TryOutcome {
         let Forward { actor, request, command } = forward;
         match self.raft.propose(*actor, *request, command).await {
-            Ok(outcome) => TryOutcome::Answered(self.raft.state().0, outcome),
+            Ok(outcome) => {
+                let (applied_index, _) = self.raft.state();
+                TryOutcome::Answered(applied_index, outcome)
+            }
             Err(ProposeError::NotLeader { .. }) => TryOutcome::Elsewhere,
             Err(ProposeError::Unknown) => TryOutcome::Unknown,
             Err(error @ ProposeError::TooLarge { .. }) => TryOutcome::Refused(too_large(&error)),
             Err(error @ ProposeError::Overloaded) => {
-                TryOutcome::Refused(busy(error.to_string(), 50))
+                TryOutcome::Refused(busy(error.to_string(), OVERLOADED_RETRY_AFTER_MS))
             }
             Err(error @ ProposeError::DiskFull) => TryOutcome::Refused(disk_full(&error)),
             Err(error @ ProposeError::Stopped) => {
@@ -160,13 +171,13 @@ impl Api {
     }
 
     async fn try_at(&self, leader: MemberId, forward: &Forward) -> TryOutcome {
-        // The leader would say so in the words of members.
+        // Check here, because the leader's error would be worded for coordinators, not for users.
         if let Err(refusal) = check_size(&forward.command) {
             return TryOutcome::Refused(refusal);
         }
-        // One of an earlier version could not even read it.
+        // Check the feature level here too, because an older leader could not decode the command.
         if self.raft.check_level(&forward.command).is_err() {
-            // This member may not have heard yet of a raise that is acknowledged.
+            // This coordinator may not have applied an acknowledged raise of the feature level yet.
             if let Err(refusal) = self.fresh(LogIndex(0)).await {
                 return TryOutcome::Refused(refusal);
             }
@@ -193,7 +204,7 @@ impl Api {
     }
 }
 
-/// Refuses what no leader would take.
+/// Refuses a command that exceeds the size limit of every leader.
 fn check_size(command: &Command) -> Result<(), Refusal> {
     let bytes = minicbor::to_vec(command).map_or(usize::MAX, |bytes| bytes.len());
     if bytes > COMMAND_BYTES_MAX {
@@ -206,7 +217,7 @@ fn too_large(error: &ProposeError) -> Refusal {
     Refusal::new(Code::InvalidArgument, ErrorCode::LimitReached, error.to_string())
 }
 
-/// The disks have no room. It passes by itself once somebody has made some.
+/// The error for a full disk. A retry succeeds once space has been freed.
 pub(crate) fn disk_full(error: &ProposeError) -> Refusal {
     let message = format!("{error}; `yard cluster status` shows on which coordinator");
     let refused = Refused::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
@@ -244,13 +255,13 @@ mod tests {
 
     #[test]
     fn what_no_leader_takes_is_refused_alike_everywhere() {
-        let hold = |bytes| {
-            let reason = "x".repeat(bytes);
+        let hold_command = |reason_bytes| {
+            let reason = "x".repeat(reason_bytes);
             Command::Job(JobCommand::Hold { job: JobId(1), reason })
         };
-        assert!(check_size(&hold(COMMAND_BYTES_MAX - 100)).is_ok());
-        let refused = Status::from(check_size(&hold(COMMAND_BYTES_MAX)).unwrap_err());
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        assert_eq!(Refused::read(&refused).reason, ErrorCode::LimitReached.to_string());
+        assert!(check_size(&hold_command(COMMAND_BYTES_MAX - 100)).is_ok());
+        let status = Status::from(check_size(&hold_command(COMMAND_BYTES_MAX)).unwrap_err());
+        assert_eq!(status.code(), Code::InvalidArgument);
+        assert_eq!(Refused::read(&status).reason, ErrorCode::LimitReached.to_string());
     }
 }

@@ -1,4 +1,4 @@
-//! The calls about users.
+//! The gRPC service for users, logins and user certificates.
 
 mod sessions;
 mod sso;
@@ -37,6 +37,7 @@ serve!(UserService [] {
     link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;
 });
 
+/// Converts the Unix login of a request, in which an empty string means none.
 fn unix(login: String) -> Option<String> {
     (!login.is_empty()).then_some(login)
 }
@@ -44,39 +45,39 @@ fn unix(login: String) -> Option<String> {
 impl Api {
     async fn who_am_i(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         _: v1::WhoAmIRequest,
     ) -> Result<v1::WhoAmIResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let user = view.state.principals.get(view.user);
         Ok(v1::WhoAmIResponse {
             user: user.map(|user| yard_convert::user(&view.state, view.user, user)),
             cluster_id: convert::cluster_id_bytes(self.cluster),
-            certificate_expires_wall_ms: who.peer()?.not_after_wall_ms,
+            certificate_expires_wall_ms: caller.peer()?.not_after_wall_ms,
         })
     }
 
     async fn list_users(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListUsersRequest,
     ) -> Result<v1::ListUsersResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_number::<u32>(request.page.as_ref())?;
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let users =
             view.state.principals.iter().filter(|(id, _)| !view.state.services.contains(id));
-        let behind = users.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, user)| (id, yard_convert::user(&view.state, id, user)));
+        let remaining = users.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = remaining.map(|(id, user)| (id, yard_convert::user(&view.state, id, user)));
         let (users, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListUsersResponse { users, page: Some(view.page_info(next_key)) })
     }
 
     async fn get_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetUserRequest,
     ) -> Result<v1::GetUserResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::user_id(&view.state, &request.user);
         let id = id.ok().filter(|id| !view.state.services.contains(id));
         let id = id.filter(|id| *id == view.user || view.has_everywhere(Role::Operator));
@@ -88,79 +89,84 @@ impl Api {
 
     async fn add_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::AddUserRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let grants = yard_convert::grants(&view.state, &request.grants)?;
-        let add = Access::AddUser { name: request.user, unix: unix(request.unix_login), grants };
-        self.changed(who, &request.request_id, Command::Access(add)).await
+        let command =
+            Access::AddUser { name: request.user, unix: unix(request.unix_login), grants };
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 
     async fn set_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetUserRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, &request.user)?;
         let grants = yard_convert::grants(&view.state, &request.grants)?;
-        let set = Access::SetUser { user, unix: unix(request.unix_login), grants };
-        self.changed(who, &request.request_id, Command::Access(set)).await
+        let command = Access::SetUser { user, unix: unix(request.unix_login), grants };
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 
     async fn disable_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::DisableUserRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, &request.user)?;
-        let disable = Access::DisableUser { user, disabled: request.disabled };
-        self.changed(who, &request.request_id, Command::Access(disable)).await
+        let command = Access::DisableUser { user, disabled: request.disabled };
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 
     async fn login_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateLoginTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
-        let user = self.user_to_admit(who, &request.user).await?;
-        let what = (TokenKind::Login, Scope::Login(user));
-        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
+        let user = self.user_to_admit(caller, &request.user).await?;
+        let purpose = (TokenKind::Login, Scope::Login(user));
+        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
-            token: Some(minted.text),
-            token_id: convert::token_id_bytes(minted.id),
-            expires_wall_ms: minted.expires_wall_ms,
+            token: Some(token.text),
+            token_id: convert::token_id_bytes(token.id),
+            expires_wall_ms: token.expires_wall_ms,
         })
     }
 
     async fn issue_credential(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateCredentialRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
         if !CREDENTIAL_LIFE_MS.contains(&request.life_ms) {
             let problem = format!("{} ms is not between one minute and 365 days", request.life_ms);
             return Err(Refusal::invalid("life_ms", &problem));
         }
-        let id = self.user_to_admit(who, &request.user).await?;
-        // A login token that is never revealed: apply authorizes the caller, rejects a disabled
-        // user, and records who admitted whom.
-        self.mint(who, &request.request_id, (TokenKind::Login, Scope::Login(id)), 1).await?;
+        let id = self.user_to_admit(caller, &request.user).await?;
+        // Commit a login token that is never revealed, so that apply authorizes the caller, rejects
+        // a disabled user, and writes an audit record of who issued the credential.
+        let purpose = (TokenKind::Login, Scope::Login(id));
+        let token_lifetime_ms = 1;
+        self.mint(caller, &request.request_id, purpose, token_lifetime_ms).await?;
         let (_, state) = self.raft.state();
-        // A revocation of the caller in the meantime must not be outlived.
-        who.admitted(self)?;
+        // Check the caller again: if it was revoked meanwhile, the new credential would outlive
+        // that revocation.
+        caller.admitted(self)?;
         let user = &state.principals[id];
         let authority = self.authority()?;
-        let wall_ms = state.certificate_wall_ms(user);
-        let issued = authority.issue_credential(&request.csr_der, id, wall_ms, request.life_ms)?;
-        self.user_certificate(issued, user.name.to_string())
+        let issued_wall_ms = state.certificate_wall_ms(user);
+        let issuance =
+            authority.issue_credential(&request.csr_der, id, issued_wall_ms, request.life_ms)?;
+        self.user_certificate(issuance, user.name.to_string())
     }
 
-    /// The user for whom a token or a credential is requested.
-    async fn user_to_admit(&self, who: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
-        let view = self.view(who, None).await?;
+    /// Resolves the user for whom a token or a credential is requested. Refuses a service.
+    async fn user_to_admit(&self, caller: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
+        let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, name)?;
         if view.state.services.contains(&user) {
             let problem = format!("{name} is a service; use `yard service token {name}`");
@@ -171,31 +177,31 @@ impl Api {
 
     async fn drop_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::DropTokenRequest,
     ) -> Result<v1::Changed, Refusal> {
         let token = convert::token_id(&request.token_id)?;
-        let drop = Access::DropToken(token);
-        self.changed(who, &request.request_id, Command::Access(drop)).await
+        let command = Access::DropToken(token);
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 
-    /// Uses a login token up. Whoever calls has no certificate yet.
+    /// Redeems a login token for a certificate. The caller has no certificate yet.
     async fn log_in(
         &self,
         _: &ApiCaller,
         request: v1::LoginRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        let shown = parse_token(&request.token_id, request.token_secret.as_ref())?;
+        let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
-        self.check_token(&shown, &request_id).await?;
-        let PresentedToken { token, secret_sha256 } = shown;
-        // A request that cannot be signed must not cost the token.
-        let nobody = Principal::User(PrincipalId(u32::MAX));
-        self.issue(&request.csr_der, nobody, &[])?;
+        self.check_token(&presented, &request_id).await?;
+        let PresentedToken { token, secret_sha256 } = presented;
+        // Sign the CSR once as a trial, so that an invalid one does not consume the token.
+        let placeholder_user = Principal::User(PrincipalId(u32::MAX));
+        self.issue(&request.csr_der, placeholder_user, &[])?;
         let redeem = Command::Access(Access::RedeemLogin { token, secret_sha256 });
-        let written = self.write(Actor::Bearer, &request_id, redeem).await?;
-        match written.reply {
+        let outcome = self.write(Actor::Bearer, &request_id, redeem).await?;
+        match outcome.reply {
             Reply::Login(user) => self.certify_user(user, &request.csr_der, None),
             Reply::Session { user, life_ms } => {
                 self.certify_user(user, &request.csr_der, Some(life_ms))
@@ -212,26 +218,28 @@ impl Api {
 
     async fn renew_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RenewCertificateRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        if !who.peer()?.is_renewable() {
+        if !caller.peer()?.is_renewable() {
             let message = "a credential cannot be renewed; an admin creates a new one with `yard \
                            user credential`";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        // A member that is behind may not know that the old certificate counts no more. The next
-        // one would, as it is issued later.
+        // Catch up first: a lagging coordinator may not know that the old certificate is revoked.
+        // The new one would be dated after the revocation, and so be valid.
         self.fresh(LogIndex(0)).await?;
-        who.admitted(self)?;
-        self.certify_user(who.user()?, &request.csr_der, None)
+        caller.admitted(self)?;
+        self.certify_user(caller.user()?, &request.csr_der, None)
     }
 
+    /// Issues a user's certificate: a renewable one, or a non-renewable one if
+    /// `session_lifetime_ms` is set.
     fn certify_user(
         &self,
         id: PrincipalId,
         csr: &[u8],
-        session_ms: Option<u64>,
+        session_lifetime_ms: Option<u64>,
     ) -> Result<v1::CertificateResponse, Refusal> {
         let (_, state) = self.raft.state();
         let user = state.principals.get(id).filter(|user| !user.disabled);
@@ -240,31 +248,33 @@ impl Api {
             let message = format!("{user} is disabled or revoked");
             Refusal::new(Code::PermissionDenied, ErrorCode::Revoked, message)
         })?;
-        let wall_ms = state.certificate_wall_ms(user);
-        let issued = match session_ms {
-            None => self.issue_at(csr, Principal::User(id), &[], wall_ms)?,
-            Some(life_ms) => self.authority()?.issue_credential(csr, id, wall_ms, life_ms)?,
+        let issued_wall_ms = state.certificate_wall_ms(user);
+        let issuance = match session_lifetime_ms {
+            None => self.issue_at(csr, Principal::User(id), &[], issued_wall_ms)?,
+            Some(lifetime_ms) => {
+                self.authority()?.issue_credential(csr, id, issued_wall_ms, lifetime_ms)?
+            }
         };
-        self.user_certificate(issued, user.name.to_string())
+        self.user_certificate(issuance, user.name.to_string())
     }
 
     async fn revoke(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RevokeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let revoke = if request.user.is_empty() {
+        let command = if request.user.is_empty() {
             Access::Revoke {
                 serial: request.serial.to_vec(),
                 reason: request.reason,
                 expires_wall_ms: request.expires_wall_ms,
             }
         } else if request.serial.is_empty() {
-            let view = self.view(who, None).await?;
+            let view = self.view(caller, None).await?;
             Access::RevokeUser(yard_convert::user_id(&view.state, &request.user)?)
         } else {
             return Err(Refusal::invalid("user", "name either a user or a serial number"));
         };
-        self.changed(who, &request.request_id, Command::Access(revoke)).await
+        self.changed(caller, &request.request_id, Command::Access(command)).await
     }
 }

@@ -16,43 +16,46 @@ use yard_runtime::identity::TokenKind;
 const TOKEN_LIFE_MS: u64 = 300_000;
 
 impl Api {
+    /// Creates a session token for the caller.
     pub(super) async fn own_session(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateSessionTokenRequest,
     ) -> Result<v1::SessionToken, Refusal> {
-        // The session would outlive the expiry and the revocation of the credential.
-        if !who.peer()?.is_renewable() {
+        // A session would outlive the expiry or revocation of a non-renewable certificate.
+        if !caller.peer()?.is_renewable() {
             let message = "a credential or a single sign-on login cannot create a session; sign in \
                            on the portal's own page";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        self.session_token(who, &request.request_id, who.user()?, request.life_ms).await
+        self.session_token(caller, &request.request_id, caller.user()?, request.life_ms).await
     }
 
     pub(super) async fn session_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         user: PrincipalId,
-        life_ms: u64,
+        session_lifetime_ms: u64,
     ) -> Result<v1::SessionToken, Refusal> {
-        if !SESSION_LIFE_MS.contains(&life_ms) {
-            let problem = format!("{life_ms} ms is not between one minute and 30 days");
+        if !SESSION_LIFE_MS.contains(&session_lifetime_ms) {
+            let problem = format!("{session_lifetime_ms} ms is not between one minute and 30 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
-        let what = (TokenKind::Login, Scope::Session { user, life_ms });
-        let minted = self.mint(who, request_id, what, TOKEN_LIFE_MS).await?;
+        let purpose = (TokenKind::Login, Scope::Session { user, life_ms: session_lifetime_ms });
+        let token = self.mint(caller, request_id, purpose, TOKEN_LIFE_MS).await?;
+        let (_, state) = self.raft.state();
         Ok(v1::SessionToken {
-            token: Some(minted.text),
-            expires_wall_ms: minted.expires_wall_ms,
-            portal_url: portal_url(&self.raft.state().1),
+            token: Some(token.text),
+            expires_wall_ms: token.expires_wall_ms,
+            portal_url: portal_url(&state),
             warnings: Vec::new(),
         })
     }
 }
 
-/// The address of the portal that was last connected; empty: none.
+/// The URL of the portal that was last connected, or an empty string. For a portal, the service's
+/// `account` field holds the URL.
 pub(super) fn portal_url(state: &State) -> String {
     state.portal().and_then(|(_, portal)| portal.account.as_deref()).unwrap_or_default().into()
 }

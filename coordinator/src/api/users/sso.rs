@@ -1,4 +1,5 @@
-//! Single sign-on: the portal's sign-ins, and the links that admins make.
+//! Single sign-on: sign-ins through the portal, and links between users and accounts of the
+//! identity provider.
 
 use super::sessions::portal_url;
 use crate::api::Api;
@@ -15,8 +16,8 @@ use yard_core::state::State;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::{Token, TokenKind};
 
-/// Accounts that a claim cannot choose: those of Trainyard's daemons, of the system, and the
-/// administrator accounts of cloud images. An admin can still assign them, except for root.
+/// Unix accounts that an OIDC claim cannot select: those of Trainyard's daemons and of the system,
+/// and the administrator accounts of cloud images. An admin can still assign them, except for root.
 const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup bin daemon \
     nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
     ec2-user rocky ubuntu";
@@ -24,30 +25,34 @@ const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup 
 impl Api {
     pub(super) async fn sign_in_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SignInRequest,
     ) -> Result<v1::SessionToken, Refusal> {
-        let state = self.view(who, None).await?.state;
+        let state = self.view(caller, None).await?.state;
         let (sign_in, warnings) = screen(&state, &request)?;
         let command = Command::Portal(PortalCommand::SignIn(sign_in));
-        let written = self.change(who, &request.request_id, command).await;
-        let Reply::Login(user) = written.map_err(|refusal| refusal.with_notes(&warnings))?.reply
+        let outcome = self.change(caller, &request.request_id, command).await;
+        let Reply::Login(user) = outcome.map_err(|refusal| refusal.with_notes(&warnings))?.reply
         else {
             return Err(Refusal::plain(Code::Internal, "the reply to the sign-in has no user id"));
         };
         let request_id = second_id(&request.request_id)?;
-        let token = self.session_token(who, &request_id, user, request.life_ms).await?;
+        let token = self.session_token(caller, &request_id, user, request.life_ms).await?;
         Ok(v1::SessionToken { warnings, ..token })
     }
 
     pub(super) async fn set_user_sso(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetSsoRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let user = self.user_to_admit(who, &request.user).await?;
-        let roles = role_source(request.sso());
-        if roles.is_some() && self.raft.state().1.principals[user].sso_subject().is_none() {
+        let user = self.user_to_admit(caller, &request.user).await?;
+        let role_origin = role_source(request.sso());
+        let is_linked = || {
+            let (_, state) = self.raft.state();
+            state.principals[user].sso_subject().is_some()
+        };
+        if role_origin.is_some() && !is_linked() {
             let name = &request.user;
             let message = format!(
                 "cannot link {name} by name, which users of the identity provider may be able to \
@@ -55,17 +60,17 @@ impl Api {
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        let command = Command::Portal(PortalCommand::SetSso(user, roles));
-        self.changed(who, &request.request_id, command).await
+        let command = Command::Portal(PortalCommand::SetSso(user, role_origin));
+        self.changed(caller, &request.request_id, command).await
     }
 
     pub(super) async fn link_user(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::LinkSsoRequest,
     ) -> Result<v1::LinkSsoResponse, Refusal> {
-        let id = self.user_to_admit(who, &request.user).await?;
-        let roles = role_source(request.sso())
+        let id = self.user_to_admit(caller, &request.user).await?;
+        let role_origin = role_source(request.sso())
             .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
         let (_, state) = self.raft.state();
         let response = v1::LinkSsoResponse {
@@ -75,31 +80,34 @@ impl Api {
         };
         if !request.subject.is_empty() || !request.issuer.is_empty() {
             let sso_subject = full_subject(&state, &request)?;
-            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), roles);
-            self.change(who, &request.request_id, Command::Portal(link)).await?;
+            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_origin);
+            self.change(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // Below the level, an older coordinator would let the name claim a user without a subject.
-        let may_set = state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
-        if user.sso.is_some() && may_set {
-            let set = Command::Portal(PortalCommand::SetSso(id, Some(roles)));
-            self.change(who, &second_id(&request.request_id)?, set).await?;
+        // Below this feature level, an older coordinator would let any account with the same name
+        // sign in as a user that has no subject yet.
+        let may_set_role_source =
+            state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
+        if user.sso.is_some() && may_set_role_source {
+            let command = Command::Portal(PortalCommand::SetSso(id, Some(role_origin)));
+            self.change(caller, &second_id(&request.request_id)?, command).await?;
         }
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let what = (TokenKind::Sso, Scope::Sso { user: id, roles });
-        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
-        let expires_wall_ms = minted.expires_wall_ms;
-        Ok(v1::LinkSsoResponse { token: Some(minted.text), expires_wall_ms, ..response })
+        let purpose = (TokenKind::Sso, Scope::Sso { user: id, roles: role_origin });
+        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
+        let expires_wall_ms = token.expires_wall_ms;
+        Ok(v1::LinkSsoResponse { token: Some(token.text), expires_wall_ms, ..response })
     }
 }
 
-/// The id of a request's second command, which a retry repeats.
+/// The request id for the second command of a call. It is derived from the first id, so that a
+/// retry uses the same one.
 fn second_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
-    let first = convert::request_id(request_id)?;
-    Ok(convert::request_id_bytes(RequestId::from_u128(!first.to_u128())))
+    let first_id = convert::request_id(request_id)?;
+    Ok(convert::request_id_bytes(RequestId::from_u128(!first_id.to_u128())))
 }
 
 fn role_source(sso: v1::Sso) -> Option<RoleSource> {
@@ -117,8 +125,8 @@ fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, R
         let problem = format!("{:?} is not valid; give the account's `sub` claim", request.subject);
         return Err(Refusal::invalid("subject", &problem));
     }
-    let given = Some(request.issuer.trim()).filter(|issuer| !issuer.is_empty());
-    let issuer = given.or(state.sso_issuer()).ok_or_else(|| {
+    let requested_issuer = Some(request.issuer.trim()).filter(|issuer| !issuer.is_empty());
+    let issuer = requested_issuer.or(state.sso_issuer()).ok_or_else(|| {
         let problem = "no connected portal reports one; start a portal of version 0.11.0 or later \
                        with [oidc], or pass --issuer URL";
         Refusal::invalid("issuer", problem)
@@ -131,28 +139,29 @@ fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, R
     Ok(format!("{issuer} {subject}"))
 }
 
-/// The sign-in to propose, and a warning for each part of the request that it omits.
+/// Builds the sign-in command without the grants and the Unix account that cannot be applied. Also
+/// returns warnings about those.
 fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<String>), Refusal> {
     // One mistyped workspace in the portal's configuration must not cost a user their other roles.
-    let (known, unknown): (Vec<v1::Grant>, Vec<v1::Grant>) =
+    let (valid_grants, invalid_grants): (Vec<v1::Grant>, Vec<v1::Grant>) =
         request.grants.iter().cloned().partition(|grant| {
             grant.workspace.is_empty() || state.workspaces.find(&grant.workspace).is_some()
         });
-    let ignored = |grant: &v1::Grant| {
+    let warning_for = |grant: &v1::Grant| {
         let name = &grant.workspace;
         format!("oidc.groups gives you a role in workspace {name:?}, which does not exist")
     };
-    let mut warnings: Vec<String> = unknown.iter().map(ignored).collect();
+    let mut warnings: Vec<String> = invalid_grants.iter().map(warning_for).collect();
     let mut sign_in = SignIn {
         subject: request.subject.clone(),
         name: request.user.clone(),
         unix: super::unix(request.unix_login.clone()),
-        grants: yard_convert::grants(state, &known)?,
+        grants: yard_convert::grants(state, &valid_grants)?,
         link: request.link_token.as_ref().map(link_token).transpose()?,
     };
     if state.feature_level < feature::BUDGETS {
-        let checked = state.check_sign_in_name(&sign_in);
-        checked.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
+        let name_check = state.check_sign_in_name(&sign_in);
+        name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
     }
     let Some(problem) = sign_in.unix.as_deref().and_then(|login| unavailable(state, login)) else {
         return Ok((sign_in, warnings));
@@ -169,13 +178,16 @@ fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<Str
             let name = &user.name;
             warnings.push(format!("{problem}; an admin runs `yard user set {name} --unix LOGIN`"));
         }
-        // The claim would have no effect, the next sign-in warns, or apply refuses the name.
+        // No warning is needed: an existing Unix account is not replaced anyway, a user that is
+        // only now being linked is warned at the next sign-in, and apply rejects a name that is
+        // taken.
         Some(_) | None => {}
     }
     Ok((sign_in, warnings))
 }
 
-/// Why a claim cannot choose this Unix account. Directory services ignore case.
+/// The reason why a claim cannot select this Unix account, if any. The comparison ignores case, as
+/// directory services do.
 fn unavailable(state: &State, login: &str) -> Option<String> {
     let is_same = |other: &str| other.eq_ignore_ascii_case(login);
     if RESERVED_ACCOUNTS.split(' ').any(is_same) {

@@ -1,5 +1,5 @@
-//! The calls about volumes of workspaces. What one is, is checked here; who may change it, by
-//! apply.
+//! The gRPC service for the volumes of workspaces. Definitions are validated here; apply checks the
+//! caller's permission.
 
 pub(super) mod file_servers;
 mod users;
@@ -36,93 +36,103 @@ serve!(VolumeService [] {
 impl Api {
     async fn create_volume(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateVolumeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let workspace = view.workspace(&request.workspace)?;
         let volume = read(&request.definition)?;
         let definition = volume.to_json();
-        let is_taken = view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
-        let add = Command::Holder(Holder::AddMount { workspace, name: request.name, definition });
+        let is_name_taken =
+            view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
+        let command =
+            Command::Holder(Holder::AddMount { workspace, name: request.name, definition });
         // Apply accepts a volume at any level, but no job could use it.
-        let needed = requires(&add).max(JOB_DATA);
-        let have = view.state.feature_level;
-        if have < needed {
-            return Err(Rejection::FeatureLevelTooLow { needed, have }.into());
+        let required_level = requires(&command).max(JOB_DATA);
+        let current_level = view.state.feature_level;
+        if current_level < required_level {
+            return Err(Rejection::FeatureLevelTooLow {
+                needed: required_level,
+                have: current_level,
+            }
+            .into());
         }
-        if !is_taken {
-            self.prepare_volume(&view, &volume, &add).await?;
+        if !is_name_taken {
+            self.prepare_volume(&view, &volume, &command).await?;
         }
-        self.changed(who, &request.request_id, add).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn set_volume(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetVolumeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = id_of(&view, &request.workspace, &request.name)?;
         let volume = read(&request.definition)?;
-        let before = view.state.mounts.get(id).and_then(|old| Volume::read(&old.definition).ok());
-        let before = before.as_ref().and_then(Volume::server);
-        let is_moved = before != volume.server();
+        let old_volume =
+            view.state.mounts.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
+        let old_server = old_volume.as_ref().and_then(Volume::server);
+        let is_moved = old_server != volume.server();
         if is_moved {
             check_unused(&view, view.workspace(&request.workspace)?, &request.name)?;
         }
-        if let (Some((node, _)), Some((other, _))) = (before, volume.server())
+        if let (Some((old_node, _)), Some((new_node, _))) = (old_server, volume.server())
             && is_moved
-            && node == other
+            && old_node == new_node
         {
-            // Clients know its files by the number of the volume.
+            // NFS clients identify files by the volume's id, which would stay the same.
             let problem = "cannot change the directory of a volume: remove the volume, and create \
                  another one";
             return Err(Refusal::invalid("source", problem));
         }
-        let set = Command::Holder(Holder::SetMount(id, volume.to_json()));
+        let command = Command::Holder(Holder::SetMount(id, volume.to_json()));
         if is_moved {
-            self.prepare_volume(&view, &volume, &set).await?;
+            self.prepare_volume(&view, &volume, &command).await?;
         }
-        self.changed(who, &request.request_id, set).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn list_volumes(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListVolumesRequest,
     ) -> Result<v1::ListVolumesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let after = page::after_name(request.page.as_ref());
-        let running = users::running_jobs(&view, workspace);
-        let behind = view.state.mount_names.range((workspace, Box::from(after))..);
-        let behind = behind.take_while(|((of, _), _)| *of == workspace);
-        let rows =
-            behind.filter(|((_, name), _)| **name != *after).filter_map(|((_, name), id)| {
+        let after_name = page::after_name(request.page.as_ref());
+        let running_job_ids = users::running_jobs(&view, workspace);
+        let remaining = view.state.mount_names.range((workspace, Box::from(after_name))..);
+        let remaining = remaining.take_while(|((owner, _), _)| *owner == workspace);
+        let rows = remaining.filter(|((_, name), _)| **name != *after_name).filter_map(
+            |((_, name), id)| {
                 let definition = view.state.mounts.get(*id)?.definition.to_string();
-                let volume = users::describe(&view, (workspace, &**name), definition, &running);
+                let volume =
+                    users::describe(&view, (workspace, &**name), definition, &running_job_ids);
                 Some((name.clone(), volume))
-            });
+            },
+        );
         let (volumes, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListVolumesResponse { volumes, page: Some(view.page_info(next_key)) })
     }
 
     async fn remove_volume(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveVolumeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = id_of(&view, &request.workspace, &request.name)?;
         let workspace = view.workspace(&request.workspace)?;
         check_unused(&view, workspace, &request.name)?;
         self.check_unmounted(&view, workspace, &request.name)?;
-        let remove = Command::Holder(Holder::RemoveMount(id));
-        self.changed(who, &request.request_id, remove).await
+        let command = Command::Holder(Holder::RemoveMount(id));
+        self.changed(caller, &request.request_id, command).await
     }
 
-    /// Makes ready what a node is to serve, unless the cluster cannot write it down yet.
+    /// Prepares the directory of a file server. Does nothing if the feature level is too low for
+    /// `command`, which will then be rejected.
     async fn prepare_volume(
         &self,
         view: &View,
@@ -141,16 +151,16 @@ fn read(text: &str) -> Result<Volume, Refusal> {
     Volume::read(text).map_err(|problems| Refusal::from(&problems))
 }
 
-/// Refuses a job that names volumes which its workspace does not have, or that would write to one
-/// what it cannot keep.
+/// Refuses a job that mounts a volume which does not exist or whose file server was removed, or
+/// that writes outputs or checkpoints to a read-only or in-memory volume.
 pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
     let names = || spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
-    let served = names().filter_map(|name| volume(state, workspace, name.as_str()));
-    let mut gone = served.filter_map(|volume| {
+    let volumes = names().filter_map(|name| volume(state, workspace, name.as_str()));
+    let mut removed_servers = volumes.filter_map(|volume| {
         let (node, _) = server_of(&volume)?;
         state.nodes.find(node).is_none().then(|| node.to_string())
     });
-    if let Some(node) = gone.next() {
+    if let Some(node) = removed_servers.next() {
         let problem = format!(
             "a volume was served by {node}, which is no longer a node: join it again under \
              that name, or move the volume: yard mount set"
@@ -162,12 +172,12 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
         for PersistentPath { field, path, kind, read_only } in
             persistent_paths(state, workspace, spec)
         {
-            let at = format!("{path} is on a volume");
+            let prefix = format!("{path} is on a volume");
             let problem = match kind {
-                _ if read_only => format!("{at} that is read-only; mount a writable one there"),
+                _ if read_only => format!("{prefix} that is read-only; mount a writable one there"),
                 Some(VolumeKind::Tmpfs) => {
                     format!(
-                        "{at} in memory, which is deleted with the attempt; mount a share \
+                        "{prefix} in memory, which is deleted with the attempt; mount a share \
                          there"
                     )
                 }
@@ -177,24 +187,25 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
         }
         return Ok(());
     };
-    let of = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
+    let workspace_name = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
     let message = format!(
-        "mounts: workspace {of} has no volume {name}; `yard mount ls --workspace {of}` lists them, \
-         and an operator adds one: yard mount create"
+        "mounts: workspace {workspace_name} has no volume {name}; `yard mount ls --workspace \
+         {workspace_name}` lists them, and an operator adds one: yard mount create"
     );
     Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
 }
 
-/// Something that a job writes to a volume, and that outlives its attempts.
+/// A path on a volume to which a job writes data that must outlive its attempts.
 struct PersistentPath<'a> {
+    /// The job field that sets the path, for messages.
     field: String,
     path: &'a str,
-    /// None: only its program knows.
+    /// `None` if this version does not know the volume's kind.
     kind: Option<VolumeKind>,
     read_only: bool,
 }
 
-/// What a job keeps on volumes: outputs and checkpoints.
+/// The job's outputs, checkpoint directory and batch results that are on volumes.
 fn persistent_paths<'a>(
     state: &State,
     workspace: WorkspaceId,
@@ -209,40 +220,43 @@ fn persistent_paths<'a>(
         Some((format!("outputs.{}", name.as_str()), path.as_str()))
     });
     let checkpoint = spec.checkpoint.as_ref();
-    let checkpoint = checkpoint.map(|own| ("checkpoint.dir".to_string(), own.dir.as_str()));
-    let results = spec.batch.iter().map(|it| ("batch.output".into(), it.output.as_str()));
-    let kept = outputs.chain(checkpoint).chain(results).filter_map(|(field, path)| {
-        // The nearest one above it.
+    let checkpoint =
+        checkpoint.map(|settings| ("checkpoint.dir".to_string(), settings.dir.as_str()));
+    let batch_results =
+        spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
+    let paths = outputs.chain(checkpoint).chain(batch_results).filter_map(|(field, path)| {
+        // Of nested mounts, the innermost one contains the path.
         let covering = spec.mounts.iter().filter(|mount| mount.covers(path));
         let mount = covering.max_by_key(|mount| mount.path.as_str().len())?;
-        let named = mount.name.as_ref().and_then(|name| volume(state, workspace, name.as_str()));
-        let kind = match &named {
+        let named_volume =
+            mount.name.as_ref().and_then(|name| volume(state, workspace, name.as_str()));
+        let kind = match &named_volume {
             Some(volume) => {
                 VolumeKind::ALL.iter().copied().find(|kind| kind.as_str() == &*volume.kind)
             }
             None => Some(VolumeKind::Nfs),
         };
-        let read_only = mount.read_only || named.is_some_and(|volume| volume.read_only);
+        let read_only = mount.read_only || named_volume.is_some_and(|volume| volume.read_only);
         Some(PersistentPath { field, path, kind, read_only })
     });
-    kept.collect()
+    paths.collect()
 }
 
-/// What is told of volumes that can keep what a job writes, but not as a disk does.
+/// Warns if a job writes checkpoints to a volume without atomic renames, such as an object store.
 pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Vec<v1::Warning> {
-    let kept = persistent_paths(state, workspace, spec).into_iter();
-    let copies = kept.filter(|kept| {
-        let abilities = kept.kind.and_then(|kind| kind.rules().abilities);
-        kept.field == "checkpoint.dir" && abilities.is_some_and(|abilities| !abilities.renames)
+    let paths = persistent_paths(state, workspace, spec).into_iter();
+    let affected_paths = paths.filter(|path| {
+        let abilities = path.kind.and_then(|kind| kind.rules().abilities);
+        path.field == "checkpoint.dir" && abilities.is_some_and(|abilities| !abilities.renames)
     });
-    let note = |PersistentPath { field, path, .. }| v1::Warning {
+    let to_warning = |PersistentPath { field, path, .. }| v1::Warning {
         field,
         message: format!("{path} is in an object store, where a rename copies the whole file"),
         fix: "write each checkpoint under its own name. If several nodes write parts of it, run \
               `yard report --progress --wait` on each of them before one reports it"
             .into(),
     };
-    copies.map(note).collect()
+    affected_paths.map(to_warning).collect()
 }
 
 fn id_of(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {

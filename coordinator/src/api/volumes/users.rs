@@ -7,31 +7,36 @@ use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::PoolMount;
 use yard_proto::v1;
 
-/// The jobs of a workspace that are on nodes.
+/// The jobs of a workspace that have an allocation.
 pub(super) fn running_jobs(view: &View, workspace: WorkspaceId) -> Vec<JobId> {
     let state = &view.state;
-    let jobs: BTreeSet<JobId> = state.allocations.iter().map(|(_, held)| held.job).collect();
-    let is_its = |id: &JobId| state.jobs.get(*id).is_some_and(|job| job.workspace == workspace);
-    jobs.into_iter().filter(is_its).collect()
+    let jobs: BTreeSet<JobId> =
+        state.allocations.iter().map(|(_, allocation)| allocation.job).collect();
+    let is_in_workspace =
+        |id: &JobId| state.jobs.get(*id).is_some_and(|job| job.workspace == workspace);
+    jobs.into_iter().filter(is_in_workspace).collect()
 }
 
-/// A volume with its users. `running` is the result of [`running_jobs`].
+/// The API message for a volume, with the jobs and pools that mount it. `running_job_ids` is the
+/// result of [`running_jobs`].
 pub(super) fn describe(
     view: &View,
     (workspace, name): (WorkspaceId, &str),
     definition: String,
-    running: &[JobId],
+    running_job_ids: &[JobId],
 ) -> v1::Volume {
     let state = &view.state;
-    let mounts_it = |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
-    let jobs: Vec<u64> = running.iter().filter(mounts_it).map(|id| id.0).collect();
-    let is_it = |one: &PoolMount| one.workspace == workspace && one.name == name;
-    let pools = state.pools.iter().filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_it));
+    let mounts_volume =
+        |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
+    let job_ids: Vec<u64> = running_job_ids.iter().filter(mounts_volume).map(|id| id.0).collect();
+    let is_this_volume = |mount: &PoolMount| mount.workspace == workspace && mount.name == name;
+    let pools =
+        state.pools.iter().filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_this_volume));
     v1::Volume {
         name: name.into(),
         definition,
-        running_jobs: u32::try_from(jobs.len()).unwrap_or(u32::MAX),
-        running_job_ids: jobs.into_iter().take(FILE_SERVER_JOBS_MAX).collect(),
+        running_jobs: u32::try_from(job_ids.len()).unwrap_or(u32::MAX),
+        running_job_ids: job_ids.into_iter().take(FILE_SERVER_JOBS_MAX).collect(),
         pools: pools.map(|(_, pool)| pool.name.to_string()).collect(),
     }
 }
