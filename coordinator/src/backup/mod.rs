@@ -11,15 +11,20 @@ use std::path::Path;
 pub use yard_coordinator_files::backup::*;
 use yard_runtime::seal::SealingKey;
 
-/// The names of the secrets whose key is neither among `keys` nor in a key directory.
+/// The names of the backup's secrets whose sealing key is neither in `keys` nor in `key_directory`.
 #[must_use]
-pub fn unreadable_secrets(backup: &Contents, keys: &[SealingKey], directory: &Path) -> Vec<String> {
-    let stored = SealingKeys::new(directory.to_path_buf());
-    // Root cannot load the private files of the service account, but their names have the id.
+pub fn unreadable_secrets(
+    backup: &Contents,
+    keys: &[SealingKey],
+    key_directory: &Path,
+) -> Vec<String> {
+    let stored_keys = SealingKeys::new(key_directory.to_path_buf());
+    // When run as root, `get` refuses the service account's private files. So also check for a file
+    // that is named after the key's id.
     let has_key = |id: u64| {
         keys.iter().any(|key| key.id() == id)
-            || stored.get(id).is_some()
-            || directory.join(format!("{id:016x}.key")).is_file()
+            || stored_keys.get(id).is_some()
+            || key_directory.join(format!("{id:016x}.key")).is_file()
     };
     secrets_without(&backup.state, has_key)
 }

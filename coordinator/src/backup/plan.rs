@@ -14,22 +14,26 @@ use yard_coordinator_files::backup::{
 };
 use yard_core::state::State;
 
-/// How often a call to another coordinator is tried before it counts as unreachable.
+/// How many times a call to another coordinator is tried before that coordinator counts as
+/// unreachable.
 const TRIES: usize = 3;
 
-/// The data that a client has asked for.
+/// The data that a client has requested in a backup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scope {
-    /// The client reads formats 1 to 3 only, so it gets only the code of unfinished jobs.
+    /// The client reads only formats 1 to 3, so it gets no stored items except the code of
+    /// unfinished jobs.
     pub(crate) is_legacy: bool,
     pub(crate) code: bool,
+    /// Whether to include the copies of outputs and logs.
     pub(crate) copies: bool,
     pub(crate) allows_incomplete: bool,
-    /// The sealing keys in the backup; none: the client did not ask for them.
+    /// The ids of the sealing keys in the backup; `None` if the client did not request keys.
     pub(crate) key_ids: Option<BTreeSet<u64>>,
 }
 
-/// Queries all coordinators for the items of this state.
+/// Plans a backup of `state`: finds the coordinators that store each item, and brings the local
+/// history up to date.
 pub(crate) async fn plan(
     member: &Arc<Member>,
     state: &State,
@@ -37,32 +41,36 @@ pub(crate) async fn plan(
 ) -> Result<Plan, ReplicationError> {
     let survey = replication::survey(member).await?;
     let unreachable: BTreeSet<MemberId> = survey.unreachable().map(|(id, _)| id).collect();
-    let mut all: Vec<MemberId> = member.raft.peers().into_keys().collect();
-    all.sort_by_key(|id| *id != member.id);
+    let mut coordinators: Vec<MemberId> = member.raft.peers().into_keys().collect();
+    coordinators.sort_by_key(|id| *id != member.id);
     let mut plan =
         Plan { allows_incomplete: scope.allows_incomplete, unreachable, ..Plan::default() };
     if scope.code {
-        plan.code = code(state, &survey.rows, &all, scope.is_legacy);
+        plan.code = code(state, &survey.rows, &coordinators, scope.is_legacy);
     }
-    plan.format = match (scope.is_legacy, scope.key_ids.is_some(), plan.code.is_empty()) {
-        (false, ..) => FORMAT,
-        (true, true, _) => FORMAT_WITH_KEYS,
-        (true, false, false) => FORMAT_WITH_CODE,
-        (true, false, true) => FORMAT_PLAIN,
+    plan.format = if !scope.is_legacy {
+        FORMAT
+    } else if scope.key_ids.is_some() {
+        FORMAT_WITH_KEYS
+    } else if plan.code.is_empty() {
+        FORMAT_PLAIN
+    } else {
+        FORMAT_WITH_CODE
     };
     if scope.is_legacy {
         return Ok(plan);
     }
     plan.summary.omits_code = !scope.code;
-    if let Some(ids) = &scope.key_ids {
-        let names = secrets_without(state, |id| ids.contains(&id));
-        if !names.is_empty() {
-            let why = format!("no coordinator has the key of {}", names.join(", "));
-            plan.summary.missing.add(Data::Keys, &why, []);
+    if let Some(key_ids) = &scope.key_ids {
+        let secret_names = secrets_without(state, |id| key_ids.contains(&id));
+        if !secret_names.is_empty() {
+            let reason = format!("no coordinator has the key of {}", secret_names.join(", "));
+            plan.summary.missing.add(Data::Keys, &reason, []);
         }
     }
-    for id in all.iter().filter(|id| **id != member.id && !plan.unreachable.contains(id)) {
-        // Every coordinator has the whole history, unless it has only just started.
+    for id in coordinators.iter().filter(|id| **id != member.id && !plan.unreachable.contains(id)) {
+        // Failures are harmless: a coordinator has the whole history, unless it has only just
+        // started.
         if let Err(error) = replication::merge_attempts(member, *id).await {
             tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
         }
@@ -71,82 +79,84 @@ pub(crate) async fn plan(
         }
     }
     plan.history = history(member, state);
-    let backlog = crate::history::flush(member).await;
+    let backlog_warning = crate::history::flush(member).await;
     plan.database = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
-    for why in health.failures().chain(health.gap(0)).chain(backlog) {
-        plan.summary.omitted.add(Data::Unknown, &why, []);
+    for reason in health.failures().chain(health.gap(0)).chain(backlog_warning) {
+        plan.summary.omitted.add(Data::Unknown, &reason, []);
     }
     if scope.copies {
         add_copies(&mut plan, member, state, &survey).await?
     } else {
         omit_copies(&mut plan.summary, state, &survey.rows)
     }
-    for mut found in replication::uncopied_outputs(member, &survey).await? {
-        let why = if found.is_confirmed {
+    for mut uncopied in replication::uncopied_outputs(member, &survey).await? {
+        let reason = if uncopied.is_confirmed {
             "no coordinator has one, so only the nodes have these outputs"
         } else {
             "no coordinator has one. Unless they are empty, the outputs are lost, or only on \
                  nodes that cannot be queried"
         };
-        found.outputs.retain(|job| state.jobs.contains(*job));
-        if !found.outputs.is_empty() {
-            plan.summary.omitted.add(Data::Outputs, why, found.outputs);
+        uncopied.outputs.retain(|job| state.jobs.contains(*job));
+        if !uncopied.outputs.is_empty() {
+            plan.summary.omitted.add(Data::Outputs, reason, uncopied.outputs);
         }
     }
     Ok(plan)
 }
 
-/// `all` has every coordinator, this one first.
-fn code(state: &State, rows: &[Row], all: &[MemberId], is_legacy: bool) -> Vec<Wanted> {
+/// The code bundles to back up. `coordinators` lists every coordinator, this one first.
+fn code(state: &State, rows: &[Row], coordinators: &[MemberId], is_legacy: bool) -> Vec<Wanted> {
     let rows: BTreeMap<&Item, &Row> = rows.iter().map(|row| (&row.item, row)).collect();
-    let own = all.first().copied().unwrap_or(MemberId(0));
-    let mut wanted = Vec::new();
-    for ((owner, tree), users) in code_of(state) {
+    let own_id = coordinators.first().copied().unwrap_or(MemberId(0));
+    let mut items = Vec::new();
+    for ((owner, tree), code_users) in code_of(state) {
         let row = rows.get(&Item::Code(owner, tree));
-        let is_required = !users.unfinished.is_empty();
+        let is_required = !code_users.unfinished.is_empty();
         // A finished job whose code has expired can no longer be retried.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
         }
-        let mut holders = row.map(|row| holders_of(row, own)).unwrap_or_default();
+        let mut sources = row.map(|row| holders_of(row, own_id)).unwrap_or_default();
         if is_required {
-            // The survey is newer than the state, so the job may have been removed since.
-            let others: Vec<_> = all.iter().filter(|id| !holders.contains(id)).collect();
-            holders.extend(others);
+            // The survey is newer than the state, so it may omit the code of a job that was removed
+            // since. Try the other coordinators too.
+            let others: Vec<_> = coordinators.iter().filter(|id| !sources.contains(id)).collect();
+            sources.extend(others);
         }
         let key = Key::Code(owner, tree);
-        let jobs = [users.unfinished, users.finished].concat();
-        wanted.push(Wanted { key, owner, pin: None, jobs, holders, is_required });
+        let jobs = [code_users.unfinished, code_users.finished].concat();
+        items.push(Wanted { key, owner, pin: None, jobs, holders: sources, is_required });
     }
-    wanted
+    items
 }
 
-/// The coordinators to try, `own` first. Unreachable ones are named only if there is no other.
-fn holders_of(row: &Row, own: MemberId) -> Vec<MemberId> {
-    let mut holders = if row.holders.is_empty() { &row.unreachable } else { &row.holders }.clone();
-    holders.sort_by_key(|id| *id != own);
-    holders
+/// The coordinators to read an item from, `own_id` first. Unreachable ones are listed only if no
+/// reachable one has the item.
+fn holders_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
+    let mut sources = if row.holders.is_empty() { &row.unreachable } else { &row.holders }.clone();
+    sources.sort_by_key(|id| *id != own_id);
+    sources
 }
 
-/// The attempt history as of the state.
+/// The attempt journal, without the records that are newer than `state` or whose job it lacks.
 fn history(member: &Member, state: &State) -> Vec<Page> {
     let mut pages = Vec::new();
-    let mut from = AllocationId(0);
+    let mut next_id = AllocationId(0);
     loop {
-        let Page { mut noted, has_more } = member.attempts.page(from);
-        let last = noted.last().map(|(id, _)| *id).filter(|_| has_more);
-        noted.retain(|(id, kept)| {
-            *id < state.allocations.next_id() && state.jobs.contains(kept.job)
+        let Page { noted: mut records, has_more } = member.attempts.page(next_id);
+        let last_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
+        records.retain(|(id, record)| {
+            *id < state.allocations.next_id() && state.jobs.contains(record.job)
         });
-        for (_, kept) in &mut noted {
-            kept.ends.retain(|end| end.at.cluster_ms <= state.clock.cluster_ms);
+        for (_, record) in &mut records {
+            record.ends.retain(|end| end.at.cluster_ms <= state.clock.cluster_ms);
         }
-        if !noted.is_empty() {
-            pages.push(Page { noted, has_more });
+        if !records.is_empty() {
+            pages.push(Page { noted: records, has_more });
         }
-        let Some(last) = last else { return pages };
-        from = AllocationId(last.0 + 1);
+        let Some(last_id) = last_id else { return pages };
+        next_id = AllocationId(last_id.0 + 1);
     }
 }
 
@@ -158,13 +168,16 @@ fn key_of(item: &Item) -> Option<Key> {
     }
 }
 
-/// Whether a copy is evacuated, or its node is not up.
+/// Whether the coordinators have the only copy of an output: it was evacuated, or its node is not
+/// up.
 fn is_only_copy(row: &Row, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
-    row.version == EVACUATED || node.is_none_or(|it| it.state != yard_common::state::NodeState::Up)
+    row.version == EVACUATED
+        || node.is_none_or(|node| node.state != yard_common::state::NodeState::Up)
 }
 
+/// Adds the copies of outputs and logs to the plan, and records in its summary which are missing.
 async fn add_copies(
     plan: &mut Plan,
     member: &Member,
@@ -177,68 +190,74 @@ async fn add_copies(
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
             continue;
         };
-        let holders = holders_of(row, member.id);
+        let sources = holders_of(row, member.id);
         let mut pin = None;
-        if let Some(on) = row.damaged.first().filter(|_| holders.is_empty()) {
-            plan.summary.missing.add(key.data(), &format!("damaged on coordinator {on}"), [id]);
+        if let Some(damaged_on) = row.damaged.first().filter(|_| sources.is_empty()) {
+            plan.summary.missing.add(
+                key.data(),
+                &format!("damaged on coordinator {damaged_on}"),
+                [id],
+            );
             plan.summary.missing_items.insert(key);
             continue;
         }
         if let Key::Copy(label) = &key
             && row.version == EVACUATED
         {
-            for holder in holders.iter().filter(|id| row.holders.contains(id)) {
+            for source in sources.iter().filter(|id| row.holders.contains(id)) {
                 if pin.is_none() {
-                    pin = pins.get(member, *holder, label).await?;
+                    pin = pins.get(member, *source, label).await?;
                 }
             }
         }
         let owner = job.owner;
         let is_required = is_only_copy(row, state);
-        plan.copies.push(Wanted { key, owner, pin, jobs: vec![id], holders, is_required });
+        plan.copies.push(Wanted { key, owner, pin, jobs: vec![id], holders: sources, is_required });
     }
     for row in &survey.excess {
-        let why = "the oldest ones exceed the limits of one coordinator";
-        plan.summary.omitted.add(Data::Logs, why, row.need.jobs.iter().copied());
+        let reason = "the oldest ones exceed the limits of one coordinator";
+        plan.summary.omitted.add(Data::Logs, reason, row.need.jobs.iter().copied());
     }
-    // If a restore runs out of space, the only copies and the latest jobs come first.
+    // Sort the only copies first, and then the latest jobs, in case a restore runs out of space.
     plan.copies.sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
     let names: Vec<String> = plan.unreachable.iter().map(MemberId::to_string).collect();
     match &names[..] {
         [] => {}
-        // Every copy is meant to be on two coordinators.
-        [one] if !plan.unreachable.contains(&member.id) => {
-            let why = format!("those that only the unreachable coordinator {one} has, if any");
-            plan.summary.omitted.add(Data::Unknown, &why, []);
+        // One unreachable coordinator is tolerated, since every copy is normally on two.
+        [only_name] if !plan.unreachable.contains(&member.id) => {
+            let reason =
+                format!("those that only the unreachable coordinator {only_name} has, if any");
+            plan.summary.omitted.add(Data::Unknown, &reason, []);
         }
         _ => {
-            let causes = survey.unreachable().map(|(id, why)| format!("{id} ({why})"));
+            let causes = survey.unreachable().map(|(id, reason)| format!("{id} ({reason})"));
             let causes = causes.collect::<Vec<String>>().join(", ");
-            let why = format!("those of the coordinators that cannot list them: {causes}");
-            plan.summary.missing.add(Data::Unknown, &why, []);
+            let reason = format!("those of the coordinators that cannot list them: {causes}");
+            plan.summary.missing.add(Data::Unknown, &reason, []);
         }
     }
     for id in survey.unlisted() {
-        let why = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
-        plan.summary.omitted.add(Data::Unknown, &why, []);
+        let reason = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
+        plan.summary.omitted.add(Data::Unknown, &reason, []);
         plan.summary.is_partly_listed = true;
     }
     Ok(())
 }
 
-/// Records the cost of `--no-copies`.
+/// Records in the summary which data `--no-copies` omits.
 fn omit_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
-    let why = "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
-    summary.omitted.add(Data::Unknown, why, []);
-    let why = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
-    for key in
-        rows.iter().filter(|row| is_only_copy(row, state)).filter_map(|row| key_of(&row.item))
-    {
-        summary.omitted.add(key.data(), why, key.job());
+    let reason =
+        "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
+    summary.omitted.add(Data::Unknown, reason, []);
+    let reason = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
+    let only_copies = rows.iter().filter(|row| is_only_copy(row, state));
+    for key in only_copies.filter_map(|row| key_of(&row.item)) {
+        summary.omitted.add(key.data(), reason, key.job());
     }
 }
 
-/// Reads a piece of an item. A coordinator that fails repeatedly is added to `unreachable`.
+/// Reads a chunk of an item from one coordinator. A coordinator that fails repeatedly is added to
+/// `unreachable`, and is not tried again.
 pub(crate) async fn fetch(
     member: &Member,
     key: &Key,
@@ -251,7 +270,8 @@ pub(crate) async fn fetch(
         Key::Copy(label) => Item::Output(label.clone()),
         Key::Log(_, stream) => Item::Log(stream.parse().map_err(|_| Unread::Absent)?),
     };
-    for _ in 0..if unreachable.contains(&from) { 0 } else { TRIES } {
+    let tries = if unreachable.contains(&from) { 0 } else { TRIES };
+    for _ in 0..tries {
         match replication::read(member, from, &item, offset).await {
             Ok(chunk) if !chunk.is_found => return Err(Unread::Absent),
             Ok(Chunk { offset, data, end, .. }) => return Ok(Fetched { offset, data, end }),

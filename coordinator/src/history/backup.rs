@@ -1,4 +1,4 @@
-//! The history in backups and restores: all changes of a database, page by page.
+//! Exports the history database to a backup, and imports it in a restore, as pages of records.
 
 use super::History;
 use crate::env::Env;
@@ -10,13 +10,13 @@ use yard_coordinator_history::{Database, HistoryError, Quotas};
 use yard_present::text::count;
 use yard_proto::internal::{HistoryCursor, HistoryPage};
 
-/// The pages of a running coordinator. Reading them blocks.
+/// The pages of a running coordinator's database. Iterating over them blocks.
 pub(crate) fn pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
     pages_of(move |cursor| store.database()?.read(|db| db.changes(cursor)))
 }
 
-/// The pages of the database in the directory of a stopped coordinator.
+/// The pages of a stopped coordinator's database.
 pub(crate) fn offline_pages(directory: &Path) -> DatabasePages {
     match Database::open_existing(directory) {
         Ok(Some(database)) => pages_of(move |cursor| database.read(|db| db.changes(cursor))),
@@ -26,20 +26,20 @@ pub(crate) fn offline_pages(directory: &Path) -> DatabasePages {
 }
 
 fn pages_of(
-    read: impl Fn(HistoryCursor) -> Result<HistoryPage, HistoryError> + Send + Sync + 'static,
+    read_page: impl Fn(HistoryCursor) -> Result<HistoryPage, HistoryError> + Send + Sync + 'static,
 ) -> DatabasePages {
-    let mut next = Some(HistoryCursor::default());
-    let mut damaged = 0;
+    let mut next_cursor = Some(HistoryCursor::default());
+    let mut damaged_count = 0;
     Box::new(std::iter::from_fn(move || {
-        let Some(cursor) = next.take() else {
-            let skipped = std::mem::take(&mut damaged);
-            let describe = || format!("skipped {}", count(skipped, "damaged record"));
-            return (skipped > 0).then(describe).map(DatabasePage::Skipped);
+        let Some(cursor) = next_cursor.take() else {
+            let skipped_count = std::mem::take(&mut damaged_count);
+            let describe = || format!("skipped {}", count(skipped_count, "damaged record"));
+            return (skipped_count > 0).then(describe).map(DatabasePage::Skipped);
         };
-        Some(match read(cursor) {
+        Some(match read_page(cursor) {
             Ok(page) => {
-                next = page.next.filter(|_| page.has_more);
-                damaged += u64::from(page.damaged);
+                next_cursor = page.next.filter(|_| page.has_more);
+                damaged_count += u64::from(page.damaged);
                 DatabasePage::Records(page.encode_to_vec())
             }
             Err(error) => DatabasePage::Unreadable(error.to_string()),
@@ -47,9 +47,9 @@ fn pages_of(
     }))
 }
 
-/// Stores pages in the database of a new data directory.
+/// Returns a function that stores pages in the database of a new data directory.
 pub(crate) fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
-    // The coordinator applies its own quota later.
+    // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
     let open = |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
     let database = env.folder(&directory).map_err(HistoryError::from).and_then(open);

@@ -1,7 +1,8 @@
 //! Delivers each applied entry to the recorder once and in order, however slow the recorder is.
 //!
-//! Entries normally come from a subscription, with their states. If that has overflowed, they come
-//! from a replay of the log. Only entries that a snapshot has replaced are skipped, as a gap.
+//! Entries normally come from a subscription, each with the states before and after it. If the
+//! subscription has overflowed, they come from a replay of the log. Only entries that a snapshot
+//! has replaced are skipped, and reported as a gap.
 
 use crate::proposer::{Handle, Subscription, SubscriptionError};
 use crate::raft::{AppliedEntry, FatalError, Replay, Update};
@@ -11,7 +12,7 @@ use yard_coordinator_history::progress::Gap;
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
-/// The next thing to record.
+/// The result of one step of the feed.
 pub(super) enum Item {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
@@ -19,12 +20,14 @@ pub(super) enum Item {
     Skipped,
 }
 
+/// Where the next entry comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Subscription,
-    /// The subscription has dropped entries, which may all have been delivered before a restart.
+    /// The subscription has dropped entries. Its next update shows whether a replay is needed,
+    /// since they may all have been delivered before a restart.
     Overflowed,
-    /// The log, up to the entry after which the subscription continues.
+    /// A replay of the log up to this index, after which the subscription continues.
     Log(LogIndex),
 }
 
@@ -32,40 +35,47 @@ pub(super) struct Feed {
     raft: Handle,
     incarnation: Incarnation,
     updates: Subscription,
-    /// Follows the delivered entries, so that a replay starts at the first missed one.
+    /// Is kept at the last delivered entry, so that a replay starts at the first missed one.
     replay: Replay,
     source: Source,
     delivered: LogIndex,
 }
 
 impl Feed {
-    /// Starts after the entry `delivered`.
+    /// Creates a feed that starts after the entry at `delivered_index`.
     pub(super) fn new(
         raft: Handle,
         incarnation: Incarnation,
         updates: Subscription,
-        delivered: LogIndex,
+        delivered_index: LogIndex,
     ) -> Feed {
         let replay = raft.replay();
-        Feed { raft, incarnation, updates, replay, source: Source::Subscription, delivered }
+        Feed {
+            raft,
+            incarnation,
+            updates,
+            replay,
+            source: Source::Subscription,
+            delivered: delivered_index,
+        }
     }
 
-    /// The entry up to which all were delivered.
+    /// The index up to which all entries were delivered.
     pub(super) fn delivered(&self) -> LogIndex {
         self.delivered
     }
 
-    /// None: all applied entries were delivered. Blocks.
+    /// Returns the next item, or `None` if all applied entries were delivered. Blocks.
     pub(super) fn advance(&mut self) -> Result<Option<Item>, FatalError> {
         match self.source {
             Source::Subscription | Source::Overflowed => Ok(self.receive()),
-            Source::Log(through) => self.read_log(through).map(Some),
+            Source::Log(last_index) => self.read_log(last_index).map(Some),
         }
     }
 
     fn receive(&mut self) -> Option<Item> {
-        // The updates up to this index were sent before it was published.
-        let applied = *self.raft.applied().borrow();
+        // Read the applied index first: all updates up to it were sent before it was published.
+        let applied_index = *self.raft.applied().borrow();
         let update = match self.updates.try_next() {
             Some(Ok(update)) => update,
             Some(Err(SubscriptionError::Lagged(_))) => {
@@ -74,8 +84,8 @@ impl Feed {
             }
             Some(Err(SubscriptionError::Stopped)) => return None,
             None => {
-                // An entry without commands brings no update.
-                self.delivered = self.delivered.max(applied);
+                // An entry without commands produces no update.
+                self.delivered = self.delivered.max(applied_index);
                 return None;
             }
         };
@@ -97,20 +107,23 @@ impl Feed {
         Some(Item::Skipped)
     }
 
-    fn read_log(&mut self, through: LogIndex) -> Result<Item, FatalError> {
-        let update = self.replay.advance(through)?;
-        if self.replay.index() >= through {
+    fn read_log(&mut self, last_index: LogIndex) -> Result<Item, FatalError> {
+        let update = self.replay.advance(last_index)?;
+        if self.replay.index() >= last_index {
             self.source = Source::Subscription;
         }
-        let after = self.delivered;
-        self.delivered = after.max(self.replay.index());
+        let previous_index = self.delivered;
+        self.delivered = previous_index.max(self.replay.index());
         let state = self.replay.state();
         Ok(match update {
-            Update::Entry(entry) if entry.index > after => Item::Entry(entry),
-            // The log of a restored cluster starts with a snapshot of the previous incarnation.
-            Update::Replaced(index) if index > after && state.incarnation == self.incarnation => {
+            Update::Entry(entry) if entry.index > previous_index => Item::Entry(entry),
+            // The log of a restored cluster starts with a snapshot of the previous incarnation,
+            // which is not a gap.
+            Update::Replaced(index)
+                if index > previous_index && state.incarnation == self.incarnation =>
+            {
                 Item::Gap(Gap {
-                    entries: LogRange { after: after.0, through: index.0 },
+                    entries: LogRange { after: previous_index.0, through: index.0 },
                     until: Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms },
                 })
             }

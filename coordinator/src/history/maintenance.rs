@@ -10,11 +10,11 @@ use yard_coordinator_history::eviction::Evicted;
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
-/// A full database evicts with every write, so the log reports sums.
+/// A full database evicts with every write, so evictions are summed and logged once per period.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each step of a scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a scrub, for each of its steps.
+/// The pause after a whole scrub is this duration times the number of its steps.
 const SCRUB_REST: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(member: &Member) {
@@ -24,11 +24,11 @@ pub(super) async fn run(member: &Member) {
     }
 }
 
-/// Updates the health from the database. Returns whether the database needs to evict.
+/// Updates the health from the database. Returns whether the database needs to evict records.
 pub(super) async fn refresh(member: &Member) -> bool {
     let store = Arc::clone(&member.history.store);
     let incarnation = member.incarnation;
-    let read = member.history.read(move |db| {
+    let query = member.history.read(move |db| {
         let bytes_max = store.size_limit(db)?;
         let needs_eviction = db.needs_eviction(bytes_max)?;
         let used_bytes = db.used_bytes()?;
@@ -42,42 +42,47 @@ pub(super) async fn refresh(member: &Member) -> bool {
         Ok(needs_eviction)
     });
     // The recorder reports a database that cannot be read.
-    read.await.unwrap_or(false)
+    query.await.unwrap_or(false)
 }
 
 async fn expire(member: &Member) {
     loop {
-        // By the cluster's clock, so that a wrong date deletes nothing.
-        let before_ms = member.raft.time_ms().saturating_sub(member.history.days() * DAY_MS);
+        // Use the cluster time, so that a wrong wall clock deletes nothing.
+        let cutoff_at_ms = member.raft.time_ms().saturating_sub(member.history.days() * DAY_MS);
         let (_, state) = member.raft.state();
-        let is_current = move |job| state.jobs.contains(job);
-        match member.history.write(move |db| db.expire(before_ms, is_current)).await {
-            Ok(true) => {}
-            Ok(false) => sleep(EXPIRY_PERIOD).await,
+        let is_job_in_state = move |job| state.jobs.contains(job);
+        match member.history.write(move |db| db.expire(cutoff_at_ms, is_job_in_state)).await {
+            Ok(may_have_more) => {
+                if !may_have_more {
+                    sleep(EXPIRY_PERIOD).await;
+                }
+            }
             Err(_) => sleep(CHECK_PERIOD).await,
         }
     }
 }
 
-/// Evicts what the writes have left over the limit, for example after it was lowered.
+/// Evicts records while the database exceeds its size limit, for example after the limit was
+/// lowered.
 async fn enforce_limit(member: &Member) {
     let history = &member.history;
-    let mut next_log = Instant::now();
+    let mut next_log_at = Instant::now();
     loop {
-        // Every write evicts. One that succeeds also clears the failure of an earlier one.
+        // Every write evicts, so an empty one is enough. If it succeeds, it also clears an earlier
+        // write failure.
         let needs_eviction = refresh(member).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
         let has_written = needs_write && history.write(|_| Ok(())).await.is_ok();
-        if Instant::now() >= next_log {
-            let unlogged = std::mem::take(&mut lock(&history.store.health).unlogged);
-            for (owner, Evicted { jobs, metrics }) in unlogged {
+        if Instant::now() >= next_log_at {
+            let unlogged_evictions = std::mem::take(&mut lock(&history.store.health).unlogged);
+            for (owner, Evicted { jobs, metrics }) in unlogged_evictions {
                 tracing::warn!(
                     owner,
                     jobs,
                     metrics,
                     "the job history is full: evicted old records"
                 );
-                next_log = Instant::now() + EVICTION_LOG_PERIOD;
+                next_log_at = Instant::now() + EVICTION_LOG_PERIOD;
             }
         }
         if !(needs_eviction && has_written) {
@@ -86,13 +91,14 @@ async fn enforce_limit(member: &Member) {
     }
 }
 
-/// Verifies all records, again and again. Reads report the damage that it finds.
+/// Reads and verifies all records in a loop. The read itself records any damage that it finds.
 async fn scrub(member: &Member) {
     loop {
-        let mut after_seq = 0;
+        let mut last_sequence = 0;
         let mut steps = 1;
-        while let Ok(Some(next)) = member.history.read(move |db| db.scrub(after_seq)).await {
-            after_seq = next;
+        while let Ok(Some(sequence)) = member.history.read(move |db| db.scrub(last_sequence)).await
+        {
+            last_sequence = sequence;
             steps += 1;
             sleep(SCRUB_STEP_PAUSE).await;
         }

@@ -3,7 +3,7 @@
 //! - `recorder` derives records from the applied log, which `feed` delivers without gaps.
 //! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
 //! - `maintenance` expires, evicts and scrubs.
-//! - `health` describes what the database lacks.
+//! - `health` describes missing records and other problems.
 //! - `backup` connects the database to backups and restores.
 //!
 //! **Invariant:** scheduling never waits for the database, and continues if it fails. A failure
@@ -43,7 +43,7 @@ use yard_proto::internal::HistoryRecord;
 pub struct HistoryOptions {
     /// The retention period.
     pub days: u64,
-    /// The size at which it evicts metrics and job records.
+    /// The size at which the database evicts metrics and job records.
     pub bytes_max: u64,
     /// The quota for the metrics of each user.
     pub user_metric_bytes: u64,
@@ -62,21 +62,23 @@ impl Default for HistoryOptions {
 /// The history of one coordinator.
 pub(crate) struct History {
     store: Arc<Store>,
-    /// The turn to write, so that waiting writers occupy no threads.
+    /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     turn: tokio::sync::Mutex<()>,
-    /// How far the recorder is.
+    /// The recorder's progress.
     progress: watch::Sender<Progress>,
     /// Notified when a reader waits for the recorder.
     flush_requested: Notify,
-    /// Notified when a gap or a damaged record needs the other coordinators.
+    /// Notified when a gap or a damaged record must be repaired from other coordinators.
     sync_requested: Notify,
 }
 
+/// The part of the history that blocking threads share.
 struct Store {
     env: Arc<dyn Env>,
     raft: Handle,
     directory: PathBuf,
     options: HistoryOptions,
+    /// The opened `directory`, for checks of free space.
     folder: OnceLock<Arc<dyn Folder>>,
     /// Locked while the database is being opened, which can take long.
     opening: Mutex<()>,
@@ -124,7 +126,7 @@ impl History {
         self.store.options.days
     }
 
-    /// What the database lacks, and why.
+    /// A snapshot of the database's health.
     pub(crate) fn health(&self) -> Health {
         let mut health = lock(&self.store.health).clone();
         health.damaged_records = self.store.damaged_records();
@@ -136,9 +138,9 @@ impl History {
         work: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
         let store = Arc::clone(&self.store);
-        let damaged_before = store.damaged_records();
+        let previous_damaged_count = store.damaged_records();
         let outcome = run_blocking(&*self.store.env, move || store.database()?.read(work)).await;
-        if self.store.damaged_records() > damaged_before {
+        if self.store.damaged_records() > previous_damaged_count {
             self.sync_requested.notify_one();
         }
         outcome.inspect_err(|error| self.store.note_corruption(error))
@@ -149,7 +151,7 @@ impl History {
         work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, String> {
         let store = Arc::clone(&self.store);
-        let _turn = self.turn.lock().await;
+        let _write_guard = self.turn.lock().await;
         let write = move || Ok::<_, io::Error>(store.write(work));
         run_blocking(&*self.store.env, write).await.map_err(|error| error.to_string())?
     }
@@ -159,26 +161,29 @@ impl History {
         if records.is_empty() {
             return Ok(());
         }
-        let (reply, mut outcome) = oneshot::channel();
+        let (reply, mut outcome_rx) = oneshot::channel();
         {
             let mut queue = lock(&self.store.queue);
-            // While a disk hangs, callers time out and retry.
-            queue.retain(|put| !put.reply.is_closed());
+            // While a disk hangs, callers time out and retry. Drop their abandoned records, or the
+            // queue would grow without limit.
+            queue.retain(|pending| !pending.reply.is_closed());
             queue.push(Put { records, reply });
         }
         let store = Arc::clone(&self.store);
-        let _turn = self.turn.lock().await;
-        if let Ok(outcome) = outcome.try_recv() {
+        let _write_guard = self.turn.lock().await;
+        // The transaction of an earlier writer may have included these records.
+        if let Ok(outcome) = outcome_rx.try_recv() {
             return outcome;
         }
         self.store.env.blocking(Box::new(move || store.write_queue())).await;
-        outcome.await.unwrap_or_else(|_| Err("the coordinator is stopping".into()))
+        outcome_rx.await.unwrap_or_else(|_| Err("the coordinator is stopping".into()))
     }
 }
 
 impl Store {
+    /// Returns the database, and opens it on first use. Blocks.
     fn database(&self) -> Result<&Database, HistoryError> {
-        let _opening = lock(&self.opening);
+        let _open_guard = lock(&self.opening);
         if let Some(database) = self.database.get() {
             return Ok(database);
         }
@@ -194,31 +199,33 @@ impl Store {
     }
 
     fn write_queue(&self) {
-        let puts = std::mem::take(&mut *lock(&self.queue));
-        let outcome = self.write(|db| puts.iter().try_for_each(|put| db.put(&put.records)));
-        for put in puts {
-            let _ = put.reply.send(outcome.clone());
+        let writes = std::mem::take(&mut *lock(&self.queue));
+        let outcome = self.write(|db| writes.iter().try_for_each(|write| db.put(&write.records)));
+        for write in writes {
+            let _ = write.reply.send(outcome.clone());
         }
     }
 
-    /// Runs a transaction, and evicts in it whatever exceeds the size limit. Blocks.
+    /// Runs a transaction, and evicts records in the same transaction if the database exceeds its
+    /// size limit. Blocks.
     fn write<T>(
         &self,
         work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError>,
     ) -> Result<T, String> {
         let transaction = |db: &Writer<'_>| {
             let bytes_max = self.size_limit(db)?;
-            let used_before = db.used_bytes()?;
+            let previous_used_bytes = db.used_bytes()?;
             let free_bytes = self.free_bytes()?;
             let value = work(db)?;
-            let losses = db.evict(bytes_max, self.raft.time_ms())?;
-            // The Raft log needs the last of the disk. A removal frees space.
-            if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > used_before {
+            let evictions = db.evict(bytes_max, self.raft.time_ms())?;
+            // The last free space is reserved for the Raft log, so refuse to grow. A transaction
+            // that only deletes is still allowed.
+            if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > previous_used_bytes {
                 let cause =
                     format!("less than {} MiB of the disk are free", HISTORY_FLOOR_BYTES >> 20);
                 return Err(io::Error::other(cause).into());
             }
-            Ok((value, losses, db.eviction_totals()?))
+            Ok((value, evictions, db.eviction_totals()?))
         };
         let outcome = self.database().and_then(|database| database.write(transaction));
         let outcome = outcome.map_err(|error| {
@@ -226,13 +233,14 @@ impl Store {
             format!("cannot write the job history and metrics: {error}")
         });
         lock(&self.health).set(Concern::Writing, outcome.as_ref().err().cloned());
-        let (value, losses, totals) = outcome?;
-        lock(&self.health).note_evictions(totals, losses);
+        let (value, evictions, totals) = outcome?;
+        lock(&self.health).note_evictions(totals, evictions);
         Ok(value)
     }
 
-    /// The size above which the database evicts. While the disk is nearly full, that is the size
-    /// which the file had when the shortage began.
+    /// Recomputes and returns the size above which the database evicts. While the disk is nearly
+    /// full, it is at most the size that the file had when the shortage began (but at least
+    /// `HISTORY_LOW_DISK_BYTES`).
     fn size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_SPARED_BYTES;
         let file_bytes = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
@@ -243,7 +251,7 @@ impl Store {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        self.folder.get().map_or(Ok(0), |folder| folder.free_bytes())
+        self.folder.get().map_or(Ok(0), |handle| handle.free_bytes())
     }
 
     fn note_corruption(&self, error: &HistoryError) {
@@ -257,10 +265,12 @@ impl Store {
     }
 }
 
-/// Records, copies and maintains, until it is stopped. `updates` must start with the replay.
+/// Runs the recorder, the synchronization and the maintenance until `stop` is cancelled. `updates`
+/// must have been subscribed before the log was replayed at startup.
 pub(crate) async fn run(member: Arc<Member>, updates: Subscription, stop: CancellationToken) {
     let background = async { tokio::join!(sync::run(&member), maintenance::run(&member)) };
-    // After a restart, the log delivers the entries that were not recorded in time.
+    // The recorder stores one last batch when it stops. Any entries after that are delivered again
+    // from the log after a restart.
     tokio::join!(recorder::run(&member, updates, &stop), stop.run_until_cancelled(background));
 }
 

@@ -1,4 +1,5 @@
-//! Derives the records of finished jobs, usage and audit from the entries that are applied here.
+//! Derives the records of finished jobs, usage and audit from the entries that this coordinator
+//! applies.
 //!
 //! Records are written in batches, each with a checkpoint: the last entry whose records are stored.
 //!
@@ -35,20 +36,22 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 
 /// How long entries are collected for one transaction.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The longest wait before the next step, and so the delay before a retry.
 const RETRY: Duration = Duration::from_secs(2);
 /// How long a reader waits for the recorder.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Jobs of the state that one transaction compares with the database.
+/// The number of jobs that one transaction of a scan compares with the database.
 const SCAN_JOBS: usize = 1_000;
-/// Log entries without records from one checkpoint to the next. Each checkpoint costs a flush.
+/// If entries produce no records, a checkpoint is written only after this many, since each one
+/// costs a disk flush.
 const CHECKPOINT_ENTRIES: u64 = 256;
 
-/// How far the recorder is.
+/// The recorder's progress, for which readers wait.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
-    /// The entry up to which all records are stored.
+    /// The index up to which the records of all entries are stored.
     recorded: LogIndex,
-    /// Counts the failed attempts, so that readers do not wait for a database that fails.
+    /// Counts failed steps, so that readers do not wait for a failing database.
     failures: u64,
 }
 
@@ -74,13 +77,14 @@ struct Recorder {
     pending: Option<Arc<Batch>>,
     /// The checkpoint in the database.
     checkpoint: LogIndex,
-    /// After a start, a gap or new damage: the next job of the state that may have no record.
+    /// The job at which the scan for missing job records continues, or `None` if no scan is
+    /// running. A scan begins after a restart, a gap or new damage.
     scan_from: Option<JobId>,
     /// The number of damaged records at the previous step.
     damaged_records: usize,
 }
 
-/// Records until it is stopped, and then once more.
+/// Records entries until `stop` is cancelled, and then stores one last batch.
 pub(super) async fn run(member: &Arc<Member>, updates: Subscription, stop: &CancellationToken) {
     let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(member)).await else { return };
     member.raft.batch_through(checkpoint);
@@ -94,44 +98,48 @@ pub(super) async fn run(member: &Arc<Member>, updates: Subscription, stop: &Canc
         scan_from: Some(JobId(0)),
         damaged_records: 0,
     };
-    let mut applied = member.raft.applied();
+    let mut applied_index = member.raft.applied();
     loop {
-        applied.mark_unchanged();
-        let is_last = stop.is_cancelled();
+        applied_index.mark_unchanged();
+        let is_last_step = stop.is_cancelled();
         let outcome = recorder.step().await;
         report(member, outcome.as_ref().err());
-        if is_last {
+        if is_last_step {
             return;
         }
-        if outcome == Ok(true) {
+        let has_more_work = outcome == Ok(true);
+        if has_more_work {
             tokio::task::yield_now().await;
             continue;
         }
-        let collect = async {
-            let _ = timeout(RETRY, applied.changed()).await;
+        let collect_entries = async {
+            let _ = timeout(RETRY, applied_index.changed()).await;
             sleep(PAUSE).await;
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
             () = member.history.flush_requested.notified() => {}
-            () = collect => {}
+            () = collect_entries => {}
             () = member.raft.compaction_hold().blocks_snapshot(), if outcome.is_ok() => {}
         }
     }
 }
 
-/// Waits until all that was applied so far is recorded. Returns a warning if it is not.
+/// Waits until all entries that are applied so far are recorded. Returns a warning if the recorder
+/// fails or times out.
 pub(crate) async fn flush(member: &Member) -> Option<String> {
-    let applied = *member.raft.applied().borrow();
+    let applied_index = *member.raft.applied().borrow();
     let mut progress = member.history.progress.subscribe();
-    let failures = progress.borrow().failures;
+    let initial_failure_count = progress.borrow().failures;
     member.history.flush_requested.notify_one();
-    let is_done = |now: &Progress| now.recorded >= applied || now.failures > failures;
+    let is_done = |current: &Progress| {
+        current.recorded >= applied_index || current.failures > initial_failure_count
+    };
     let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
-    let behind = applied.0.saturating_sub(progress.borrow().recorded.0);
-    (behind > 0).then(|| {
-        format!("the job history lacks the latest changes: its backlog of log entries is {behind}")
+    let backlog = applied_index.0.saturating_sub(progress.borrow().recorded.0);
+    (backlog > 0).then(|| {
+        format!("the job history lacks the latest changes: its backlog of log entries is {backlog}")
     })
 }
 
@@ -146,7 +154,8 @@ async fn read_checkpoint(member: &Member) -> LogIndex {
     }
 }
 
-/// Publishes the result of an attempt.
+/// Publishes the result of a step: sets or clears the health concern, and wakes readers after a
+/// failure.
 fn report(member: &Member, failure: Option<&String>) {
     lock(&member.history.store.health).set(Concern::Recording, failure.cloned());
     if failure.is_some() {
@@ -165,45 +174,47 @@ impl Recorder {
         self.store(&batch).await?;
         self.pending = None;
         let history = &self.member.history;
-        let damaged_records = history.store.damaged_records();
-        if batch.gap.is_some() || damaged_records > self.damaged_records {
+        let damaged_count = history.store.damaged_records();
+        if batch.gap.is_some() || damaged_count > self.damaged_records {
             self.scan_from = Some(JobId(0));
         }
-        self.damaged_records = damaged_records;
+        self.damaged_records = damaged_count;
         history.progress.send_modify(|progress| progress.recorded = batch.through);
         if batch.has_more || is_retry {
             return Ok(true);
         }
-        let Some(from) = self.scan_from else { return Ok(false) };
-        self.scan_from = scan(&self.member, from).await?;
+        let Some(first_job) = self.scan_from else { return Ok(false) };
+        self.scan_from = scan(&self.member, first_job).await?;
         Ok(self.scan_from.is_some())
     }
 
     async fn derive(&self) -> Result<Batch, String> {
         let member = Arc::clone(&self.member);
         let feed = Arc::clone(&self.feed);
-        // The attempts of a job come from another subscriber, which has to be ahead.
-        let applied = *member.raft.applied().borrow();
-        let _ = timeout(PAUSE, member.recent.seen().wait_for(|seen| *seen >= applied)).await;
-        let derive = move || next_batch(&member, &mut lock(&feed), applied);
+        // Job records include attempts from the attempt journal. Another subscriber writes that, so
+        // wait for it to catch up.
+        let applied_index = *member.raft.applied().borrow();
+        let mut journal_index = member.recent.seen();
+        let _ = timeout(PAUSE, journal_index.wait_for(|index| *index >= applied_index)).await;
+        let derive = move || next_batch(&member, &mut lock(&feed), applied_index);
         let batch = run_blocking(&*self.member.env, derive).await;
         batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
     }
 
     async fn store(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
-        let hold = self.member.raft.compaction_hold();
+        let compaction_hold = self.member.raft.compaction_hold();
         let is_checkpoint_due = batch.through.0 >= self.checkpoint.0 + CHECKPOINT_ENTRIES
-            || hold.blocked_snapshot().is_some_and(|index| index <= batch.through);
+            || compaction_hold.blocked_snapshot().is_some_and(|index| index <= batch.through);
         if batch.records.is_empty() && batch.gap.is_none() && !is_checkpoint_due {
             return Ok(());
         }
         let history = &self.member.history;
         let incarnation = self.member.incarnation;
-        let stored = Arc::clone(batch);
+        let shared_batch = Arc::clone(batch);
         let write = history.write(move |db| {
-            db.put(&stored.records)?;
-            stored.gap.map_or(Ok(()), |gap| db.add_gap(incarnation, gap))?;
-            db.set_checkpoint(incarnation, stored.through)?;
+            db.put(&shared_batch.records)?;
+            shared_batch.gap.map_or(Ok(()), |gap| db.add_gap(incarnation, gap))?;
+            db.set_checkpoint(incarnation, shared_batch.through)?;
             db.gaps(incarnation)
         });
         let gaps = write.await?;
@@ -214,51 +225,53 @@ impl Recorder {
             history.sync_requested.notify_one();
         }
         self.checkpoint = batch.through;
-        hold.release_through(batch.through);
+        compaction_hold.release_through(batch.through);
         Ok(())
     }
 }
 
-/// Derives the records of the next entries, and stops once it has passed `applied`. Blocks.
-fn next_batch(member: &Member, feed: &mut Feed, applied: LogIndex) -> io::Result<Batch> {
+/// Derives the records of the next entries, up to `applied_index` or the size limit of a batch.
+/// Blocks.
+fn next_batch(member: &Member, feed: &mut Feed, applied_index: LogIndex) -> io::Result<Batch> {
     let mut records = Vec::new();
     let mut gap = None;
     let mut bytes = 0;
     for step in 0..HISTORY_BATCH_ENTRIES_MAX {
-        if feed.delivered() >= applied || bytes >= HISTORY_BATCH_BYTES_MAX || gap.is_some() {
+        if feed.delivered() >= applied_index || bytes >= HISTORY_BATCH_BYTES_MAX || gap.is_some() {
             break;
         }
         match feed.advance() {
             Ok(Some(Item::Entry(entry))) => {
-                let derived = records_of(member, &entry);
-                bytes += derived.iter().map(Message::encoded_len).sum::<usize>();
-                records.extend(derived);
+                let entry_records = records_of(member, &entry);
+                bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
+                records.extend(entry_records);
             }
-            Ok(Some(Item::Gap(found))) => gap = Some(found),
+            Ok(Some(Item::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(Item::Skipped)) => {}
             Err(error) if step == 0 => return Err(io::Error::other(error.to_string())),
-            // After an error, the records so far are stored first. The next batch then fails.
+            // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
         }
     }
-    let through = feed.delivered();
-    Ok(Batch { records, gap, through, has_more: through < applied })
+    let last_index = feed.delivered();
+    Ok(Batch { records, gap, through: last_index, has_more: last_index < applied_index })
 }
 
-/// Records finished jobs of the state that have no intact record. Returns where to continue.
-async fn scan(member: &Arc<Member>, from: JobId) -> Result<Option<JobId>, String> {
-    let own = Arc::clone(member);
+/// Stores a record for each finished job in the state that has no intact one. Handles one batch of
+/// jobs, and returns the job at which to continue.
+async fn scan(member: &Arc<Member>, first_job: JobId) -> Result<Option<JobId>, String> {
+    let shared_member = Arc::clone(member);
     let (_, state) = member.raft.state();
-    let found = member.history.read(move |db| {
+    let query = member.history.read(move |db| {
         let mut records = Vec::new();
         let mut bytes = 0;
-        for (scanned, (id, job)) in state.jobs.iter_from(from).enumerate() {
-            if scanned == SCAN_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
+        for (scanned_count, (id, job)) in state.jobs.iter_from(first_job).enumerate() {
+            if scanned_count == SCAN_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
                 return Ok((records, Some(id)));
             }
             if job.ended.is_some()
                 && db.lacks_job(id)?
-                && let Some(record) = job_record(&own, &state, id)
+                && let Some(record) = job_record(&shared_member, &state, id)
             {
                 bytes += record.encoded_len();
                 records.push(record);
@@ -266,19 +279,22 @@ async fn scan(member: &Arc<Member>, from: JobId) -> Result<Option<JobId>, String
         }
         Ok((records, None))
     });
-    let (records, next) =
-        found.await.map_err(|error| format!("cannot read the job history: {error}"))?;
-    member.history.put(records.into()).await.map(|()| next)
+    let (records, next_job) =
+        query.await.map_err(|error| format!("cannot read the job history: {error}"))?;
+    member.history.put(records.into()).await.map(|()| next_job)
 }
 
 fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
     let index = entry.index;
     let mut records = Vec::new();
-    let Some(Transition { before, after }) = &entry.states else { return records };
-    for (position, (envelope, command, applied)) in entry.outcomes.iter().enumerate() {
+    let Some(Transition { before: state_before, after: state_after }) = &entry.states else {
+        return records;
+    };
+    for (position, (envelope, command, outcome)) in entry.outcomes.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
-        if let Some(record) = audit::describe(before, envelope, command, &applied.reply) {
-            let key = format!("audit/{:x}/{:010x}/{position:04x}", after.incarnation.0, index.0);
+        if let Some(record) = audit::describe(state_before, envelope, command, &outcome.reply) {
+            let key =
+                format!("audit/{:x}/{:010x}/{position:04x}", state_after.incarnation.0, index.0);
             records.push(HistoryRecord {
                 key,
                 version: 0,
@@ -286,18 +302,20 @@ fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 what: Some(What::Audit(record)),
             });
         }
-        for event in &applied.events {
+        for event in &outcome.events {
             records.extend(match event {
-                Event::Job { job, state } if state.is_terminal() => job_record(member, after, *job),
+                Event::Job { job, state } if state.is_terminal() => {
+                    job_record(member, state_after, *job)
+                }
                 Event::Forgotten(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
                     Some(jobs::removed(*job, cluster_ms))
                 }
                 Event::Freed(id) => {
-                    let lost = before
-                        .allocations
-                        .get(*id)
-                        .and_then(|it| Some(Lost::of(it, after.jobs.get(it.job)?)));
-                    usage::held(before, *id, envelope.stamp, lost.unwrap_or_default())
+                    let allocation = state_before.allocations.get(*id);
+                    let wasted_time = allocation.and_then(|allocation| {
+                        Some(Lost::of(allocation, state_after.jobs.get(allocation.job)?))
+                    });
+                    usage::held(state_before, *id, envelope.stamp, wasted_time.unwrap_or_default())
                 }
                 _ => None,
             });
@@ -310,12 +328,15 @@ fn job_record(member: &Member, state: &State, id: JobId) -> Option<HistoryRecord
     let job = state.jobs.get(id).filter(|job| job.ended.is_some())?;
     let (mut runs, _) =
         yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
-    // The spec has them.
+    // Omit the parameters, which the job's spec already contains.
     runs.iter_mut().for_each(|run| run.parameters.clear());
-    let known = member.attempts.of(id);
+    let journal_records = member.attempts.of(id);
     let mut bytes = 0;
-    let attempts = known.iter().rev().flat_map(|(id, kept)| ended_attempts(state, job, *id, kept));
-    let fitting = attempts.take_while(|attempt| {
+    let attempts = journal_records
+        .iter()
+        .rev()
+        .flat_map(|(id, record)| ended_attempts(state, job, *id, record));
+    let attempts_within_limit = attempts.take_while(|attempt| {
         bytes += attempt.encoded_len();
         bytes <= HISTORY_JOB_BYTES_MAX
     });
@@ -324,6 +345,6 @@ fn job_record(member: &Member, state: &State, id: JobId) -> Option<HistoryRecord
         details: Some(job_details(state, id, job).into()),
         labels: job_labels(job),
         runs,
-        attempts: fitting.collect(),
+        attempts: attempts_within_limit.collect(),
     }))
 }

@@ -1,4 +1,4 @@
-//! The feed of a single coordinator whose recorder is far behind.
+//! Tests of the feed on a single coordinator whose recorder is far behind.
 
 use super::*;
 use crate::env::{MemoryDisk, TestEnv};
@@ -22,7 +22,7 @@ impl Transport for NoPeers {
     }
 }
 
-/// Starts a cluster. The feed has delivered all of its entries.
+/// Starts a cluster, and returns it with a feed that has delivered all entries so far.
 async fn start() -> (Service, Feed) {
     let cluster = ClusterId::from_u128(7);
     let incarnation = Incarnation(1);
@@ -36,25 +36,31 @@ async fn start() -> (Service, Feed) {
     let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
     let (service, updates) =
         Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
-    let first =
+    let initialise =
         Command::Cluster(Cluster::Initialise { cluster, admin: "admin".into(), unix: None });
-    service.handle().init_cluster(Peer { address: "m1:1".into() }, &first).await.unwrap().unwrap();
+    service
+        .handle()
+        .init_cluster(Peer { address: "m1:1".into() }, &initialise)
+        .await
+        .unwrap()
+        .unwrap();
     let mut feed = Feed::new(service.handle(), incarnation, updates, LogIndex(0));
     drain(&mut feed);
     (service, feed)
 }
 
-/// Applies this many entries, and returns their indexes.
-async fn apply(raft: &Handle, entries: usize) -> Vec<u64> {
+/// Commits `count` entries, and returns their indexes.
+async fn apply(raft: &Handle, count: usize) -> Vec<u64> {
     let mut indexes = Vec::new();
-    for _ in 0..entries {
+    for _ in 0..count {
         raft.propose(Actor::Leader, None, &Command::Cluster(Cluster::Tick)).await.unwrap().unwrap();
-        indexes.push(raft.state().0.0);
+        let (applied_index, _) = raft.state();
+        indexes.push(applied_index.0);
     }
     indexes
 }
 
-/// The indexes of the waiting entries, and the gaps.
+/// Reads the feed to its end. Returns the indexes of the delivered entries, and the gaps.
 fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     let mut indexes = Vec::new();
     let mut gaps = Vec::new();
@@ -92,13 +98,16 @@ async fn missed_entries_are_replayed_and_a_snapshot_waits_for_them() {
 async fn entries_that_were_compacted_anyway_are_a_gap() {
     let (service, mut feed) = start().await;
     let raft = service.handle();
-    let after = feed.delivered().0;
-    let through = apply(&raft, 50).await[49];
-    raft.compaction_hold().release_through(LogIndex(through));
+    let last_delivered = feed.delivered().0;
+    let last_compacted = *apply(&raft, 50).await.last().unwrap();
+    raft.compaction_hold().release_through(LogIndex(last_compacted));
     raft.take_snapshot().await.unwrap();
     while raft.snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;
     }
     let expected = apply(&raft, OUTCOMES_MAX + 50).await;
-    assert_eq!(drain(&mut feed), (expected, vec![LogRange { after, through }]));
+    assert_eq!(
+        drain(&mut feed),
+        (expected, vec![LogRange { after: last_delivered, through: last_compacted }])
+    );
 }
