@@ -1,5 +1,6 @@
-//! The cluster's clock: a leader proposes a tick when a timer is due, and now and then when nothing
-//! else is written. Should all members start anew, the log alone knows how late it is.
+//! The cluster's clock. The leader proposes a tick when a timer is due, and periodically while
+//! nothing else is written: if all coordinators restart, the log is the only record of the cluster
+//! time.
 
 use crate::member::Member;
 use crate::proposer::ProposeError;
@@ -11,35 +12,40 @@ use yard_core::command::{Actor, Cluster, Command};
 
 /// Pause after a tick that was not committed.
 const AGAIN: Duration = Duration::from_millis(100);
-/// So much time of a quiet cluster may be lost when all members die at once, in milliseconds.
+/// The longest time between two log entries. At most this much cluster time is lost if all
+/// coordinators crash together.
 const QUIET_MS: u64 = 10_000;
-/// The longest sleep: the clock of a suspended machine runs on, a sleep does not.
+/// The longest sleep. While the machine is suspended, the cluster time advances but a sleep does
+/// not.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let tick = Command::Cluster(Cluster::Tick);
-    let mut applied = member.raft.applied();
+    let mut applied_index = member.raft.applied();
     loop {
-        applied.borrow_and_update();
+        applied_index.borrow_and_update();
         let (_, state) = member.raft.state();
-        let quiet_ms = state.now_ms().saturating_add(QUIET_MS);
-        let next_ms = state.timers.next_ms().map_or(quiet_ms, |next_ms| next_ms.min(quiet_ms));
-        let wait = match member.raft.cluster_ms() {
-            Some(now_ms) if next_ms <= now_ms => {
+        let idle_tick_at_ms = state.now_ms().saturating_add(QUIET_MS);
+        let tick_at_ms = state
+            .timers
+            .next_ms()
+            .map_or(idle_tick_at_ms, |timer_at_ms| timer_at_ms.min(idle_tick_at_ms));
+        let delay = match member.raft.cluster_ms() {
+            Some(now_ms) if tick_at_ms <= now_ms => {
                 match member.raft.propose(Actor::Leader, None, &tick).await {
                     Ok(_) => continue,
                     Err(ProposeError::Stopped) => return,
                     Err(_) => AGAIN,
                 }
             }
-            Some(now_ms) => Duration::from_millis(next_ms - now_ms).min(LOOK),
+            Some(now_ms) => Duration::from_millis(tick_at_ms - now_ms).min(LOOK),
             None => LOOK,
         };
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(wait) => (),
-            changed = applied.changed() => {
+            () = sleep(delay) => (),
+            changed = applied_index.changed() => {
                 if changed.is_err() {
                     return;
                 }

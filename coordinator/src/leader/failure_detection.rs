@@ -1,5 +1,6 @@
-//! Failure detection: a leader asks all members about the silence of all nodes, and commits what
-//! follows from it.
+//! Runs the failure detector. In each *sweep*, the leader queries all coordinators for the age of
+//! each node's last heartbeat and for their promises not to renew leases, and commits the resulting
+//! changes.
 
 use super::Beat;
 use crate::member::Member;
@@ -17,65 +18,82 @@ use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::state::State;
 use yard_lease::{FailureDetector, Verdict};
 
-/// Period of the questions.
+/// The normal time between two sweeps.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The pause between two while a loss is near, and what each node adds to it: all are asked about.
-const NEAR: (Duration, Duration) = (Duration::from_millis(30), Duration::from_micros(25));
+/// The base time between two sweeps while a node is about to be marked `Lost`.
+const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
+/// Added to that time for each node of the cluster, since a sweep covers all of them.
+const FAST_SWEEP_PAUSE_PER_NODE: Duration = Duration::from_micros(25);
 
-/// What one leader has found out.
+/// The state of failure detection during one leader's term.
 struct Watch {
     member: Arc<Member>,
     leader: LeaderId,
     detector: FailureDetector,
-    /// Whether a node is about to be lost.
+    /// Whether a node with jobs is about to be marked `Lost`.
     is_near: bool,
-    /// How many nodes wait for somebody's word, as it was logged last.
+    /// The previous number of nodes that cannot be marked `Lost` because too few of their arbiters
+    /// are reachable. A warning is logged when it grows.
     undecided: usize,
 }
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
-    let mut beat = Beat::every(PERIOD, stop);
+    let mut ticker = Beat::every(PERIOD, stop);
     let detector = FailureDetector::default();
-    let mut watch = Watch { member, leader, detector, is_near: false, undecided: 0 };
-    while beat.next().await && beat.work(watch.sweep()).await {
-        if watch.is_near {
-            let nodes = u32::try_from(watch.member.raft.state().1.nodes.len()).unwrap_or(u32::MAX);
-            beat.hasten(PERIOD.min(NEAR.0 + NEAR.1 * nodes));
+    let mut sweeper = Watch { member, leader, detector, is_near: false, undecided: 0 };
+    while ticker.next().await && ticker.work(sweeper.sweep()).await {
+        if sweeper.is_near {
+            let (_, state) = sweeper.member.raft.state();
+            let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
+            ticker.hasten(PERIOD.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count));
         }
     }
 }
 
 impl Watch {
-    /// Asks once, and acts on what was said.
+    /// Queries the coordinators once, and proposes the detector's verdict.
     async fn sweep(&mut self) {
         let (_, state) = self.member.raft.state();
         self.detector.prepare(&state);
-        for swept in self.ask(&state).await {
+        for response in self.ask(&state).await {
             let now_ms = self.member.env.boot_ms();
-            self.detector.count(swept.member, &swept.silent_ms, &swept.said, now_ms);
+            self.detector.count(response.member, &response.silent_ms, &response.said, now_ms);
         }
         let member = &self.member;
         let sessions = &self.member.sessions;
-        for (by, receipt) in sessions.arbiters.take_receipts() {
-            self.detector.on_receipt(by, receipt);
+        for (arbiter_id, receipt) in sessions.arbiters.take_receipts() {
+            self.detector.on_receipt(arbiter_id, receipt);
         }
         let (_, state) = member.raft.state();
         let verdict = self.detector.judge(&state, |node| sessions.held(node), member.env.boot_ms());
-        let Verdict { commands, held_back, undecided, given_up, roll, is_near } = verdict;
-        sessions.arbiters.ask(given_up).into_iter().for_each(|arbiter| sessions.wake(arbiter));
-        self.is_near = is_near;
-        if !held_back.is_empty() {
-            tracing::debug!(nodes = ?held_back, "the eviction limit delays marking nodes Lost");
+        let Verdict {
+            commands,
+            held_back: delayed_nodes,
+            undecided: undecided_nodes,
+            given_up: promise_requests,
+            roll: arbiter_set_change,
+            is_near: is_loss_imminent,
+        } = verdict;
+        for arbiter in sessions.arbiters.ask(promise_requests) {
+            sessions.wake(arbiter);
         }
-        // While it is near, arbiters are still answering.
-        if !is_near && std::mem::replace(&mut self.undecided, undecided.len()) < undecided.len() {
+        self.is_near = is_loss_imminent;
+        if !delayed_nodes.is_empty() {
+            tracing::debug!(nodes = ?delayed_nodes, "the eviction limit delays marking nodes Lost");
+        }
+        // Do not warn while a loss is imminent, since arbiters may still be answering.
+        if !is_loss_imminent
+            && std::mem::replace(&mut self.undecided, undecided_nodes.len()) < undecided_nodes.len()
+        {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
-            let names: Vec<String> = undecided.iter().map(|id| node_name(&state, *id)).collect();
+            let names: Vec<String> =
+                undecided_nodes.iter().map(|id| node_name(&state, *id)).collect();
             tracing::warn!(nodes = names.join(","), "most nodes are unreachable; {advice}");
         }
-        let commands = commands.into_iter().map(Command::Node).chain(roll.map(Command::Cluster));
+        let commands =
+            commands.into_iter().map(Command::Node).chain(arbiter_set_change.map(Command::Cluster));
         let state = &state;
         let proposals = commands.map(|command| async move {
             match member.raft.propose(Actor::Leader, None, &command).await {
@@ -91,38 +109,42 @@ impl Watch {
         proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
     }
 
-    /// What the members say; who does not answer in time says it at the next question. While a
-    /// loss is near a majority is enough: a member may have died with the node.
+    /// Collects the responses of all coordinators; one that times out is queried again in the next
+    /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
+    /// together with the node.
     async fn ask(&self, state: &State) -> Vec<Swept> {
         let member = &self.member;
         let peers = self.member.raft.peers();
-        let sweep = |id| Sweep { leader: self.leader, asks: self.detector.asks(id) };
-        let others = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
-            let sweep = sweep(*id);
+        let request_for = |id| Sweep { leader: self.leader, asks: self.detector.asks(id) };
+        let remote_calls = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
+            let request = request_for(*id);
             Either::Left(async move {
-                let answer = member.peers.sweep(*id, &peer.address, &sweep).await;
-                let missing =
+                let answer = member.peers.sweep(*id, &peer.address, &request).await;
+                let log_failure =
                     |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
-                answer.map_err(missing).ok()
+                answer.map_err(log_failure).ok()
             })
         });
-        // Its own disk may take its time; the others are not to wait for it.
-        let own = sweep(member.id);
-        let own = timeout(member.timeouts.answer(), member.leases.sweep(state, &own));
-        let own = Either::Right(async { own.await.ok() });
-        let mut answers: FuturesUnordered<_> = others.chain([own]).collect();
-        let mut said: Vec<Swept> = Vec::new();
-        while let Some(answer) = answers.next().await {
-            said.extend(answer);
-            let has_said = |id: MemberId| said.iter().any(|swept| swept.member == id);
-            if self.is_near && state.membership.is_majority(has_said) {
-                // Those that are nearly as quick are not left out: each of them may hear the node.
-                let rest: Vec<_> = answers.take_until(sleep(NEAR.0)).collect().await;
-                said.extend(rest.into_iter().flatten());
+        // A slow local disk must not delay the responses of the other coordinators.
+        let local_request = request_for(member.id);
+        let local_sweep =
+            timeout(member.timeouts.answer(), member.leases.sweep(state, &local_request));
+        let local_call = Either::Right(async { local_sweep.await.ok() });
+        let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();
+        let mut responses: Vec<Swept> = Vec::new();
+        while let Some(answer) = calls.next().await {
+            responses.extend(answer);
+            let has_responded =
+                |id: MemberId| responses.iter().any(|response| response.member == id);
+            if self.is_near && state.membership.is_majority(has_responded) {
+                // Wait briefly for the others: any of them may still get the node's heartbeats.
+                let late_answers: Vec<_> =
+                    calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
+                responses.extend(late_answers.into_iter().flatten());
                 break;
             }
         }
-        said
+        responses
     }
 }
 

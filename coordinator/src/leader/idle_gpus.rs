@@ -1,5 +1,5 @@
-//! Polls the GPU utilization of jobs whose queue has an idle rule. Only warnings and stops are
-//! committed. An attempt whose utilization is unknown counts as busy.
+//! Polls the GPU utilization of jobs whose queue has a rule for idle GPUs. Only warnings and stops
+//! are committed, not samples. An attempt whose utilization is unknown counts as busy.
 
 use super::Beat;
 use crate::api::samples::gpu_utilization;
@@ -13,53 +13,67 @@ use yard_core::command::{Actor, Command};
 use yard_core::sharing::{IdleGpus, SharingCommand};
 use yard_core::state::{Allocation, State};
 
-/// The pause between two polls is a tenth of the shortest idle time, within these limits.
+/// The pause between two polls is a tenth of the shortest idle time in any rule, within these
+/// limits.
 const PAUSE_MS_MIN: u64 = 1_000;
 const PAUSE_MS_MAX: u64 = 30_000;
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut beat = Beat::every(Duration::from_millis(PAUSE_MS_MIN), stop);
-    let mut idle_since_ms = BTreeMap::new();
-    let mut polled_ms = 0;
-    while beat.next().await {
-        let ((_, state), Some(now_ms)) = (member.raft.state(), member.raft.cluster_ms()) else {
-            continue;
-        };
-        let rules = state.queues.iter().filter_map(|(_, queue)| queue.set.policy);
-        let pauses =
-            rules.map(|it| it.idle_gpus.warn_after_ms().map_or(PAUSE_MS_MAX, |ms| ms / 10));
-        if pauses.min().is_some_and(|pause_ms| polled_ms + pause_ms.min(PAUSE_MS_MAX) <= now_ms) {
-            polled_ms = now_ms;
-            beat.work(poll(&member, &state, now_ms, &mut idle_since_ms)).await;
+    let mut ticker = Beat::every(Duration::from_millis(PAUSE_MS_MIN), stop);
+    let mut idle_since_by_attempt = BTreeMap::new();
+    let mut polled_at_ms = 0;
+    while ticker.next().await {
+        let (_, state) = member.raft.state();
+        let Some(now_ms) = member.raft.cluster_ms() else { continue };
+        let policies = state.queues.iter().filter_map(|(_, queue)| queue.set.policy);
+        let pauses_ms = policies.map(|policy| {
+            policy
+                .idle_gpus
+                .warn_after_ms()
+                .map_or(PAUSE_MS_MAX, |warn_after_ms| warn_after_ms / 10)
+        });
+        if pauses_ms
+            .min()
+            .is_some_and(|pause_ms| polled_at_ms + pause_ms.min(PAUSE_MS_MAX) <= now_ms)
+        {
+            polled_at_ms = now_ms;
+            ticker.work(poll(&member, &state, now_ms, &mut idle_since_by_attempt)).await;
         }
     }
 }
 
+/// Samples the attempts that a rule applies to, and commits warnings and stops.
+/// `idle_since_by_attempt` has the cluster time at which each idle attempt became idle.
 async fn poll(
     member: &Arc<Member>,
     state: &State,
     now_ms: u64,
-    idle_since_ms: &mut BTreeMap<AllocationId, u64>,
+    idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,
 ) {
-    let rule =
+    let rule_of =
         |attempt: &Allocation| state.queues[state.jobs[attempt.job].queue].set.policy().idle_gpus;
-    let watched = state.allocations.iter().filter(|(_, it)| {
-        let has_rule = rule(it).warn_after_ms().is_some() || it.idle_since_ms.is_some();
-        has_rule && it.cause.is_none() && it.started > it.ended
+    let monitored = state.allocations.iter().filter(|(_, attempt)| {
+        let has_rule_or_warning =
+            rule_of(attempt).warn_after_ms().is_some() || attempt.idle_since_ms.is_some();
+        let is_running = attempt.cause.is_none() && attempt.started > attempt.ended;
+        has_rule_or_warning && is_running
     });
-    let watched: Vec<AllocationId> = watched.map(|(id, _)| id).collect();
-    let utilization = gpu_utilization(member, state, &watched).await;
-    let before = std::mem::take(idle_since_ms);
-    for id in watched {
+    let monitored_ids: Vec<AllocationId> = monitored.map(|(id, _)| id).collect();
+    let utilization = gpu_utilization(member, state, &monitored_ids).await;
+    let previous_idle_since = std::mem::take(idle_since_by_attempt);
+    for id in monitored_ids {
         let attempt = &state.allocations[id];
-        let rule = rule(&state.allocations[id]);
+        let rule = rule_of(attempt);
         let is_idle = utilization.get(&id).is_some_and(|percent| *percent < rule.below_percent);
-        let since_ms = before.get(&id).copied().or(attempt.idle_since_ms).unwrap_or(now_ms);
-        let since_ms = is_idle.then_some(since_ms);
-        idle_since_ms.extend(since_ms.map(|since_ms| (id, since_ms)));
+        let idle_since_ms =
+            previous_idle_since.get(&id).copied().or(attempt.idle_since_ms).unwrap_or(now_ms);
+        let idle_since_ms = is_idle.then_some(idle_since_ms);
+        if let Some(idle_since_ms) = idle_since_ms {
+            idle_since_by_attempt.insert(id, idle_since_ms);
+        }
         let is_warned = attempt.idle_since_ms.is_some();
-        let Some(command) = decide(id, rule, is_warned, since_ms, now_ms) else { continue };
+        let Some(command) = decide(id, rule, is_warned, idle_since_ms, now_ms) else { continue };
         if let Err(error) =
             member.raft.propose(Actor::Leader, None, &Command::Sharing(command)).await
         {
@@ -68,20 +82,24 @@ async fn poll(
     }
 }
 
-/// A stop always follows a committed warning.
+/// The command that sets or clears an attempt's idle warning, or that stops the attempt. A stop
+/// always follows a committed warning.
 fn decide(
     id: AllocationId,
     rule: IdleGpus,
     is_warned: bool,
-    since_ms: Option<u64>,
+    idle_since_ms: Option<u64>,
     now_ms: u64,
 ) -> Option<SharingCommand> {
-    let has_lasted = |ms: u64| ms > 0 && since_ms.is_some_and(|since_ms| since_ms + ms <= now_ms);
-    let warns = rule.warn_after_ms().is_some_and(has_lasted);
-    if warns != is_warned {
-        return Some(SharingCommand::MarkIdle(id, since_ms.filter(|_| warns)));
+    let is_idle_for = |duration_ms: u64| {
+        duration_ms > 0
+            && idle_since_ms.is_some_and(|idle_since_ms| idle_since_ms + duration_ms <= now_ms)
+    };
+    let should_warn = rule.warn_after_ms().is_some_and(is_idle_for);
+    if should_warn != is_warned {
+        return Some(SharingCommand::MarkIdle(id, idle_since_ms.filter(|_| should_warn)));
     }
-    has_lasted(rule.stop_ms).then_some(SharingCommand::StopIdle(id))
+    is_idle_for(rule.stop_ms).then_some(SharingCommand::StopIdle(id))
 }
 
 #[cfg(test)]
@@ -92,17 +110,15 @@ mod tests {
     fn a_warning_precedes_the_stop_and_work_withdraws_it() {
         let id = AllocationId(1);
         let rule = IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 100 };
-        assert_eq!(decide(id, rule, false, Some(0), 49), None);
-        assert_eq!(
-            decide(id, rule, false, Some(0), 500),
-            Some(SharingCommand::MarkIdle(id, Some(0)))
-        );
-        assert_eq!(decide(id, rule, true, Some(0), 99), None);
-        assert_eq!(decide(id, rule, true, Some(0), 100), Some(SharingCommand::StopIdle(id)));
-        assert_eq!(decide(id, rule, true, None, 100), Some(SharingCommand::MarkIdle(id, None)));
-        assert_eq!(
-            decide(id, IdleGpus { warn_ms: 9, stop_ms: 0, ..rule }, true, Some(0), 500),
-            None
-        );
+        let before_warning = |idle_since_ms, now_ms| decide(id, rule, false, idle_since_ms, now_ms);
+        let after_warning = |idle_since_ms, now_ms| decide(id, rule, true, idle_since_ms, now_ms);
+        assert_eq!(before_warning(Some(0), 49), None);
+        assert_eq!(before_warning(Some(0), 500), Some(SharingCommand::MarkIdle(id, Some(0))));
+        assert_eq!(after_warning(Some(0), 99), None);
+        assert_eq!(after_warning(Some(0), 100), Some(SharingCommand::StopIdle(id)));
+        assert_eq!(after_warning(None, 100), Some(SharingCommand::MarkIdle(id, None)));
+        let warn_only_rule = IdleGpus { warn_ms: 9, stop_ms: 0, ..rule };
+        let is_warned = true;
+        assert_eq!(decide(id, warn_only_rule, is_warned, Some(0), 500), None);
     }
 }

@@ -1,5 +1,6 @@
-//! Reconciles the membership with the state: a leader adds who joined, lets vote who has caught up,
-//! and takes out who is to leave. One step at a time, each of which the next leader can go on from.
+//! Reconciles the Raft membership with the state. The leader adds joined coordinators as learners,
+//! promotes those that have caught up, and removes those that are leaving. It takes one step at a
+//! time, so the next leader can continue after any of them.
 
 use super::Beat;
 use crate::member::Member;
@@ -14,19 +15,19 @@ use yard_common::id::MemberId;
 use yard_core::command::{Actor, Cluster, Command};
 use yard_core::voters::Step;
 
-/// Period of its looks.
+/// How often the membership is compared with the state.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long a step may take until the members are looked at again.
+/// How long a step may take before the next step is computed again.
 const STEP: Duration = Duration::from_secs(5);
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut beat = Beat::every(PERIOD, stop);
+    let mut ticker = Beat::every(PERIOD, stop);
     let mut promotions = Promotions::default();
-    while beat.next().await && beat.work(step(&member, &mut promotions)).await {}
+    while ticker.next().await && ticker.work(step(&member, &mut promotions)).await {}
 }
 
-/// The record of a member that has left goes.
+/// Deletes the record of a coordinator that has left the Raft membership.
 async fn left(member: &Member, id: MemberId) -> Result<(), MembersError> {
     let command = Command::Cluster(Cluster::MemberLeft(id));
     match member.raft.propose(Actor::Leader, None, &command).await {
@@ -40,40 +41,44 @@ async fn left(member: &Member, id: MemberId) -> Result<(), MembersError> {
 async fn step(member: &Arc<Member>, promotions: &mut Promotions) {
     let (_, state) = member.raft.state();
     let Some(view) = member.raft.view() else { return };
-    let mut standing = view.standing;
-    let mut next = standing.next(&state.members);
-    while let Step::Vote(voters) = &next {
-        let new = voters.difference(&standing.voters).copied();
-        let late: Vec<MemberId> = new.filter(|id| !promotions.may_vote(member, *id)).collect();
-        if late.is_empty() {
+    let mut membership = view.standing;
+    let mut next_step = membership.next(&state.members);
+    while let Step::Vote(voters) = &next_step {
+        let new_voters = voters.difference(&membership.voters).copied();
+        let unready_learners: Vec<MemberId> =
+            new_voters.filter(|id| !promotions.may_vote(member, *id)).collect();
+        if unready_learners.is_empty() {
             break;
         }
-        // They vote later, and the others need not wait for them.
-        standing.caught_up.retain(|id| !late.contains(id));
-        next = standing.next(&state.members);
+        // These learners do not have the required stored items yet. Promote the others without
+        // them.
+        membership.caught_up.retain(|id| !unready_learners.contains(id));
+        next_step = membership.next(&state.members);
     }
-    if next != Step::Nothing {
-        tracing::info!(?next, "changing Raft membership");
+    if next_step != Step::Nothing {
+        tracing::info!(next = ?next_step, "changing Raft membership");
     }
-    let address = |id| {
+    let address_of = |id| {
         let record = state.members.get(id);
         record.map_or_else(String::new, |record| record.address.to_string())
     };
-    let taken = async {
-        match &next {
+    let execution = async {
+        match &next_step {
             Step::Nothing => Ok(()),
-            Step::Listen(id) => member.raft.listen(*id, Peer { address: address(id) }).await,
+            Step::Listen(id) => member.raft.listen(*id, Peer { address: address_of(id) }).await,
             Step::Forget(id) => member.raft.forget(*id).await,
             Step::Vote(voters) => member.raft.change_membership(voters.clone()).await,
-            Step::HandOver(to) => member.raft.transfer_leadership(*to).await,
+            Step::HandOver(successor) => member.raft.transfer_leadership(*successor).await,
             Step::Left(id) => left(member, *id).await,
         }
     };
-    match timeout(STEP, taken).await {
+    match timeout(STEP, execution).await {
         Ok(Ok(())) => {}
-        // Whoever leads now goes on.
+        // The next leader continues the change.
         Ok(Err(MembersError::NotLeader { .. } | MembersError::Stopped)) => {}
-        Ok(Err(error)) => tracing::debug!(%error, ?next, "cannot change Raft membership yet"),
-        Err(_) => tracing::warn!(?next, "timed out changing Raft membership"),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, next = ?next_step, "cannot change Raft membership yet")
+        }
+        Err(_) => tracing::warn!(next = ?next_step, "timed out changing Raft membership"),
     }
 }

@@ -1,8 +1,8 @@
-//! The work of a leader: it runs the scheduler and the autoscaler, keeps time, detects failures,
-//! changes the members, and accepts the streams of agents and services.
+//! The leader's duties: it runs the scheduler and the autoscaler, advances the cluster time,
+//! detects failures, changes the Raft membership, and accepts the streams of agents and services.
 //!
-//! **Invariant.** All of it belongs to one leader id: it begins once the first entry of that
-//! leader is applied, and is stopped before anything is begun for another.
+//! **Invariant.** All of this work belongs to one leader id. It starts once that leader's first
+//! entry is applied, and is stopped before any work starts under another leader id.
 
 mod autoscaling;
 mod clock;
@@ -23,17 +23,17 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::LeaderId;
 use yard_runtime::shutdown::Tasks;
 
-/// How long the work may take to notice that it is over.
+/// How long the leader's Tokio tasks may take to stop.
 const GRACE: Duration = Duration::from_secs(5);
-/// Pause before work that ended by itself begins anew.
+/// The delay before the leader's Tokio tasks are restarted, after one has exited unexpectedly.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Runs until the member stops.
+/// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut leadership = member.raft.leadership();
     loop {
-        let now = *leadership.borrow_and_update();
-        if let Leadership::Leader { id, .. } = now {
+        let current = *leadership.borrow_and_update();
+        if let Leadership::Leader { id, .. } = current {
             lead(&member, id, &stop).await;
         }
         tokio::select! {
@@ -47,56 +47,57 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Works as this leader, as long as it is one.
+/// Runs the leader's Tokio tasks for as long as this coordinator leads under `id`.
 async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
     let mut leadership = member.raft.leadership();
     member.sessions.open(id);
     member.instances.set_open(true);
     loop {
-        let own = stop.child_token();
-        let mut tasks = Tasks::new(own.clone());
-        tasks.spawn("planner", planner::run(Arc::clone(member), own.clone()));
-        tasks.spawn("clock", clock::run(Arc::clone(member), own.clone()));
-        tasks.spawn("members", membership::run(Arc::clone(member), own.clone()));
-        tasks.spawn("silence", failure_detection::run(Arc::clone(member), id, own.clone()));
-        tasks.spawn("services", services::run(Arc::clone(member), own.clone()));
-        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), own.clone()));
-        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), own.clone()));
-        tasks.spawn("searches", search::run(Arc::clone(member), own.clone()));
-        let broken = tokio::select! {
-            // A stop ends the parts as well, and is not their fault.
+        let tasks_stop = stop.child_token();
+        let mut tasks = Tasks::new(tasks_stop.clone());
+        tasks.spawn("planner", planner::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("clock", clock::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("members", membership::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("silence", failure_detection::run(Arc::clone(member), id, tasks_stop.clone()));
+        tasks.spawn("services", services::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), tasks_stop.clone()));
+        tasks.spawn("searches", search::run(Arc::clone(member), tasks_stop.clone()));
+        let has_task_failed = tokio::select! {
+            // Check this first: `stop` also ends the Tokio tasks, and that is not a failure.
             biased;
             () = over(&mut leadership, id, stop) => false,
-            ended = tasks.next_ended() => {
-                tracing::error!(?ended, "a leader task exited unexpectedly");
+            task_exit = tasks.next_ended() => {
+                tracing::error!(ended = ?task_exit, "a leader task exited unexpectedly");
                 true
             }
         };
-        let stopped = async {
-            for ended in tasks.stop(GRACE).await {
-                tracing::warn!(?ended, "a leader task did not stop cleanly");
+        let stop_tasks = async {
+            for task_exit in tasks.stop(GRACE).await {
+                tracing::warn!(ended = ?task_exit, "a leader task did not stop cleanly");
             }
         };
-        tokio::pin!(stopped);
-        if broken {
-            let again = async {
-                stopped.as_mut().await;
+        tokio::pin!(stop_tasks);
+        if has_task_failed {
+            let restart = async {
+                stop_tasks.as_mut().await;
                 tokio::time::sleep(AGAIN).await;
             };
             tokio::select! {
-                // The lead may be lost while what broke is taken down.
+                // Leadership may be lost while the Tokio tasks are stopping.
                 () = over(&mut leadership, id, stop) => {}
-                () = again => continue,
+                () = restart => continue,
             }
         }
-        // First of all: agents must look for another leader at once, however long the rest takes.
+        // Close the streams first, so that agents find the new leader immediately, however long the
+        // Tokio tasks take to stop.
         member.sessions.close();
         member.instances.set_open(false);
-        return stopped.await;
+        return stop_tasks.await;
     }
 }
 
-/// The beat at which a part of the work is done, until it is to stop.
+/// Paces a periodic loop, until its token is cancelled.
 struct Beat {
     ticks: Interval,
     stop: CancellationToken,
@@ -109,7 +110,7 @@ impl Beat {
         Beat { ticks, stop }
     }
 
-    /// Waits for the next time. False: it is over.
+    /// Waits for the next tick. Returns false if the token is cancelled first.
     async fn next(&mut self) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
@@ -117,12 +118,12 @@ impl Beat {
         }
     }
 
-    /// The next time comes after this pause.
+    /// Reschedules the next tick to occur after `pause`.
     fn hasten(&mut self, pause: Duration) {
         self.ticks.reset_after(pause);
     }
 
-    /// Works until it is done. False: it is over before.
+    /// Runs `work` to completion. Returns false if the token is cancelled first.
     async fn work(&self, work: impl Future<Output = ()>) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
@@ -131,16 +132,19 @@ impl Beat {
     }
 }
 
-/// Waits until the member stops, or is not this leader any more.
+/// Waits until the coordinator stops, or no longer leads under `id`.
 async fn over(
     leadership: &mut watch::Receiver<Leadership>,
     id: LeaderId,
     stop: &CancellationToken,
 ) {
-    let leads = |now: &Leadership| matches!(now, Leadership::Leader { id: now, .. } if *now == id);
+    let is_same_leader = |current: &Leadership| match current {
+        Leadership::Leader { id: current_id, .. } => *current_id == id,
+        Leadership::Follower { .. } => false,
+    };
     tokio::select! {
         () = stop.cancelled() => {}
-        // It has changed, or there is nobody to say so any more.
-        _ = leadership.wait_for(|now| !leads(now)) => {}
+        // An error means that Raft has stopped, which also ends the leadership.
+        _ = leadership.wait_for(|current| !is_same_leader(current)) => {}
     }
 }

@@ -1,8 +1,8 @@
-//! The scheduling loop: it runs the scheduler over a clone of the state, where it may block, as
-//! soon as something changed. One plan is on its way at a time.
+//! The scheduling loop. Whenever the state changes, it runs the scheduler over a clone of the
+//! state, on a blocking thread. At most one plan is in flight.
 //!
-//! **Invariant.** A panic of the scheduler harms nothing: what it had is a clone, what comes out is
-//! checked again by apply, and its cache is dropped.
+//! **Invariant.** A panic of the scheduler is harmless: it works on a clone, apply checks each plan
+//! again, and the cache is dropped after a panic.
 
 use crate::env::run_blocking;
 use crate::limits::PLAN_WORK_MAX;
@@ -18,78 +18,78 @@ use yard_core::state::State;
 use yard_runtime::backoff::Backoff;
 use yard_scheduler::{Budget, Cache, Cursor, Planned, Policy, plan};
 
-/// The next round comes no sooner than so many times as long as the last one took: what changes
-/// meanwhile is planned for together, and a busy cluster leaves its leader room for other work.
+/// The minimum pause after a round, as a multiple of the round's duration. Changes during the pause
+/// are planned together, and the leader of a busy cluster has time for other work.
 const REST: u32 = 2;
-/// Pause after a plan that was not committed, or of which nothing was taken.
+/// The pause after a plan that was not committed, or of which apply accepted nothing.
 const AGAIN: Duration = Duration::from_millis(100);
 /// The longest pause while jobs wait, since fair share changes their order over time.
 const REORDER: Duration = Duration::from_secs(30);
 /// The longest pause after a round that skipped jobs.
 const REVISIT: Duration = Duration::from_secs(5);
 
-/// What came of a round.
+/// The outcome of a scheduling round.
 enum Round {
-    /// Nothing to do until something changes, or until this much time has passed.
+    /// There is nothing to do until the state changes, or until this much time has passed.
     Idle(Option<Duration>),
-    /// A plan was committed: there may be more to do.
+    /// A plan was committed, and another round may place more.
     More,
-    /// It did not help; not again at once.
+    /// The round made no confirmed progress; retry after a delay.
     Futile,
     /// The scheduler panicked.
     Broken,
-    /// The member has stopped.
+    /// The coordinator has stopped.
     Stopped,
 }
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
-    let mut applied = member.raft.applied();
-    let mut broken = Backoff::new(1_000, 60_000);
+    let mut applied_index = member.raft.applied();
+    let mut panic_backoff = Backoff::new(1_000, 60_000);
     loop {
-        applied.borrow_and_update();
-        let began = Instant::now();
-        let round = tokio::select! {
+        applied_index.borrow_and_update();
+        let started_at = Instant::now();
+        let outcome = tokio::select! {
             () = stop.cancelled() => return,
-            round = round(&member, &mut cache, &mut cursor) => round,
+            outcome = round(&member, &mut cache, &mut cursor) => outcome,
         };
-        let rest_until = Instant::now() + began.elapsed() * REST;
-        let mut wake = None;
-        let wait = match round {
+        let paused_until = Instant::now() + started_at.elapsed() * REST;
+        let mut idle_timeout = None;
+        let retry_delay = match outcome {
             Round::Stopped => return,
             Round::More => {
-                broken.reset();
+                panic_backoff.reset();
                 continue;
             }
-            Round::Idle(after) => {
-                wake = after;
-                broken.reset();
+            Round::Idle(timeout) => {
+                idle_timeout = timeout;
+                panic_backoff.reset();
                 None
             }
             Round::Futile => Some(AGAIN),
-            Round::Broken => Some(broken.next(member.env.random())),
+            Round::Broken => Some(panic_backoff.next(member.env.random())),
         };
-        if let Some(wait) = wait {
+        if let Some(retry_delay) = retry_delay {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = sleep(wait) => continue,
+                () = sleep(retry_delay) => continue,
             }
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(wake.unwrap_or_default()), if wake.is_some() => {}
-            changed = applied.changed() => {
+            () = sleep(idle_timeout.unwrap_or_default()), if idle_timeout.is_some() => {}
+            changed = applied_index.changed() => {
                 if changed.is_err() {
                     return;
                 }
             }
         }
-        // Over long since on a cluster where little happens.
-        // Timers round up to a millisecond, even those that are due.
-        if Instant::now() < rest_until {
-            stop.run_until_cancelled(sleep_until(rest_until)).await;
+        // On a quiet cluster, the pause has usually passed already. Skip the timer then, because
+        // even an expired one rounds up to a millisecond.
+        if Instant::now() < paused_until {
+            stop.run_until_cancelled(sleep_until(paused_until)).await;
         }
     }
 }
@@ -101,40 +101,47 @@ async fn round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> Round
     }
     let Some(now_ms) = member.raft.cluster_ms() else { return Round::Futile };
     if !member.raft.has_room() {
-        // What starts now writes on for as long as it runs.
+        // Start nothing while disk space is low: an attempt causes log writes for as long as it
+        // runs.
         return Round::Futile;
     }
     let now_ms = now_ms.max(state.now_ms());
-    let began = Instant::now();
+    let started_at = Instant::now();
     let has_resumed = *cursor != Cursor::default();
-    let Some(planned) = decide(member, cache, std::mem::take(cursor), state, now_ms).await else {
+    let Some(round_result) = decide(member, cache, std::mem::take(cursor), state, now_ms).await
+    else {
         member.metrics.plans_broken.inc();
         return Round::Broken;
     };
     member.metrics.plans.inc();
-    let spent_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-    member.metrics.plan_us.inc_by(spent_us);
-    let Planned { plan, complete, wake_ms, .. } = planned;
-    *cursor = planned.cursor;
-    // The state may have changed for the jobs that a resumed round has skipped.
-    let longest = if has_resumed { REVISIT } else { REORDER };
-    let wake = wake_ms.map_or(longest, |at_ms| Duration::from_millis(at_ms - now_ms).min(longest));
+    let run_time_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+    member.metrics.plan_us.inc_by(run_time_us);
+    let Planned { plan, complete: is_complete, wake_ms: wake_at_ms, .. } = round_result;
+    *cursor = round_result.cursor;
+    // A resumed round skips the jobs before its cursor, and the state may have changed for them. So
+    // run the next round sooner.
+    let timeout_max = if has_resumed { REVISIT } else { REORDER };
+    let idle_timeout = wake_at_ms
+        .map_or(timeout_max, |at_ms| Duration::from_millis(at_ms - now_ms).min(timeout_max));
     if plan.is_empty() {
-        return if complete { Round::Idle(Some(wake)) } else { Round::Futile };
+        return if is_complete { Round::Idle(Some(idle_timeout)) } else { Round::Futile };
     }
-    // Promises alone are made again with each round: they are no reason for another one.
-    let starts = !plan.placements.is_empty() || !plan.stops.is_empty();
-    let is_unconfirmed = plan.more_nodes.is_some() || plan.decisions.is_some();
+    // A plan with only holds (`promises`) needs no further round, since every round renews them.
+    let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
+    let has_unconfirmed_parts = plan.more_nodes.is_some() || plan.decisions.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
         Ok(Ok(Reply::Planned { placements })) => {
-            // What scheduler and apply see differently must not be tried without end.
-            let refused = !placements.is_empty() && placements.iter().all(Result::is_err);
-            match (refused, starts) {
-                (true, _) => Round::Futile,
-                (false, true) => Round::More,
-                // The reply does not say whether these parts were applied.
-                (false, false) if is_unconfirmed => Round::Futile,
-                (false, false) => Round::Idle(Some(wake)),
+            // If apply disagrees with the scheduler, do not retry in a tight loop.
+            let are_all_rejected = !placements.is_empty() && placements.iter().all(Result::is_err);
+            if are_all_rejected {
+                Round::Futile
+            } else if changes_attempts {
+                Round::More
+            } else if has_unconfirmed_parts {
+                // The reply does not show whether these parts were applied.
+                Round::Futile
+            } else {
+                Round::Idle(Some(idle_timeout))
             }
         }
         Ok(Ok(_)) => Round::More,
@@ -150,7 +157,7 @@ async fn round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> Round
     }
 }
 
-/// Runs the scheduler where it may block. None if it panicked.
+/// Runs the scheduler on a blocking thread. Returns `None` if it panicked.
 async fn decide(
     member: &Member,
     cache: &mut Cache,
@@ -158,18 +165,18 @@ async fn decide(
     state: Arc<State>,
     now_ms: u64,
 ) -> Option<Planned> {
-    let mut own = std::mem::take(cache);
+    let mut owned_cache = std::mem::take(cache);
     let locality = member.sessions.locality();
     let work = move || -> io::Result<(Cache, Planned)> {
         let policy = Policy { locality, cursor, ..Policy::default() };
         let budget = Budget(PLAN_WORK_MAX);
-        let planned = plan(&mut own, &state, now_ms, &policy, budget);
-        Ok((own, planned))
+        let round_result = plan(&mut owned_cache, &state, now_ms, &policy, budget);
+        Ok((owned_cache, round_result))
     };
     match run_blocking(&*member.env, work).await {
-        Ok((own, planned)) => {
-            *cache = own;
-            Some(planned)
+        Ok((owned_cache, round_result)) => {
+            *cache = owned_cache;
+            Some(round_result)
         }
         Err(error) => {
             tracing::error!(%error, "the scheduler failed; retrying without its cache");

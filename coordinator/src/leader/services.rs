@@ -1,6 +1,8 @@
-//! Failover of services: the leader chooses the active instance of each, and commits each change.
+//! Failover of services: the leader chooses the active instance of each service, and commits every
+//! change.
 //!
-//! The first entry of a leader clears all active instances, so one that does not reconnect is gone.
+//! A new leader's first entry clears all active instances, so an instance that does not reconnect
+//! is no longer active.
 
 use crate::instances::{Candidate, Close};
 use crate::member::Member;
@@ -19,29 +21,30 @@ use yard_core::state::State;
 /// Pause after a change that was not committed.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     stop.run_until_cancelled(supervise(&member)).await;
 }
 
 async fn supervise(member: &Member) {
     loop {
-        let mut due = member.instances.expire();
+        let mut wake_at = member.instances.expire();
         let (_, state) = member.raft.state();
         for (id, service) in state.services.iter() {
             if let Err(error) = settle(member, &state, *id, service).await {
                 tracing::debug!(%error, "the active instance of a service was not committed");
-                due = Some(Instant::now() + RETRY);
+                wake_at = Some(Instant::now() + RETRY);
             }
         }
         tokio::select! {
             () = member.instances.changed.notified() => {}
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
     }
 }
 
-/// Makes the state name the first instance of a service, and then activates that instance.
+/// Commits the oldest connected instance of a service as the active one, and then activates it.
+/// Commits that there is none if no instance is connected.
 async fn settle(
     member: &Member,
     state: &State,
@@ -49,28 +52,32 @@ async fn settle(
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(Candidate { serial, instance, activated }) = member.instances.first(id) else {
+    let Some(Candidate { serial, instance, activated: activation }) = member.instances.first(id)
+    else {
         // Rejected only if the service was removed meanwhile.
         if service.active.is_some() && commit(member, id, None).await?.is_ok() {
             tracing::warn!(service = name, "a service has no instance");
         }
         return Ok(());
     };
-    if activated.is_cancelled() {
+    // The token is cancelled to signal the activation.
+    let is_already_active = activation.is_cancelled();
+    if is_already_active {
         return Ok(());
     }
-    // Checked again: the service may have got its machines while this instance stood by.
-    let mut accepted = check_account(state, id, &instance);
-    if accepted.is_ok() && service.active.as_ref() != Some(&instance) {
+    // Check the cloud account again: the service may have created machines while this instance was
+    // on standby.
+    let mut acceptance = check_account(state, id, &instance);
+    if acceptance.is_ok() && service.active.as_ref() != Some(&instance) {
         let outcome = commit(member, id, Some(instance.clone())).await?;
-        accepted = outcome.map_err(|rejection| Close::Refuse(rejection.describe(state)));
+        acceptance = outcome.map_err(|rejection| Close::Refuse(rejection.describe(state)));
     }
-    match accepted {
+    match acceptance {
         Ok(()) => {
             tracing::info!(service = name, host = &*instance.host, "a service instance is active");
-            activated.cancel();
+            activation.cancel();
         }
-        Err(why) => member.instances.detach(id, serial, why),
+        Err(reason) => member.instances.detach(id, serial, reason),
     }
     Ok(())
 }
@@ -82,7 +89,7 @@ async fn commit(
 ) -> Result<Result<(), Rejection>, ProposeError> {
     let command = Command::Provision(ProvisionCommand::SetInstance(service, instance));
     match member.raft.propose(Actor::Leader, None, &command).await? {
-        // No fault of the instance: the next leader accepts it.
+        // The instance is not at fault, so do not refuse it. The next leader will accept it.
         Err(rejection) if rejection.code() == ErrorCode::StaleLeader => Err(ProposeError::Unknown),
         outcome => Ok(outcome.map(drop)),
     }

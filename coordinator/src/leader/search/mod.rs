@@ -16,58 +16,67 @@ use yard_common::spec::JobSpec;
 use yard_core::command::{Actor, Command, JobCommand};
 use yard_core::state::State;
 
-/// How often GPU-hours are checked, and the delay after a failure.
+/// How often the GPU-hour limits of searches are checked, and the delay after a failure.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The pause after a round is this many times as long as its work took.
+/// The pause after a round, as a multiple of the round's duration.
 const REST: u32 = 4;
-/// Searches that advance in one round. The others follow in the next.
+/// The maximum number of searches that advance in one round. The others follow in the next.
 const ROUND_SEARCHES: usize = 64;
 
-/// Runs until it is stopped.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     stop.run_until_cancelled(advance(&member)).await;
 }
 
 async fn advance(member: &Member) {
-    // None: they have to be found among all jobs.
-    let mut applied = member.raft.applied();
-    let mut searches = None;
+    let mut applied_index = member.raft.applied();
+    // The ids of the unfinished searches; `None` if all jobs must be scanned for them.
+    let mut cached_search_ids = None;
     loop {
-        applied.borrow_and_update();
-        let start = Instant::now();
+        applied_index.borrow_and_update();
+        let started_at = Instant::now();
         let (_, state) = member.raft.state();
         let now_ms = member.raft.time_ms().max(state.now_ms());
-        let known = searches.take();
-        let work = move || io::Result::Ok(round(&state, known, now_ms));
-        let Ok((open, commands)) = run_blocking(&*member.env, work).await else {
+        let known_ids = cached_search_ids.take();
+        let work = move || io::Result::Ok(round(&state, known_ids, now_ms));
+        let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, work).await else {
             tracing::error!("cannot sample the trials of a search");
             sleep(PERIOD).await;
             continue;
         };
-        let rest = start.elapsed() * REST;
-        let replies =
-            join_all(commands.iter().map(|it| member.raft.propose(Actor::Leader, None, it))).await;
-        sleep(if replies.iter().all(|reply| matches!(reply, Ok(Ok(_)))) { rest } else { PERIOD })
-            .await;
-        searches = tokio::select! {
+        let pause = started_at.elapsed() * REST;
+        let replies = join_all(
+            commands.iter().map(|command| member.raft.propose(Actor::Leader, None, command)),
+        )
+        .await;
+        let are_all_accepted = replies.iter().all(|reply| matches!(reply, Ok(Ok(_))));
+        sleep(if are_all_accepted { pause } else { PERIOD }).await;
+        cached_search_ids = tokio::select! {
             biased;
             () = member.searches.notified() => None,
-            Ok(()) = applied.changed(), if !open.is_empty() => Some(open),
-            () = sleep(PERIOD), if !open.is_empty() => Some(open),
+            Ok(()) = applied_index.changed(), if !unfinished_ids.is_empty() => Some(unfinished_ids),
+            () = sleep(PERIOD), if !unfinished_ids.is_empty() => Some(unfinished_ids),
         };
     }
 }
 
-/// The unfinished searches, and the commands that they need.
-fn round(state: &State, known: Option<Vec<JobId>>, now_ms: u64) -> (Vec<JobId>, Vec<Command>) {
-    let all = state.jobs.iter().filter(|(_, job)| job.search.is_some()).map(|(id, _)| id);
-    let mut open = known.unwrap_or_else(|| all.collect());
-    open.retain(|id| state.jobs.get(*id).is_some_and(|job| job.ended.is_none()));
-    let commands =
-        open.iter().filter_map(|id| command(state, *id, now_ms)).take(ROUND_SEARCHES).collect();
-    (open, commands)
+/// Returns the unfinished searches, and the commands that advance them. Scans all jobs unless
+/// `known_ids` is given.
+fn round(state: &State, known_ids: Option<Vec<JobId>>, now_ms: u64) -> (Vec<JobId>, Vec<Command>) {
+    let all_search_ids =
+        state.jobs.iter().filter(|(_, job)| job.search.is_some()).map(|(id, _)| id);
+    let mut unfinished_ids = known_ids.unwrap_or_else(|| all_search_ids.collect());
+    unfinished_ids.retain(|id| state.jobs.get(*id).is_some_and(|job| job.ended.is_none()));
+    let commands = unfinished_ids
+        .iter()
+        .filter_map(|id| command(state, *id, now_ms))
+        .take(ROUND_SEARCHES)
+        .collect();
+    (unfinished_ids, commands)
 }
 
+/// The command that starts a search's next trials, or, without draws, aborts the search. Returns
+/// `None` if neither is due.
 fn command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut draws = Vec::new();

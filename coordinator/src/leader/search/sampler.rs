@@ -8,42 +8,46 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{Distribution, Method, Parameter, Search};
 use yard_core::search::{Draw, Trial, TrialStatus};
 
-/// Results that TPE needs. Until then, it samples at random.
+/// The number of results that TPE needs. With fewer, it samples at random.
 const STARTUP_TRIALS: usize = 10;
-/// How often TPE samples again to avoid repeating a trial.
+/// How many times TPE samples again to avoid repeating a trial.
 const RESAMPLES: u32 = 16;
 
-/// The parameters of new trials. `ranking` has the earlier ones, best first.
+/// Draws the parameters of the trials `tasks`. `ranking` has the earlier trials, best first.
 pub(super) fn draw(search: &Search, mut ranking: Vec<Trial>, tasks: &[TaskIndex]) -> Vec<Draw> {
-    let draw = |&task: &TaskIndex| {
+    let draw_trial = |&task: &TaskIndex| {
         let values = match search.sampling() {
             Method::Grid => grid(search, task),
             Method::Random => sample(search, &[], task, 0),
             Method::Tpe => suggest(search, &ranking, task),
         };
-        // A trial without a result ranks last, which steers its concurrent ones elsewhere.
+        // Rank the new trial last until it has a result, which steers concurrent trials away from
+        // its values.
         ranking.push(Trial::new(JobId(0), values.clone()));
         Draw { task, values }
     };
-    tasks.iter().map(draw).collect()
+    tasks.iter().map(draw_trial).collect()
 }
 
-/// The last parameter changes fastest.
+/// The grid point of a trial. The last parameter changes fastest.
 fn grid(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
     let mut values = Vec::new();
     for Parameter { distribution, .. } in search.params.iter().rev() {
         let size = distribution.grid_size().unwrap_or(1);
-        values.insert(0, value(distribution, (f64::from(task % size) + 0.5) / f64::from(size)));
+        let cell_center = (f64::from(task % size) + 0.5) / f64::from(size);
+        values.insert(0, value(distribution, cell_center));
         task /= size;
     }
     values
 }
 
+/// Samples by TPE, and resamples at random while the values repeat an earlier trial.
 fn suggest(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
-    let has_result =
-        |it: &&Trial| it.last.is_some() && (it.status != TrialStatus::Active || it.passed > 0);
-    let is_informed = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
-    let mut values = sample(search, if is_informed { ranking } else { &[] }, task, 0);
+    let has_result = |trial: &&Trial| {
+        trial.last.is_some() && (trial.status != TrialStatus::Active || trial.passed > 0)
+    };
+    let has_enough_results = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
+    let mut values = sample(search, if has_enough_results { ranking } else { &[] }, task, 0);
     for round in 1..=RESAMPLES {
         if ranking.iter().any(|trial| trial.values == values) {
             values = sample(search, &[], task, round);
@@ -52,38 +56,50 @@ fn suggest(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>>
     values
 }
 
-/// Samples by TPE, or uniformly if the ranking is empty.
+/// Samples all parameters by TPE, or uniformly if the ranking is empty. Each `round` gives
+/// different random values.
 fn sample(search: &Search, ranking: &[Trial], task: TaskIndex, round: u32) -> Vec<Box<str>> {
-    let one = |(at, Parameter { name, distribution, .. }): (usize, &Parameter)| {
+    let sample_parameter = |(index, Parameter { name, distribution, .. }): (usize, &Parameter)| {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
-        for part in [search.seed.get(), task, round].into_iter().chain(name.bytes().map(u32::from))
+        for seed_part in
+            [search.seed.get(), task, round].into_iter().chain(name.bytes().map(u32::from))
         {
-            rng = Xoshiro256PlusPlus::seed_from_u64(rng.next_u64() ^ u64::from(part));
+            rng = Xoshiro256PlusPlus::seed_from_u64(rng.next_u64() ^ u64::from(seed_part));
         }
+        // The top 53 bits give a uniform `f64` in [0, 1).
         let uniform = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-        let known: Vec<_> =
-            ranking.iter().filter_map(|it| position(distribution, it.values.get(at)?)).collect();
-        value(distribution, estimate(distribution, &known, &mut rng).unwrap_or(uniform))
+        let earlier_positions: Vec<_> = ranking
+            .iter()
+            .filter_map(|trial| position(distribution, trial.values.get(index)?))
+            .collect();
+        value(distribution, estimate(distribution, &earlier_positions, &mut rng).unwrap_or(uniform))
     };
-    search.params.iter().enumerate().map(one).collect()
+    search.params.iter().enumerate().map(sample_parameter).collect()
 }
 
-/// The most promising position, given those of earlier trials from the best to the worst.
-fn estimate(distribution: &Distribution, known: &[f64], rng: &mut impl Rng) -> Option<f64> {
-    known.first()?;
+/// The most promising position from 0 to 1, given the positions of earlier trials from best to
+/// worst. Returns `None` if there are none.
+fn estimate(
+    distribution: &Distribution,
+    earlier_positions: &[f64],
+    rng: &mut impl Rng,
+) -> Option<f64> {
+    if earlier_positions.is_empty() {
+        return None;
+    }
     let (estimator, width, offset) = match distribution {
         Distribution::Choice(values) => (tpe::histogram_estimator(), values.len() as f64, 0.5),
         Distribution::Range { .. } => (tpe::parzen_estimator(), 1.0, 0.0),
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
-    for (rank, position) in (0..).zip(known) {
-        // It rejects values of an extended search that are outside of this one's range.
+    for (rank, position) in (0..).zip(earlier_positions) {
+        // An error is ignored: the trials of a search that this one extends may be out of range.
         let _ = optimizer.tell(position * width, f64::from(rank));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }
 
-/// The ends of the interval that is sampled uniformly. Each integer gets the width 1.
+/// The ends of the interval that is sampled uniformly. Each integer or choice gets a width of 1.
 fn interval(distribution: &Distribution) -> [f64; 2] {
     match *distribution {
         Distribution::Choice(ref values) => [0.0, values.len() as f64],
@@ -94,40 +110,41 @@ fn interval(distribution: &Distribution) -> [f64; 2] {
     }
 }
 
-/// The value at a position from 0 to 1.
+/// The parameter value at a position from 0 to 1 in the sampling interval.
 fn value(distribution: &Distribution, position: f64) -> Box<str> {
     let [start, end] = interval(distribution);
-    let x = start + position * (end - start);
+    let point = start + position * (end - start);
     match *distribution {
         Distribution::Choice(ref values) => {
-            values[(x as usize).min(values.len() - 1)].as_str().into()
+            values[(point as usize).min(values.len() - 1)].as_str().into()
         }
         Distribution::Range { low, high, is_log, is_integer } => {
-            let x = if is_log { x.exp() } else { x };
+            let point = if is_log { point.exp() } else { point };
             let low = low.get();
             let high = high.get();
             if is_integer {
-                return (x.round().clamp(low, high) as i64).to_string().into();
+                return (point.round().clamp(low, high) as i64).to_string().into();
             }
-            // Four digits are readable, and hide the last bits of `exp`. A narrow range needs more.
+            // Four significant digits are readable, and hide platform differences in the last bits
+            // of `exp`. A narrow range needs more.
             let decimals = 3 + (high.abs().max(low.abs()) / (high - low)).log10() as usize;
-            let rounded: f64 = format!("{x:.decimals$e}").parse().unwrap_or(x);
+            let rounded: f64 = format!("{point:.decimals$e}").parse().unwrap_or(point);
             format!("{:?}", rounded.clamp(low, high)).into()
         }
     }
 }
 
-/// The inverse of [`value`].
+/// The position from 0 to 1 of a parameter value: the inverse of `value_at`.
 fn position(distribution: &Distribution, value: &str) -> Option<f64> {
-    let x = match distribution {
+    let point = match distribution {
         Distribution::Choice(values) => {
-            values.iter().position(|it| it.as_str() == value)? as f64 + 0.5
+            values.iter().position(|choice| choice.as_str() == value)? as f64 + 0.5
         }
         Distribution::Range { is_log: true, .. } => value.parse::<f64>().ok()?.ln(),
         Distribution::Range { is_log: false, .. } => value.parse().ok()?,
     };
     let [start, end] = interval(distribution);
-    Some((x - start) / (end - start) * (1.0 - f64::EPSILON))
+    Some((point - start) / (end - start) * (1.0 - f64::EPSILON))
 }
 
 #[cfg(test)]
@@ -142,6 +159,7 @@ mod tests {
         JobSpec::from_yaml(&yaml).unwrap().search.clone().unwrap()
     }
 
+    /// The values of each trial of a search, joined by spaces.
     fn rows(fields: &str) -> Vec<String> {
         let search = search(fields);
         let draws = draw(&search, Vec::new(), &Vec::from_iter(0..search.count()));
@@ -173,25 +191,26 @@ mod tests {
         ] {
             let values: Vec<f64> = rows(&format!("x: {range}, samples: 2000"))
                 .iter()
-                .map(|it| it.parse().unwrap())
+                .map(|text| text.parse().unwrap())
                 .collect();
             assert!(values.iter().all(|value| (low..=high).contains(value)), "{range}");
-            let below = values.iter().filter(|value| **value <= quartile).count();
-            assert!((440..560).contains(&below), "{range}: {below}");
+            let count_below_quartile = values.iter().filter(|value| **value <= quartile).count();
+            assert!((440..560).contains(&count_below_quartile), "{range}: {count_below_quartile}");
         }
     }
 
     #[test]
     fn tpe_beats_random_search_and_repeats_no_trial() {
-        let best = |method, seed| {
+        let best_loss = |method, seed| {
             let search = search(&format!(
                 "a: log 1e-6..1, b: 0..40, c: [0, 1, 2], samples: 60, method: {method}, \
                  seed: {seed}"
             ));
-            let (mut ranking, loss_of) = (Vec::new(), |it: &Trial| it.last.unwrap().score.get());
+            let mut ranking = Vec::new();
+            let loss_of = |trial: &Trial| trial.last.unwrap().score.get();
             for task in 0..60 {
                 let values = draw(&search, ranking.clone(), &[task]).remove(0).values;
-                let [a, b, c] = [0, 1, 2].map(|at| values[at].parse::<f64>().unwrap());
+                let [a, b, c] = [0, 1, 2].map(|index| values[index].parse::<f64>().unwrap());
                 let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
                 let status = TrialStatus::Completed;
                 let last = Some(Observation { step: 0, score });
@@ -200,9 +219,9 @@ mod tests {
             }
             loss_of(&ranking[0])
         };
-        let [tpe, random] =
-            ["tpe", "random"].map(|it| (0..20).map(|seed| best(it, seed)).sum::<f64>());
-        assert!(tpe < random / 2.0, "{tpe} against {random}");
+        let [tpe_loss, random_loss] = ["tpe", "random"]
+            .map(|method| (0..20).map(|seed| best_loss(method, seed)).sum::<f64>());
+        assert!(tpe_loss < random_loss / 2.0, "{tpe_loss} against {random_loss}");
         assert_eq!(BTreeSet::from_iter(rows("a: 1..40, samples: 20, method: tpe")).len(), 20);
     }
 }
