@@ -1,4 +1,5 @@
-//! The member's own certificate: renewed in place before it ends, and read again when asked.
+//! The coordinator's own certificate. It is renewed without a restart before it expires, and
+//! reloaded from disk on request.
 
 use crate::data_dir::{DataDir, certify};
 use crate::member::Member;
@@ -10,19 +11,19 @@ use tokio_util::sync::CancellationToken;
 use yard_runtime::identity::{Identity, IdentityError};
 use yard_runtime::tls::{ClientTls, ServerTls, TlsError};
 
-/// How often it is looked at: a clock that was wrong may have been set meanwhile.
+/// How often to check whether a renewal is due. Polling notices a correction of the wall clock.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// Why a certificate was not replaced; the old one stays.
+/// Why a certificate was not replaced. The old one remains in use.
 #[derive(Debug, Error)]
 pub enum ReplaceError {
-    /// It cannot be made, read or written.
+    /// The identity cannot be created, read or written.
     #[error("cannot read or update the coordinator's identity")]
     Identity(#[from] IdentityError),
-    /// It cannot be used.
+    /// TLS cannot be configured with the new certificate.
     #[error("cannot use the certificate")]
     Tls(#[from] TlsError),
-    /// It is of another time than that of the clock here.
+    /// By the local clock, the new certificate is expired or not yet valid.
     #[error(
         "the new certificate is not valid at this time, although the current one is; check \
          the system clock"
@@ -30,7 +31,7 @@ pub enum ReplaceError {
     OtherTime,
 }
 
-/// What a member shows to others.
+/// The coordinator's current identity, and the TLS configurations that present it.
 pub(crate) struct Certificate {
     dir: DataDir,
     identity: Mutex<Identity>,
@@ -50,24 +51,27 @@ impl Certificate {
         Certificate { dir, identity: Mutex::new(identity), server, client, peers }
     }
 
-    /// Whether it is time for the next one.
-    fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
+    /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
+    /// renewals.
+    fn is_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        identity.peer().is_due(now_wall_ms, random)
+        identity.peer().is_due(now_wall_ms, jitter)
     }
 
-    /// When it ends.
+    /// When the certificate expires.
     pub(crate) fn ends_wall_ms(&self) -> u64 {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.peer().not_after_wall_ms
     }
 
-    /// Uses what lies in the folder, from the next connection on.
+    /// Loads the identity from the data directory, and uses it for new connections. A valid
+    /// certificate is never replaced by an invalid one.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
-        let found = Identity::load(&self.dir.identity)?;
-        let present = self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
-        if found.peer().is_valid(now_wall_ms) || !present.is_valid(now_wall_ms) {
-            self.replace(found)
+        let new_identity = Identity::load(&self.dir.identity)?;
+        let current_peer =
+            self.identity.lock().unwrap_or_else(PoisonError::into_inner).peer().clone();
+        if new_identity.peer().is_valid(now_wall_ms) || !current_peer.is_valid(now_wall_ms) {
+            self.replace(new_identity)
         } else {
             Err(ReplaceError::OtherTime)
         }
@@ -76,15 +80,17 @@ impl Certificate {
     fn replace(&self, identity: Identity) -> Result<(), ReplaceError> {
         self.server.replace(&identity)?;
         self.client.replace(&identity)?;
-        // Connections that are kept would go on with the old one until it ends.
+        // Open connections would keep using the old certificate until it expires.
         self.peers.reconnect();
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;
         Ok(())
     }
 
-    /// Makes the next certificate with the member's own authority.
+    /// Issues a new certificate with this coordinator's copy of the CA keys, saves it, and starts
+    /// using it.
     pub(crate) fn renew(&self, member: &Member) -> Result<Renewed, ReplaceError> {
-        if member.raft.state().1.has_left(member.id) {
+        let (_, state) = member.raft.state();
+        if state.has_left(member.id) {
             return Ok(Renewed::Removed);
         }
         let Some(authority) = &member.authority else { return Ok(Renewed::NoAuthority) };
@@ -96,21 +102,21 @@ impl Certificate {
     }
 }
 
-/// What came of a renewal.
+/// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewed {
-    /// There is a new certificate.
+    /// The certificate was replaced.
     Done,
-    /// This member has no keys to sign with.
+    /// This coordinator does not have the CA keys.
     NoAuthority,
-    /// This member was removed: nobody would believe a certificate of it.
+    /// This coordinator was removed from the cluster, so no peer would accept its certificate.
     Removed,
 }
 
-/// Renews the certificate in time, until it is stopped.
+/// Renews the certificate whenever that is due, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let certificate = &member.certificate;
-    // One for all looks: else the earliest time of many would count.
+    // Drawn once. With a new value for each check, the earliest of many random times would win.
     let jitter = member.env.random();
     loop {
         if certificate.is_due(member.env.wall_ms(), jitter) {

@@ -1,20 +1,21 @@
-//! The data directory of a member: what lies where, and how it is made.
+//! The layout of a coordinator's data directory, and the creation of a new cluster in one.
 //!
-//! | path | what |
+//! | path | contents |
 //! |---|---|
-//! | `authority/` | the keys that sign certificates; only on members that issue them |
-//! | `identity/` | the member's own certificate and key, and whom it trusts |
-//! | `data/` | log, snapshots and promises |
-//! | `copies/` | copies of what ranks wrote; may be missing |
-//! | `packs/` | the files that travel with jobs; what is missing comes from other members |
-//! | `outputs/` | copies of what jobs left; may be missing |
-//! | `attempts/` | what is remembered of attempts; may be missing |
-//! | `life` | which incarnation of the cluster it is of; only after a restore |
-//! | `moved` | new addresses of members that the log does not name yet |
+//! | `authority/` | the CA keys; only on coordinators that issue certificates |
+//! | `identity/` | the coordinator's own certificate and key, and the trusted CAs |
+//! | `data/` | the Raft log, snapshots, and promises not to renew leases |
+//! | `copies/` | log replicas; may be missing |
+//! | `packs/` | code bundles; missing ones are fetched from other coordinators |
+//! | `outputs/` | copies of job outputs; may be missing |
+//! | `attempts/` | the attempt journal; may be missing |
+//! | `history/` | the history database |
+//! | `life` | the cluster's incarnation; if the file is missing, it is the first |
+//! | `moved` | new addresses of coordinators that are not in the Raft log yet |
 //!
-//! **Invariant.** The folder is complete or not there: [`init`] and [`crate::join`] make it beside
-//! its place, and rename it when a cluster of one member has begun in it, or when the machine is a
-//! member.
+//! **Invariant.** The directory is either complete or absent. [`init`] and [`crate::join`] build it
+//! in a staging directory next to its final path. They rename it once the new cluster is
+//! bootstrapped, or once the coordinator has joined.
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::env::Env;
@@ -37,14 +38,14 @@ use yard_runtime::identity::{
 };
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
-/// The first member of every cluster.
+/// The first coordinator of every cluster.
 const FIRST: MemberId = MemberId(1);
 /// The first incarnation of every cluster.
 pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
-/// The user that `Initialise` makes.
+/// The administrator that the `Initialise` command creates.
 const FIRST_USER: PrincipalId = PrincipalId(0);
 
-/// Where the parts of a folder lie.
+/// The paths within a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
@@ -60,95 +61,96 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    pub(crate) fn of(folder: &Path) -> DataDir {
+    pub(crate) fn of(directory: &Path) -> DataDir {
         DataDir {
-            authority: folder.join("authority"),
-            identity: folder.join("identity"),
-            data: folder.join("data"),
-            copies: folder.join("copies"),
-            packs: folder.join("packs"),
-            outputs: folder.join("outputs"),
-            attempts: folder.join("attempts"),
-            history: folder.join("history"),
-            incarnation: folder.join("life"),
-            moved: folder.join("moved"),
+            authority: directory.join("authority"),
+            identity: directory.join("identity"),
+            data: directory.join("data"),
+            copies: directory.join("copies"),
+            packs: directory.join("packs"),
+            outputs: directory.join("outputs"),
+            attempts: directory.join("attempts"),
+            history: directory.join("history"),
+            incarnation: directory.join("life"),
+            moved: directory.join("moved"),
         }
     }
 }
 
-/// What a new cluster begins with.
+/// The settings for creating a cluster.
 #[derive(Clone, Debug)]
 pub struct InitOptions {
-    /// The folder of its first member; must not exist, or be empty.
+    /// The data directory of the first coordinator. It must not exist, or be empty.
     pub folder: PathBuf,
-    /// Host and port that everybody reaches the member by.
+    /// The host and port at which clients, agents and other coordinators reach the coordinator.
     pub address: String,
     /// Name of the first administrator.
     pub admin: String,
-    /// Its login on the machines.
+    /// The administrator's Unix login on the nodes.
     pub admin_unix: Option<String>,
-    /// What the program understands: the cluster begins at its highest feature level.
+    /// The version of this program. The cluster starts at the highest feature level that it
+    /// supports.
     pub build: Build,
 }
 
-/// A cluster that was made.
+/// A newly created cluster.
 #[derive(Clone, Debug)]
 pub struct Initialised {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Certificate and key of the first administrator; nowhere else.
+    /// The certificate and key of the first administrator. They are not stored anywhere else.
     pub admin: Identity,
-    /// Its name.
+    /// The administrator's name.
     pub admin_name: String,
-    /// Where the cluster is reached.
+    /// The address of the first coordinator.
     pub address: String,
 }
 
-/// Why no cluster was made.
+/// Why a cluster could not be created.
 #[derive(Debug, Error)]
 pub enum InitError {
-    /// The folder, or the place beside it.
+    /// The data directory or its staging directory cannot be used.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
     /// The address is not `host:port`.
     #[error("the address of the coordinator is invalid")]
     Address(#[source] ConnectError),
-    /// Keys and certificates.
+    /// A key or certificate cannot be created or saved.
     #[error("cannot create the certificate authority")]
     Identity(#[from] IdentityError),
-    /// Connections.
+    /// TLS cannot be configured with the new certificate.
     #[error("cannot use the new certificate")]
     Tls(#[from] TlsError),
-    /// The log.
+    /// The Raft log cannot be created.
     #[error("cannot create the Raft log")]
     Start(#[from] StartError),
-    /// The consensus.
+    /// Raft cannot be bootstrapped.
     #[error("cannot bootstrap the cluster")]
     Begin(#[from] MembersError),
-    /// The first command.
+    /// The `Initialise` command was rejected.
     #[error("cannot initialize the cluster: {0}")]
     Refused(Rejection),
-    /// The disk.
+    /// Raft stopped with a fatal error, such as a disk failure.
     #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
 }
 
-/// Makes the authority, the first member, the first administrator, and the workspace, pool and
-/// queue `default`. Nothing is left behind when it fails.
+/// Creates a cluster: the certificate authority, the first coordinator, the first administrator,
+/// and the workspace, pool and queue named `default`. Leaves no files behind if it fails.
 ///
 /// # Errors
-/// The step that failed.
+/// Names the step that failed.
 pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<Initialised, InitError> {
-    let InitOptions { folder, address, admin, admin_unix, build } = options;
+    let InitOptions { folder: directory, address, admin, admin_unix, build } = options;
     tls::endpoint(&address).map_err(InitError::Address)?;
-    let target = AtomicDir::of(&folder, "new")?;
+    let target = AtomicDir::of(&directory, "new")?;
     target.check()?;
     let _lock = target.begin_anew()?;
-    let made = fill(target.beside(), &address, &admin, admin_unix, build, &env).await;
-    let (cluster, admin_identity) = match made {
-        Ok(made) => made,
+    let outcome = fill(target.beside(), &address, &admin, admin_unix, build, &env).await;
+    let (cluster, admin_identity) = match outcome {
+        Ok(cluster_and_admin) => cluster_and_admin,
         Err(error) => {
-            // The first error tells more than one of the clearing up.
+            // The original error is more useful than an error of the cleanup.
             let _ = target.clear();
             return Err(error);
         }
@@ -157,72 +159,82 @@ pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<Initialised
     Ok(Initialised { cluster, admin: admin_identity, admin_name: admin, address })
 }
 
+/// Bootstraps a cluster in `directory`. Returns its id, and the identity of its administrator.
 async fn fill(
-    folder: &Path,
+    directory: &Path,
     address: &str,
     admin: &str,
-    unix: Option<String>,
+    admin_unix: Option<String>,
     build: Build,
     env: &Arc<dyn Env>,
 ) -> Result<(ClusterId, Identity), InitError> {
-    let dir = DataDir::of(folder);
+    let dir = DataDir::of(directory);
     let bits = u128::from(env.random()) << 64 | u128::from(env.random());
     let cluster = ClusterId::from_u128(bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
     authority.save(&dir.authority)?;
     let identity = certify(&authority, Principal::Member(FIRST), address, env.wall_ms())?;
     identity.save(&dir.identity)?;
-    let own = storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST };
+    let storage_identity =
+        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST };
     let tls = ClientTls::new(&identity)?;
     let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
-    let peers = Arc::new(Peers::new(tls, Arc::clone(env), own.incarnation, timeouts));
-    // How much room there must be is a setting of the process that will run.
+    let peers = Arc::new(Peers::new(tls, Arc::clone(env), storage_identity.incarnation, timeouts));
+    // The disk space limits are settings of the daemon, and do not apply to this short run.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let folder = dir.data;
     let round_trip_ms = proposer::ROUND_TRIP_MS;
-    let options = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
+    let options = proposer::Options {
+        identity: storage_identity,
+        folder: dir.data,
+        disk,
+        round_trip_ms,
+        build,
+    };
     let service = proposer::Service::start(options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let first = Cluster::Initialise { cluster, admin: admin.to_string(), unix };
+    let initialise = Cluster::Initialise { cluster, admin: admin.to_string(), unix: admin_unix };
     let peer = Peer { address: address.to_string() };
-    let begun = handle.init_cluster(peer, &Command::Cluster(first)).await;
+    let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialise)).await;
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
-    begun?.map_err(InitError::Refused)?;
-    let admin = certify(&authority, Principal::User(FIRST_USER), "", env.wall_ms())?;
-    Ok((cluster, admin))
+    init_outcome?.map_err(InitError::Refused)?;
+    let admin_identity = certify(&authority, Principal::User(FIRST_USER), "", env.wall_ms())?;
+    Ok((cluster, admin_identity))
 }
 
-/// Makes a key, and a certificate for it of this time. `address`: where the holder's server is
-/// reached; empty for those that have none.
+/// Creates a key, and a certificate for it that is dated `issued_wall_ms`. `address` is the address
+/// of the subject's server, or empty if it has none.
 pub(crate) fn certify(
     authority: &Authority,
     principal: Principal,
     address: &str,
-    wall_ms: u64,
+    issued_wall_ms: u64,
 ) -> Result<Identity, IdentityError> {
     let request = KeyRequest::new()?;
-    let names: Vec<String> = host_of(address).into_iter().collect();
-    let life_ms = CERTIFICATE_LIFE_MS;
-    let issued = authority.issue(request.der(), principal, &names, wall_ms, life_ms)?;
+    let server_names: Vec<String> = host_of(address).into_iter().collect();
+    let lifetime_ms = CERTIFICATE_LIFE_MS;
+    let issuance =
+        authority.issue(request.der(), principal, &server_names, issued_wall_ms, lifetime_ms)?;
     let trust: Trust = authority.trust().clone();
-    request.complete(&issued.certificate, trust)
+    request.complete(&issuance.certificate, trust)
 }
 
-/// A certificate of a user, made with the keys that the member of this folder has: whoever may read
-/// them is anybody in the cluster, and needs neither a leader nor somebody who is logged in. It is
-/// of now, and not from before `from_wall_ms`: those of the user may count from a later time on.
+/// Issues a user's key and certificate offline, with the CA keys in a data directory. This needs
+/// neither a leader nor a login: read access to those keys allows acting as any user.
+///
+/// The certificate is dated now, but not before `valid_from_wall_ms`, since a revocation may have
+/// invalidated the user's certificates from before that time.
 ///
 /// # Errors
 /// If there are no keys, or they cannot be read.
 pub fn user_identity(
-    folder: &Path,
+    directory: &Path,
     user: PrincipalId,
-    from_wall_ms: u64,
+    valid_from_wall_ms: u64,
     env: &dyn Env,
 ) -> Result<Identity, IdentityError> {
-    let authority = Authority::load(&DataDir::of(folder).authority)?;
-    certify(&authority, Principal::User(user), "", env.wall_ms().max(from_wall_ms))
+    let authority = Authority::load(&DataDir::of(directory).authority)?;
+    certify(&authority, Principal::User(user), "", env.wall_ms().max(valid_from_wall_ms))
 }
 
 /// The host of `host:port`.
@@ -232,7 +244,8 @@ pub(crate) fn host_of(address: &str) -> Option<String> {
     (!host.is_empty()).then(|| host.to_string())
 }
 
-/// Whose folder it is.
+/// The storage identity of the coordinator with this certificate. Returns `None` if the certificate
+/// is not a coordinator's.
 pub(crate) fn owner(identity: &Identity, incarnation: Incarnation) -> Option<storage::Identity> {
     let peer = identity.peer();
     match peer.principal {
@@ -243,13 +256,14 @@ pub(crate) fn owner(identity: &Identity, incarnation: Incarnation) -> Option<sto
     }
 }
 
-/// Writes down which incarnation of the cluster a folder is of.
+/// Records the cluster's incarnation in a data directory.
 pub(crate) fn write_incarnation(dir: &DataDir, incarnation: Incarnation) -> Result<(), FileError> {
     files::write_durably(&dir.incarnation, format!("{incarnation}\n").as_bytes(), files::PRIVATE)
 }
 
-/// Which incarnation of the cluster a folder is of. One that lost the file is refused by its data,
-/// which names its incarnation too.
+/// Reads the cluster's incarnation from a data directory. A missing file means the first
+/// incarnation. If the file was lost instead, opening `data/` fails, since it records the
+/// incarnation too.
 pub(crate) fn read_incarnation(dir: &DataDir) -> Result<Incarnation, IncarnationError> {
     match files::read_text(&dir.incarnation, CONFIG_FILE_BYTES_MAX) {
         Ok(text) => match text.trim().parse() {
@@ -263,13 +277,13 @@ pub(crate) fn read_incarnation(dir: &DataDir) -> Result<Incarnation, Incarnation
     }
 }
 
-/// Why it is not known of which life a folder is.
+/// Why the incarnation of a data directory cannot be determined.
 #[derive(Debug, Error)]
 pub enum IncarnationError {
-    /// The file.
+    /// The file cannot be read.
     #[error("cannot read the cluster incarnation from the data directory")]
     File(#[from] FileError),
-    /// It says something else.
+    /// The file does not contain a number.
     #[error("{} does not contain a valid cluster incarnation", .0.display())]
     Unreadable(PathBuf),
 }

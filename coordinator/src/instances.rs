@@ -1,7 +1,7 @@
 //! The instances of services that are connected to the leader (docs/adr/0062).
 //!
 //! **Invariants.** A service has at most one active instance: the one that has been connected
-//! longest. An instance becomes active only after the state names it. All instances are
+//! longest. An instance becomes active only after that is committed to the state. All instances are
 //! disconnected when this coordinator stops leading.
 
 use crate::limits::SERVICE_INSTANCES_MAX;
@@ -26,28 +26,28 @@ pub(crate) struct Instances {
 /// Why the stream of an instance is closed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Close {
-    /// The instance is to connect again.
+    /// The instance should reconnect, to the current leader.
     Redirect(String),
-    /// An operator has to act first.
+    /// The instance cannot connect until an operator fixes the problem.
     Refuse(String),
 }
 
-/// A question, and where its answer goes.
+/// The payload of a query, and the channel for its answer.
 pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 
-/// The stream's side of an entry.
+/// The handle that an instance's stream gets when the instance is registered.
 pub(crate) struct Attachment {
-    /// Identifies the entry.
+    /// Identifies the instance in the registry.
     pub(crate) serial: u64,
     /// Cancelled when the instance becomes active.
     pub(crate) activated: CancellationToken,
-    /// Resolves when the entry is removed.
+    /// Resolves when the instance is removed from the registry.
     pub(crate) closed: oneshot::Receiver<Close>,
-    /// Questions for the instance.
+    /// Queries to forward to the instance.
     pub(crate) queries: mpsc::Receiver<Query>,
 }
 
-/// The instance of a service that is active, or is next.
+/// The instance of a service that is active, or is about to be activated.
 pub(crate) struct Candidate {
     pub(crate) serial: u64,
     pub(crate) instance: Instance,
@@ -58,7 +58,7 @@ pub(crate) struct Candidate {
 struct Registry {
     is_open: bool,
     serial: u64,
-    /// In order of arrival.
+    /// The instances of each service, in order of arrival.
     services: BTreeMap<PrincipalId, Vec<Entry>>,
 }
 
@@ -72,7 +72,7 @@ struct Entry {
 }
 
 impl Close {
-    /// This coordinator does not lead.
+    /// The reason to give when this coordinator is not the leader.
     pub(crate) fn not_leader() -> Close {
         Close::Redirect("this coordinator is not the leader".into())
     }
@@ -83,14 +83,14 @@ impl Instances {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts or stops accepting instances, and disconnects all that are there.
-    pub(crate) fn set_open(&self, is_open: bool) {
+    /// Starts or stops accepting instances. In both cases, disconnects all current ones.
+    pub(crate) fn set_open(&self, is_accepting: bool) {
         let mut registry = self.lock();
-        registry.is_open = is_open;
+        registry.is_open = is_accepting;
         registry.services.clear();
     }
 
-    /// Adds an instance behind the others of its service.
+    /// Registers an instance as the last of its service.
     pub(crate) fn attach(
         &self,
         service: PrincipalId,
@@ -104,39 +104,40 @@ impl Instances {
         let serial = registry.serial;
         let entries = registry.services.entry(service).or_default();
         if entries.len() >= SERVICE_INSTANCES_MAX {
-            // No refusal: some of them may be dead streams that are about to expire.
+            // Redirect rather than refuse, since some entries may be dead streams that are about to
+            // expire.
             return Err(Close::Redirect(format!(
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
         let activated = CancellationToken::new();
-        let (close, closed) = oneshot::channel();
+        let (close_tx, closed) = oneshot::channel();
         let deadline = Instant::now() + TIMEOUT;
-        let (asked, queries) = mpsc::channel(QUERIES_MAX);
+        let (query_tx, queries) = mpsc::channel(QUERIES_MAX);
         entries.push(Entry {
             serial,
             instance,
             deadline,
             activated: activated.clone(),
-            close,
-            queries: asked,
+            close: close_tx,
+            queries: query_tx,
         });
         self.changed.notify_one();
         Ok(Attachment { serial, activated, closed, queries })
     }
 
     /// Removes an instance, and closes its stream.
-    pub(crate) fn detach(&self, service: PrincipalId, serial: u64, why: Close) {
+    pub(crate) fn detach(&self, service: PrincipalId, serial: u64, reason: Close) {
         let mut registry = self.lock();
         let Some(entries) = registry.services.get_mut(&service) else { return };
-        if let Some(at) = entries.iter().position(|entry| entry.serial == serial) {
-            // The stream may be gone.
-            let _ = entries.remove(at).close.send(why);
+        if let Some(index) = entries.iter().position(|entry| entry.serial == serial) {
+            // The stream may already be closed.
+            let _ = entries.remove(index).close.send(reason);
             self.changed.notify_one();
         }
     }
 
-    /// Records a message from an instance.
+    /// Extends the deadline of an instance from which a message was received.
     pub(crate) fn touch(&self, service: PrincipalId, serial: u64) {
         let mut registry = self.lock();
         let mut entries = registry.services.get_mut(&service).into_iter().flatten();
@@ -145,17 +146,18 @@ impl Instances {
         }
     }
 
-    /// Removes the instances that have timed out, and returns when the next one would.
+    /// Removes the instances that have timed out, and returns the earliest remaining deadline.
     ///
-    /// The streams cannot do this themselves: that of a frozen instance may be blocked in a write.
+    /// The streams cannot do this themselves: the stream of a frozen instance may be blocked in a
+    /// write.
     pub(crate) fn expire(&self) -> Option<Instant> {
         let mut registry = self.lock();
         let now = Instant::now();
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
-                let why = format!("no heartbeat was received for {} s", TIMEOUT.as_secs());
-                let _ = entry.close.send(Close::Redirect(why));
+                let reason = format!("no heartbeat was received for {} s", TIMEOUT.as_secs());
+                let _ = entry.close.send(Close::Redirect(reason));
             }
         }
         registry.services.values().flatten().map(|entry| entry.deadline).min()
@@ -172,14 +174,15 @@ impl Instances {
         })
     }
 
-    /// Asks the active instance of a service; none: it is gone or too busy.
+    /// Queries the active instance of a service. Returns `None` if there is none, or if it
+    /// disconnects or has too many pending queries.
     pub(crate) async fn ask(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
-        let (sender, answer) = oneshot::channel();
-        self.lock().services.get(&service)?.first()?.queries.try_send((payload, sender)).ok()?;
-        answer.await.ok()
+        let (answer_tx, answer_rx) = oneshot::channel();
+        self.lock().services.get(&service)?.first()?.queries.try_send((payload, answer_tx)).ok()?;
+        answer_rx.await.ok()
     }
 
-    /// The other instances of a service, in order of arrival.
+    /// All instances of a service except the oldest, in order of arrival.
     pub(crate) fn standby(&self, service: PrincipalId) -> Vec<Instance> {
         let registry = self.lock();
         let entries = registry.services.get(&service).into_iter().flatten().skip(1);
@@ -222,10 +225,10 @@ mod tests {
     async fn the_instances_of_a_service_are_limited() {
         let instances = Instances::default();
         instances.set_open(true);
-        let all: Vec<_> =
+        let attachments: Vec<_> =
             (0..SERVICE_INSTANCES_MAX).map(|_| attach(&instances, "a").unwrap()).collect();
         assert!(attach(&instances, "b").is_err());
-        instances.detach(SERVICE, all[1].serial, Close::not_leader());
+        instances.detach(SERVICE, attachments[1].serial, Close::not_leader());
         assert!(attach(&instances, "b").is_ok());
     }
 }

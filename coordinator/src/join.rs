@@ -1,8 +1,9 @@
-//! `yard coordinator join`: a machine becomes a member of the coordinator.
+//! `yard coordinator join`: adds this machine to a cluster as a coordinator.
 //!
-//! The token names the cluster's CAs; a server that does not show them hears nothing, the secret
-//! least of all. The key is on disk before anything is sent: a retry, also after a crash, asks
-//! with the same one, and finds the same member.
+//! The token contains the fingerprint of the cluster's CAs. Nothing, least of all the token's
+//! secret, is sent to a server that does not present those CAs. The key is written to disk before
+//! the first request, so a retry, even after a crash, uses the same key and gets the same
+//! coordinator id.
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::data_dir::{DataDir, write_incarnation};
@@ -29,126 +30,131 @@ use yard_runtime::identity::{
 };
 use yard_runtime::tls::{self, BootstrapError, ClientTls, ConnectError, first_contact};
 
-/// How long a member may take to let a machine in.
+/// How long a coordinator may take to answer a join request.
 const ANSWER: Duration = Duration::from_secs(15);
-/// The first and the longest wait before the next round of tries.
-const WAIT_MS: (u64, u64) = (100, 2_000);
-/// The key of a machine that has not joined yet.
+/// The initial delay between two rounds of tries.
+const RETRY_DELAY_MS_MIN: u64 = 100;
+/// The longest delay between two rounds of tries.
+const RETRY_DELAY_MS_MAX: u64 = 2_000;
+/// The file with the private key, until the join is complete.
 const KEY_FILE: &str = "request.key";
-/// With which token, and as which request, the machine asks or has asked.
+/// The file with the token id and the request id of the join.
 const TOKEN_FILE: &str = "joined-with";
 
-/// What it takes to join.
+/// The settings for joining a cluster.
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
-    /// The folder of the new member; must not exist, or be empty.
+    /// The data directory of the new coordinator. It must not exist, or be empty.
     pub folder: PathBuf,
-    /// The token.
+    /// The join token for coordinators.
     pub token: Token,
-    /// Where members are: `host:port`.
+    /// The addresses of existing coordinators, as `host:port`.
     pub members: Vec<String>,
-    /// Host and port by which everybody is to reach the new one.
+    /// The host and port at which clients, agents and other coordinators reach the new coordinator.
     pub address: String,
-    /// How long to go on when nobody answers.
+    /// How long to retry while no coordinator answers.
     pub patience: Duration,
-    /// What the program understands.
+    /// The version of this program, and the feature levels that it supports.
     pub build: Build,
 }
 
-/// A machine that has joined.
+/// The ids of a coordinator that has joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Its number.
+    /// The new coordinator's id.
     pub member: MemberId,
 }
 
-/// Why a machine did not join.
+/// Why a join failed.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// The token is for something else.
+    /// The token is not a join token for coordinators.
     #[error("this is not a join token for coordinators; create one with `yard cluster token`")]
     OtherToken,
-    /// Too many addresses, or none.
+    /// Too many coordinator addresses were given, or none.
     #[error("{0} coordinator addresses were given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
-    /// The own address is not `host:port`, or too long.
+    /// The new coordinator's address is not `host:port`, or is too long.
     #[error("the address of the new coordinator is invalid")]
     Address(#[source] ConnectError),
-    /// The folder.
+    /// The data directory or its staging directory cannot be used.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
-    /// A file.
+    /// A file cannot be read or written.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
-    /// Keys and certificates.
+    /// A key or certificate is invalid, or cannot be saved.
     #[error("the cluster sent invalid credentials")]
     Identity(#[from] IdentityError),
-    /// Whoever answers there is not the cluster of the token.
+    /// The server belongs to another cluster than the token does.
     #[error("the secret was not sent")]
     Foreign(#[source] BootstrapError),
-    /// Nobody let the machine in, in all the time that was given.
-    #[error("cannot join through any coordinator: {last}")]
+    /// No coordinator accepted or refused the request before the timeout.
+    #[error("cannot join through any coordinator: {last_error}")]
     Nobody {
-        /// The last that was heard.
-        last: String,
+        /// The error of the last try.
+        last_error: String,
     },
-    /// The cluster refuses.
-    #[error("the cluster refuses: {}{}", .0.message, page(&.0.reason))]
+    /// The cluster refused the request.
+    #[error("the cluster refuses: {}{}", .0.message, error_code_suffix(&.0.reason))]
     Refused(Box<Refused>),
-    /// The answer is not whole.
+    /// The response lacks a required field.
     #[error("the join response has no {0}")]
     Missing(&'static str),
-    /// The answer cannot be read.
+    /// The response cannot be decoded.
     #[error("cannot decode the join response")]
     Convert(#[from] ConvertError),
-    /// The answer speaks of somebody else.
-    #[error("the join response is for {found}, but the certificate is for {certified}")]
+    /// The response and its certificate name different principals.
+    #[error("the join response is for {in_response}, but the certificate is for {in_certificate}")]
     Mixed {
-        /// Of the answer.
-        found: Principal,
-        /// Of the certificate.
-        certified: Principal,
+        /// The principal in the response.
+        in_response: Principal,
+        /// The principal in the certificate.
+        in_certificate: Principal,
     },
 }
 
-fn page(code: &str) -> String {
+fn error_code_suffix(code: &str) -> String {
     if code.is_empty() { String::new() } else { format!(" ({code})") }
 }
 
-/// Joins, or finds out that the machine has joined with this token before.
+/// Joins the cluster. If this machine has already joined with the same token, returns that result.
 ///
 /// # Errors
-/// If it did not join. Unless all members refused, it may be tried again with the same token: also
-/// after an address that was another cluster's, or of a former life of this one, since one before
-/// it may have let the machine in.
+/// If the join did not complete. Unless all coordinators refused, it can be retried with the same
+/// token. That holds even if an address belonged to another cluster or to an earlier incarnation,
+/// since a coordinator that was tried before it may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<Joined, JoinError> {
     check(&options)?;
     let target = AtomicDir::of(&options.folder, "join")?;
-    if let Some(joined) = joined_before(&options) {
-        return Ok(joined);
+    if let Some(outcome) = joined_before(&options) {
+        return Ok(outcome);
     }
     target.check()?;
     let _lock = target.begin()?;
     let request = request(target.beside(), options.token.id)?;
     let answer = match ask_all(&options, &request).await {
         Ok(answer) => answer,
-        Err(Out { error, by_all }) => {
-            // Whoever was asked before, or did not answer, may have let the machine in by this key.
-            if by_all && request.is_new {
+        Err(Out { error, by_all: is_refused_by_all }) => {
+            // Keep the key unless no coordinator can have accepted it: an earlier run, or a try
+            // without a response, may have succeeded.
+            if is_refused_by_all && request.is_new {
                 target.clear()?;
             }
             return Err(error);
         }
     };
-    let joined = keep(target.beside(), request.key, answer)?;
+    let outcome = keep(target.beside(), request.key, answer)?;
     target.put()?;
-    // Only now: a try that is cut off before needs it. The identity has it from here on.
+    // Remove the key file only now, since a retry after an earlier crash needs it. The saved
+    // identity contains the key.
     let key_file = options.folder.join(KEY_FILE);
-    let failed = |source| AtomicDirError::Io { path: key_file.clone(), step: "remove", source };
-    std::fs::remove_file(&key_file).map_err(failed)?;
-    Ok(joined)
+    let remove_error =
+        |source| AtomicDirError::Io { path: key_file.clone(), step: "remove", source };
+    std::fs::remove_file(&key_file).map_err(remove_error)?;
+    Ok(outcome)
 }
 
 fn check(options: &JoinOptions) -> Result<(), JoinError> {
@@ -167,7 +173,8 @@ fn check(options: &JoinOptions) -> Result<(), JoinError> {
     Ok(())
 }
 
-/// Who the folder makes of this machine, if it is complete and came of this token.
+/// The outcome of an earlier join, if the data directory is complete and was created with this
+/// token.
 fn joined_before(options: &JoinOptions) -> Option<Joined> {
     let (token, _) = read_token(&options.folder)?;
     let identity = Identity::load(&DataDir::of(&options.folder).identity).ok()?;
@@ -180,25 +187,25 @@ fn joined_before(options: &JoinOptions) -> Option<Joined> {
     }
 }
 
-fn read_token(folder: &Path) -> Option<(TokenId, RequestId)> {
-    let text = files::read_text(&folder.join(TOKEN_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
+fn read_token(directory: &Path) -> Option<(TokenId, RequestId)> {
+    let text = files::read_text(&directory.join(TOKEN_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
     let (token, request) = text.trim().split_once(' ')?;
     Some((token.parse().ok()?, request.parse().ok()?))
 }
 
-/// How the machine asks.
+/// The id and the key of a join request, which stay the same across retries.
 struct Request {
     id: RequestId,
     key: KeyRequest,
-    /// Whether nobody was asked with this key before.
+    /// Whether the key was just created, so that no coordinator has seen it before this run.
     is_new: bool,
 }
 
-/// The request of an earlier try with this token, or a new one, which is then on disk.
-fn request(folder: &Path, token: TokenId) -> Result<Request, JoinError> {
-    let key_file = folder.join(KEY_FILE);
-    let found = read_token(folder).filter(|(found, _)| *found == token);
-    if let Some((_, id)) = found
+/// Loads the request of an earlier run with this token, or creates one and writes it to disk.
+fn request(directory: &Path, token: TokenId) -> Result<Request, JoinError> {
+    let key_file = directory.join(KEY_FILE);
+    let saved_ids = read_token(directory).filter(|(saved_token, _)| *saved_token == token);
+    if let Some((_, id)) = saved_ids
         && let Ok(key) = KeyRequest::load(&key_file)
     {
         return Ok(Request { id, key, is_new: false });
@@ -207,31 +214,31 @@ fn request(folder: &Path, token: TokenId) -> Result<Request, JoinError> {
     let key = KeyRequest::new()?;
     key.save(&key_file)?;
     let text = format!("{token} {id}\n");
-    // Last: with it the request is complete.
-    files::write_durably(&folder.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE)?;
+    // Written last, since this file marks the request as complete.
+    files::write_durably(&directory.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE)?;
     Ok(Request { id, key, is_new: true })
 }
 
-/// What a member gave, over a connection that was verified.
+/// A coordinator's response, and the TLS configuration that verified its connection.
 struct Answer {
     response: JoinMemberResponse,
     tls: Arc<ClientTls>,
 }
 
-/// Why one member did not let the machine in.
+/// Why the request to one coordinator failed.
 enum Failure {
-    /// It is no use to go on.
+    /// No retry can succeed.
     Final(JoinError),
-    /// It refuses, and says of which incarnation of the cluster it is.
+    /// The coordinator refused the request, and reported this incarnation of the cluster.
     Refused(Incarnation, Box<Refused>),
-    /// Another member, or a later time, may do.
+    /// Another coordinator, or a later try, may succeed.
     Again(String),
 }
 
-/// Why nobody let the machine in.
+/// Why the request failed on all coordinators that were tried.
 struct Out {
     error: JoinError,
-    /// Whether each member that was named refused.
+    /// Whether every listed coordinator refused the request.
     by_all: bool,
 }
 
@@ -241,33 +248,36 @@ impl From<JoinError> for Out {
     }
 }
 
+/// Tries the coordinators in rounds, until one accepts, a round has a refusal, or the timeout
+/// expires.
 async fn ask_all(options: &JoinOptions, request: &Request) -> Result<Answer, Out> {
-    let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
-    let begun = Instant::now();
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    let started_at = Instant::now();
     loop {
         let mut refusals = Vec::new();
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in &options.members {
             match ask(options, request, address).await {
                 Ok(answer) => return Ok(answer),
                 Err(Failure::Final(error)) => return Err(error.into()),
-                Err(Failure::Refused(incarnation, refused)) => {
-                    refusals.push((incarnation, refused))
+                Err(Failure::Refused(incarnation, refusal)) => {
+                    refusals.push((incarnation, refusal))
                 }
-                Err(Failure::Again(text)) => last = text,
+                Err(Failure::Again(text)) => last_error = text,
             }
         }
-        let by_all = refusals.len() == options.members.len();
-        // One of a former life knows nothing of the tokens of this one.
-        if let Some((_, refused)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
+        let is_refused_by_all = refusals.len() == options.members.len();
+        // Report the refusal from the latest incarnation, since earlier ones do not know its
+        // tokens.
+        if let Some((_, refusal)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
         {
-            return Err(Out { error: JoinError::Refused(refused), by_all });
+            return Err(Out { error: JoinError::Refused(refusal), by_all: is_refused_by_all });
         }
-        let wait = backoff.next(rand::random());
-        if begun.elapsed() + wait > options.patience {
-            return Err(JoinError::Nobody { last }.into());
+        let delay = backoff.next(rand::random());
+        if started_at.elapsed() + delay > options.patience {
+            return Err(JoinError::Nobody { last_error }.into());
         }
-        sleep(wait).await;
+        sleep(delay).await;
     }
 }
 
@@ -294,7 +304,7 @@ async fn ask(options: &JoinOptions, request: &Request, address: &str) -> Result<
     }
 }
 
-/// What a status means: most of them pass.
+/// Classifies a gRPC error as transient or as a refusal.
 fn judged(address: &str, status: &Status) -> Failure {
     match status.code() {
         Code::Unavailable
@@ -307,40 +317,41 @@ fn judged(address: &str, status: &Status) -> Failure {
             Failure::Again(format!("{address}: {}: {}", status.code(), status.message()))
         }
         _ => {
-            let told = status.metadata().get(INCARNATION);
-            let incarnation = told.and_then(|told| told.to_str().ok()?.parse().ok());
+            let header = status.metadata().get(INCARNATION);
+            let incarnation = header.and_then(|header| header.to_str().ok()?.parse().ok());
             Failure::Refused(Incarnation(incarnation.unwrap_or(0)), Box::new(Refused::read(status)))
         }
     }
 }
 
-/// Writes down who the machine is now.
-fn keep(folder: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, JoinError> {
+/// Validates the response, and saves the coordinator's identity, the CA keys and the incarnation.
+fn keep(directory: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, JoinError> {
     let Answer { response, tls } = answer;
     let trust = tls.learned().ok_or(JoinError::Missing("authority"))?;
     let certificate = response.certificate.as_ref().ok_or(JoinError::Missing("certificate"))?;
     let leaf = certificate.chain_der.first().ok_or(JoinError::Missing("certificate"))?;
     let identity = key.complete(leaf, trust.clone())?;
     let member = MemberId(response.member_id);
-    let found = Principal::Member(member);
-    let certified = identity.peer().principal;
-    if found != certified {
-        return Err(JoinError::Mixed { found, certified });
+    let in_response = Principal::Member(member);
+    let in_certificate = identity.peer().principal;
+    if in_response != in_certificate {
+        return Err(JoinError::Mixed { in_response, in_certificate });
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    // A member that does not say has never heard of another life than the first.
+    // An older coordinator omits the incarnation (0), and only knows the first one.
     let incarnation = Incarnation(response.incarnation.max(1));
     let keys: Vec<&str> = response.authority_key_pem.iter().map(|key| &*key.text).collect();
     let authority = Authority::from_keys(&trust, &keys)?;
-    let dir = DataDir::of(folder);
-    // What a try left that was cut off here.
-    for old in [&dir.authority, &dir.identity] {
-        if old.exists() {
-            let failed = |source| AtomicDirError::Io { path: old.clone(), step: "remove", source };
-            std::fs::remove_dir_all(old).map_err(failed)?;
+    let dir = DataDir::of(directory);
+    // Remove the leftovers of an earlier run that was interrupted here.
+    for leftover in [&dir.authority, &dir.identity] {
+        if leftover.exists() {
+            let remove_error =
+                |source| AtomicDirError::Io { path: leftover.clone(), step: "remove", source };
+            std::fs::remove_dir_all(leftover).map_err(remove_error)?;
         }
     }
     authority.save(&dir.authority)?;

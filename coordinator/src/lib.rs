@@ -1,32 +1,34 @@
-//! The control-plane process, as a library: `Options -> Service -> Handle`.
+//! The coordinator as a library: `Options` start a `Service`, which is controlled through a
+//! `Handle`.
 //!
-//! A call is authenticated by its certificate alone. Then it reads a state that is at least as new
-//! as anything that was answered before, or has a command proposed by the leader, whichever member
-//! was asked. One task follows what is applied and wakes leases, watches and control streams. Only
-//! a leader plans, ticks, judges silence and holds control streams; all of that ends with its
-//! leader id.
+//! A call is authenticated by its certificate alone. A read then gets a state that reflects every
+//! acknowledged write, and a write is proposed by the leader, whichever coordinator received it.
+//! One Tokio task follows the applied entries, and notifies leases, watches and control streams.
+//! Only the leader schedules, advances the cluster time, detects node failures and holds control
+//! streams; all of that stops when its leader id changes.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`mod@env`] | the seam to clocks, chance, files, connections and work that blocks |
-//! | [`storage`] | log, snapshots and promises on the disk |
-//! | [`raft`], [`proposer`] | the consensus, and what it offers to everything above |
-//! | `member` | what every member does: leases, recent events, reads that are not stale |
-//! | `leader` | the work of a leader: scheduler, autoscaler, time, failure detection, services |
-//! | `log_replicas`, `packs` | recent logs, job code and output copies, outside of the Raft log |
-//! | `replication` | keeps enough copies of everything that is stored outside of the log |
-//! | `sessions` | control streams of agents, and questions to them |
+//! | [`mod@env`] | the seam to clocks, randomness, files, connections and blocking work |
+//! | [`storage`] | the Raft log, snapshots and lease promises on disk |
+//! | [`raft`], [`proposer`] | Raft, and the interface to it that the other modules use |
+//! | `member` | the work of every coordinator: leases, recent events, linearizable reads |
+//! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
+//! | `log_replicas`, `packs` | log replicas, code bundles and output copies, outside the Raft log |
+//! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
+//! | `sessions` | the control streams of agents, and requests to agents |
 //! | `instances` | the connected instances of services |
-//! | `provisioning` | orders of machines, the work of providers, the download of the program |
-//! | `api` | the calls, authenticated in one place |
-//! | `data_dir`, `service` | how a member is made, started and stopped |
-//! | [`backup`], `restore` | a cluster in one file, and back |
-//! | `address_changes`, `offline` | members that moved; the folder of one that does not run |
-//! | `secrets` | the keys that seal secrets |
-//! | `peers` | connections to the other members |
-//! | `join`, `reset` | how a machine becomes a member (docs/adr/0011), and the end of its data |
-//! | `config`, `certificate`, `metrics` | settings; the member's certificate; metrics |
-//! | `volumes` | volumes that jobs describe themselves |
+//! | `provisioning` | machine orders, the work of providers, and downloads of the `yard` binary |
+//! | `api` | the gRPC services, and their authentication |
+//! | `data_dir`, `service` | creating, starting and stopping a coordinator |
+//! | [`backup`], `restore` | saving a cluster to one file, and restoring it |
+//! | `address_changes` | changes of coordinators' addresses |
+//! | `offline` | operations on the data directory of a stopped coordinator |
+//! | `secrets` | the sealing keys, which encrypt secrets |
+//! | `peers` | connections to the other coordinators |
+//! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
+//! | `config`, `certificate`, `metrics` | settings; the coordinator's certificate; metrics |
+//! | `volumes` | volumes that are defined inline in job files |
 //! | `history` | runs the database of finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |
 //!
