@@ -1,7 +1,8 @@
 //! Streams a backup to an administrator.
 //!
-//! Any coordinator writes it, from a state that has every acknowledged change. A blocking thread
-//! encodes and hashes it, a few pieces ahead of the client, and a task fetches the stored files.
+//! Any coordinator can write a backup, from a state that includes every acknowledged change. A
+//! blocking thread encodes and hashes it, a few pieces ahead of the client, while a Tokio task
+//! fetches the stored files for that thread.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -30,13 +31,14 @@ use yard_runtime::seal::SealingKey;
 
 type Pieces = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 
-/// A backup that was admitted.
+/// The inputs of a backup that has passed all checks, and can be written.
 struct Admitted {
     head: BackupHead,
     sealed: Option<SealedKeys>,
     state: Arc<State>,
     scope: Scope,
-    /// Held until the thread exits, which can be long after the client has left.
+    /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
+    /// client has disconnected.
     turn: OwnedSemaphorePermit,
 }
 
@@ -44,22 +46,24 @@ impl Api {
     /// Streams a backup in a format that the clients of earlier versions can verify.
     pub(crate) async fn save_snapshot(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SaveSnapshotRequest,
     ) -> Result<Answers<v1::SnapshotPiece>, Refusal> {
-        // Such a client cannot print a warning.
+        // These clients cannot print a warning, so it is logged here.
         tracing::warn!(
             "saving a backup without outputs, logs and attempt history: upgrade the client"
         );
         let scope = Scope { is_legacy: true, code: request.with_code, ..Scope::default() };
-        let pieces = self.stream_backup(who, scope, request.seal_keys_with, request.seal_recipe);
-        let data = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
-        Ok(Box::pin(pieces.await?.map(move |piece| piece.map(data))))
+        let pieces = self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe);
+        let to_legacy_piece = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
+        Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
     }
 
+    /// Streams a backup that includes job code and copies of node files, unless the request omits
+    /// them.
     pub(crate) async fn save_backup(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SaveBackupRequest,
     ) -> Result<Answers<v1::BackupPiece>, Refusal> {
         let scope = Scope {
@@ -68,18 +72,23 @@ impl Api {
             allows_incomplete: request.allow_incomplete,
             ..Scope::default()
         };
-        self.stream_backup(who, scope, request.seal_keys_with, request.seal_recipe).await
+        self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe).await
     }
 
+    /// Starts a backup in the background, and returns the stream of its pieces. With
+    /// `wrapping_key`, the backup includes the cluster's sealing keys, encrypted with that key.
+    /// `recipe` holds the parameters with which the client derived `wrapping_key` from a
+    /// passphrase.
     async fn stream_backup(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         mut scope: Scope,
-        seal_with: Option<v1::Secret>,
+        wrapping_key: Option<v1::Secret>,
         recipe: String,
     ) -> Result<Answers<v1::BackupPiece>, Refusal> {
+        // Fail early without the certificate authority, whose keys are part of every backup.
         self.authority()?;
-        let turn = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
             let message = format!(
                 "this coordinator is already writing a backup (limit: {BACKUPS_MAX}); try \
                  again later"
@@ -88,109 +97,127 @@ impl Api {
         })?;
         self.fresh(LogIndex(0)).await?;
         let (index, state) = self.raft.state();
-        let mut sealed = None;
-        if let Some(with) = &seal_with {
-            let (keys, ids) = self.sealed_keys(&state, with, &recipe).await?;
-            (sealed, scope.key_ids) = (Some(keys), Some(ids));
+        let mut sealed_keys = None;
+        if let Some(wrapping_key) = &wrapping_key {
+            let (keys, key_ids) = self.sealed_keys(&state, wrapping_key, &recipe).await?;
+            sealed_keys = Some(keys);
+            scope.key_ids = Some(key_ids);
         }
         let head = self.backup_head(index, &state);
-        let head = BackupHead { has_secret_keys: sealed.is_some(), ..head };
-        tracing::info!(user = %who.user()?, %index, "sending a cluster backup");
-        let (pieces, mut queue) = mpsc::channel(BACKUP_PIECES_MAX);
+        let head = BackupHead { has_secret_keys: sealed_keys.is_some(), ..head };
+        tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
+        let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_PIECES_MAX);
         let api = self.clone();
-        let admitted = Admitted { head, sealed, state, scope, turn };
-        // A task of its own, so that a slow client cannot make a call to a peer time out.
+        let prepared = Admitted { head, sealed: sealed_keys, state, scope, turn: permit };
+        // A separate Tokio task, so that a slow client cannot make a call to a peer time out.
         tokio::spawn(async move {
             tokio::select! {
-                () = pieces.closed() => {}
-                written = api.write_backup(admitted, pieces.clone()) => {
-                    if let Err(refusal) = written {
+                () = piece_tx.closed() => {}
+                result = api.write_backup(prepared, piece_tx.clone()) => {
+                    if let Err(refusal) = result {
                         tracing::warn!(error = refusal.message(), "cannot write a backup");
-                        let _ = pieces.send(Err(refusal.into())).await;
+                        let _ = piece_tx.send(Err(refusal.into())).await;
                     }
                 }
             }
         });
-        let pieces = stream::poll_fn(move |context| queue.poll_recv(context));
+        let pieces = stream::poll_fn(move |context| piece_rx.poll_recv(context));
         let stop = self.stop.clone();
-        let ends = async move { stop.cancelled().await };
-        Ok(self.while_admitted(who, None, Box::pin(pieces.take_until(Box::pin(ends)))))
+        let shutdown = async move { stop.cancelled().await };
+        Ok(self.while_admitted(caller, None, Box::pin(pieces.take_until(Box::pin(shutdown)))))
     }
 
-    async fn write_backup(&self, admitted: Admitted, pieces: Pieces) -> Result<(), Refusal> {
-        let Admitted { head, sealed, state, scope, turn } = admitted;
-        let failed = |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
+    /// Encodes a backup on a blocking thread, and fetches the stored files that the thread
+    /// requests.
+    async fn write_backup(&self, prepared: Admitted, piece_tx: Pieces) -> Result<(), Refusal> {
+        let Admitted { head, sealed: sealed_keys, state, scope, turn: permit } = prepared;
+        let backup_failed =
+            |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let plan = backup::plan(self, &state, &scope).await;
-        let mut plan = plan.map_err(|error| failed(error.to_string()))?;
-        let mut down = std::mem::take(&mut plan.unreachable);
-        let (requests, mut queue) = mpsc::channel(1);
+        let mut plan = plan.map_err(|error| backup_failed(error.to_string()))?;
+        let mut unreachable = std::mem::take(&mut plan.unreachable);
+        let (fetch_tx, mut fetch_rx) = mpsc::channel(1);
         let api = self.clone();
         let write = move || {
-            let _turn = turn;
+            let _permit = permit;
             let items_total = (plan.code.len() + plan.copies.len()) as u64;
-            let done = Cell::new(0);
+            let items_done = Cell::new(0);
             let mut sink = |bytes: Vec<u8>| -> io::Result<()> {
                 let mut bytes = Bytes::from(bytes);
                 while !bytes.is_empty() {
                     let data = bytes.split_to(bytes.len().min(SNAPSHOT_CHUNK_BYTES));
-                    let piece = v1::BackupPiece { data, items_done: done.get(), items_total };
-                    pieces.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+                    let piece = v1::BackupPiece { data, items_done: items_done.get(), items_total };
+                    piece_tx.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe)?;
                 }
                 Ok(())
             };
-            let mut fetch = |key: &Key, from: MemberId, offset: u64| {
-                let (reply, answer) = oneshot::channel::<Result<Fetched, Unread>>();
-                let sent = requests.blocking_send((key.clone(), from, offset, reply));
-                sent.ok().and_then(|()| answer.blocking_recv().ok()).ok_or(Unread::Cancelled)?
+            let mut fetch = |key: &Key, source: MemberId, offset: u64| {
+                let (reply_tx, reply_rx) = oneshot::channel::<Result<Fetched, Unread>>();
+                let send_result = fetch_tx.blocking_send((key.clone(), source, offset, reply_tx));
+                send_result
+                    .ok()
+                    .and_then(|()| reply_rx.blocking_recv().ok())
+                    .ok_or(Unread::Cancelled)?
             };
             let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let head = &head;
-            let sealed = sealed.as_ref();
+            let sealed_keys = sealed_keys.as_ref();
             let state = &state;
-            let backup = Backup { head, authority, sealed, state, plan };
-            backup.write(&mut fetch, &mut sink, &|| done.set(done.get() + 1))
+            let backup = Backup { head, authority, sealed: sealed_keys, state, plan };
+            backup.write(&mut fetch, &mut sink, &|| items_done.set(items_done.get() + 1))
         };
-        let serve = async {
-            while let Some((key, from, offset, reply)) = queue.recv().await {
-                let _ = reply.send(backup::fetch(self, &key, from, offset, &mut down).await);
+        let serve_fetches = async {
+            while let Some((key, source, offset, reply_tx)) = fetch_rx.recv().await {
+                let fetched = backup::fetch(self, &key, source, offset, &mut unreachable).await;
+                let _ = reply_tx.send(fetched);
             }
         };
-        let (written, ()) = tokio::join!(run_blocking::<_, io::Error>(&*self.env, write), serve);
-        let written = written.map_err(|error| failed(error.to_string()))?;
-        written.map_err(|missing| incomplete(&missing, scope.is_legacy))
+        let (result, ()) =
+            tokio::join!(run_blocking::<_, io::Error>(&*self.env, write), serve_fetches);
+        let result = result.map_err(|error| backup_failed(error.to_string()))?;
+        result.map_err(|losses| incomplete(&losses, scope.is_legacy))
     }
 
-    /// The keys of secrets under a key that only the client can derive again, and their ids.
+    /// Encrypts the cluster's sealing keys with `wrapping_key`, which only the client can derive
+    /// again. Also returns the ids of the encrypted keys.
     async fn sealed_keys(
         &self,
         state: &State,
-        with: &v1::Secret,
+        wrapping_key: &v1::Secret,
         recipe: &str,
     ) -> Result<(SealedKeys, BTreeSet<u64>), Refusal> {
-        let bad = || {
+        let invalid_key = || {
             Refusal::invalid(
                 "seal_keys_with",
                 "expected a sealing key and its derivation parameters",
             )
         };
-        let with = SealingKey::from_text(&with.text).map_err(|_| bad())?;
-        recipe.parse::<Recipe>().map_err(|_| bad())?;
+        let wrapping_key = SealingKey::from_text(&wrapping_key.text).map_err(|_| invalid_key())?;
+        recipe.parse::<Recipe>().map_err(|_| invalid_key())?;
         let keys = secrets::all_keys(self, state).await?;
         let ids = keys.lines().filter_map(|line| Some(SealingKey::from_text(line).ok()?.id()));
-        Ok((SealedKeys::seal(&with, recipe, self.cluster, &keys), ids.collect()))
+        Ok((SealedKeys::seal(&wrapping_key, recipe, self.cluster, &keys), ids.collect()))
     }
 
     fn backup_head(&self, index: LogIndex, state: &State) -> BackupHead {
-        let none = LeaderId { term: 0, member: MemberId(0) };
-        let last = Position { leader: state.leader.unwrap_or(none), index };
+        let no_leader = LeaderId { term: 0, member: MemberId(0) };
+        let last_applied = Position { leader: state.leader.unwrap_or(no_leader), index };
         let peers = self.raft.peers().into_iter().map(|(id, peer)| (id, peer.address)).collect();
-        BackupHead::of(self.cluster, state, last, self.env.wall_ms(), self.build.version, peers)
+        BackupHead::of(
+            self.cluster,
+            state,
+            last_applied,
+            self.env.wall_ms(),
+            self.build.version,
+            peers,
+        )
     }
 }
 
-/// Names the missing data, as far as a gRPC status has space for it.
-fn incomplete(missing: &Losses, is_legacy: bool) -> Refusal {
-    let mut list: String = missing.iter().map(|loss| format!("\n  {loss}")).collect();
+/// The error for an incomplete backup. It lists as much of the missing data as fits in a gRPC
+/// status.
+fn incomplete(losses: &Losses, is_legacy: bool) -> Refusal {
+    let mut list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
     if list.len() > BACKUP_ERROR_BYTES_MAX {
         list.truncate(list.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));
         list.push_str("... (and more)");

@@ -1,4 +1,5 @@
-//! The feature level: what every member understands, and so what may be written to the log.
+//! Raises and checks the feature level, which limits the log to entries that every coordinator
+//! supports.
 
 use super::status::MemberStatuses;
 use crate::api::Api;
@@ -11,11 +12,11 @@ use yard_common::id::{FeatureLevel, MemberId, RequestId};
 use yard_core::command::{Actor, Cluster, Command, Raise};
 use yard_proto::{convert, v1};
 
-/// How often members are asked until all have answered.
+/// The maximum number of rounds of status requests, if some coordinators do not respond.
 const ASKED_MAX: u32 = 4;
 
 impl Api {
-    /// Raises the level, if every member says now that it understands it.
+    /// Raises the feature level, if every coordinator confirms that it supports the new level.
     pub(crate) async fn raise_level(
         &self,
         _: &ApiCaller,
@@ -26,63 +27,70 @@ impl Api {
         }
         let level = FeatureLevel(request.level);
         let (index, state) = self.raft.state();
-        // Done twice it is as done once.
+        // The call is idempotent: a level that was already reached is a success.
         if level <= state.feature_level {
             return Ok(v1::Changed { applied_index: index.0 });
         }
-        let mut told = self.ask_members(false).await;
-        // A busy machine may be late once.
+        let is_local_only = false;
+        let mut statuses = self.ask_members(is_local_only).await;
+        // A busy coordinator may miss the deadline of a single request.
         for _ in 1..ASKED_MAX {
-            if told.values().all(Result::is_ok) {
+            if statuses.values().all(Result::is_ok) {
                 break;
             }
-            told = self.ask_members(false).await;
+            statuses = self.ask_members(is_local_only).await;
         }
-        let known = told.keys().copied().chain(state.must_understand());
-        let leaves = |id: &MemberId| state.members.get(id).is_some_and(|member| member.leaves);
-        let wanted: BTreeSet<MemberId> = known.filter(|id| !leaves(id)).collect();
-        let missing: Vec<String> =
-            wanted.iter().filter_map(|id| upgrade_blocker(level, *id, &told)).collect();
-        if !missing.is_empty() {
+        let candidates = statuses.keys().copied().chain(state.must_understand());
+        let is_leaving = |id: &MemberId| state.members.get(id).is_some_and(|member| member.leaves);
+        let required: BTreeSet<MemberId> = candidates.filter(|id| !is_leaving(id)).collect();
+        let blockers: Vec<String> =
+            required.iter().filter_map(|id| upgrade_blocker(level, *id, &statuses)).collect();
+        if !blockers.is_empty() {
             let current = state.feature_level;
-            let missing = missing.join("; ");
-            let is_highest = wanted.iter().all(|id| match told.get(id) {
-                Some(Ok(about)) => about.feature_level_max <= current.0,
+            let blockers = blockers.join("; ");
+            let is_at_highest_level = required.iter().all(|id| match statuses.get(id) {
+                Some(Ok(status)) => status.feature_level_max <= current.0,
                 Some(Err(_)) | None => false,
             });
-            let message = if is_highest {
+            let message = if is_at_highest_level {
                 format!(
                     "the cluster is already at feature level {current}, the highest that its \
-                     coordinators support; level {level} needs an upgrade first: {missing}"
+                     coordinators support; level {level} needs an upgrade first: {blockers}"
                 )
             } else {
-                format!("cannot raise the feature level to {level} yet: {missing}")
+                format!("cannot raise the feature level to {level} yet: {blockers}")
             };
             return Err(too_old(message));
         }
-        // Apply looks again: one that has joined meanwhile was not asked.
+        // Apply checks `understood_by` again: a coordinator that joined in the meantime was not
+        // queried.
         let version = self.build.version.into();
-        let raise = Raise { level, version, understood_by: wanted };
+        let raise = Raise { level, version, understood_by: required };
         let command = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
-        // Authentication has made sure that an admin asks; in the log it is the leader's own doing.
-        // Who was asked is part of it, so a retry is another request.
-        let bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let id = convert::request_id_bytes(RequestId::from_u128(bits));
-        let written = self.write(Actor::Leader, &id, command).await?;
-        Ok(v1::Changed { applied_index: written.index.0 })
+        // Authorization has verified that the caller is an admin; the log records the leader as the
+        // actor. The command includes the set of queried coordinators, which may differ in a retry,
+        // so each call gets a new request id.
+        let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
+        let request_id = convert::request_id_bytes(RequestId::from_u128(random_bits));
+        let outcome = self.write(Actor::Leader, &request_id, command).await?;
+        Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
-    /// Refuses a member whose program would stop at what is in the log already, before anything is
-    /// spent on it.
-    pub(crate) fn check_version(&self, version: &str, max: FeatureLevel) -> Result<(), Refusal> {
+    /// Refuses a joining coordinator that does not support the cluster's feature level, and so
+    /// could not apply the log. Called before the join consumes the token.
+    pub(crate) fn check_version(
+        &self,
+        version: &str,
+        level_max: FeatureLevel,
+    ) -> Result<(), Refusal> {
         let (_, state) = self.raft.state();
         let level = state.feature_level;
-        if max >= level {
+        if level_max >= level {
             return Ok(());
         }
         Err(too_old(format!(
             "the cluster is at feature level {level}, and version {version} supports levels \
-             up to {max}; install version {} or a later one",
+             up to {level_max}; install version {} or a later one",
             state.level_version
         )))
     }
@@ -92,16 +100,16 @@ fn too_old(message: String) -> Refusal {
     Refusal::new(Code::FailedPrecondition, ErrorCode::VersionTooOld, message)
 }
 
-/// Why a member holds a level up, if it does.
-fn upgrade_blocker(level: FeatureLevel, id: MemberId, told: &MemberStatuses) -> Option<String> {
-    match told.get(&id) {
-        Some(Ok(about)) if about.feature_level_max >= level.0 => None,
-        Some(Ok(about)) => {
-            let version = &about.version;
-            let max = about.feature_level_max;
-            Some(format!("coordinator {id} (version {version}) supports levels up to {max}"))
+/// Why coordinator `id` prevents raising the feature level to `level`, if it does.
+fn upgrade_blocker(level: FeatureLevel, id: MemberId, statuses: &MemberStatuses) -> Option<String> {
+    match statuses.get(&id) {
+        Some(Ok(status)) if status.feature_level_max >= level.0 => None,
+        Some(Ok(status)) => {
+            let version = &status.version;
+            let level_max = status.feature_level_max;
+            Some(format!("coordinator {id} (version {version}) supports levels up to {level_max}"))
         }
-        Some(Err(why)) => Some(format!("coordinator {id} does not answer: {why}")),
+        Some(Err(error)) => Some(format!("coordinator {id} does not answer: {error}")),
         None => Some(format!("coordinator {id} has joined, but is not running yet")),
     }
 }

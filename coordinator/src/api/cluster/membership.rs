@@ -1,5 +1,5 @@
-//! Changes of the membership, and of who leads. The leader alone makes them; any other member names
-//! it, and the client follows.
+//! Membership changes and leadership transfers. Only the leader performs them. A follower returns
+//! the leader's address, and the client retries there.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -20,19 +20,22 @@ use yard_proto::convert::error::Refused;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
-/// How long another member may take to become the leader.
+/// How long another coordinator may take to become the leader.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// How long a change may take until whoever asked hears how far it is.
+/// How long a call waits for a membership change before it reports that the change is still
+/// pending.
 const CHANGE: Duration = Duration::from_secs(20);
-/// How long a promotion may take before the learner is checked for data that it cannot store.
+/// While a promotion is pending, how often the learner is checked for data that it cannot store.
 const PROMOTE: Duration = Duration::from_secs(2);
-/// How long a new leader may take to hear of the others.
+/// How long a new leader may take to receive the first responses of its followers.
 const HEAR: Duration = Duration::from_secs(1);
-/// Between two looks at it.
+/// The interval for polling the membership or the leader's view of its followers.
 const LOOK: Duration = Duration::from_millis(10);
+/// The retry delay that a client is given while no leader is known.
+const NO_LEADER_RETRY_DELAY_MS: u64 = 100;
 
 impl Api {
-    /// Whoever was asked does not lead; who does, if it is known.
+    /// The error for a call that only the leader can serve. It has the leader's address, if known.
     pub(crate) fn not_leading(&self) -> Refusal {
         self.led_by(self.leader().filter(|leader| *leader != self.id))
     }
@@ -42,84 +45,88 @@ impl Api {
         let refused = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, message);
         match leader.and_then(|leader| self.address_of(leader)) {
             Some(leader) => refused.with("leader", leader.address).into(),
-            None => refused.retry_after(100).into(),
+            None => refused.retry_after(NO_LEADER_RETRY_DELAY_MS).into(),
         }
     }
 
-    /// A token with which a machine joins as a member.
+    /// Creates a token with which a new coordinator can join the cluster.
     pub(crate) async fn member_token(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateMemberTokenRequest,
     ) -> Result<v1::CreateMemberTokenResponse, Refusal> {
-        let what = (TokenKind::Member, Scope::Member);
-        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
+        let kind_and_scope = (TokenKind::Member, Scope::Member);
+        let token = self.mint(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateMemberTokenResponse {
-            token: Some(minted.text),
-            token_id: convert::token_id_bytes(minted.id),
-            expires_wall_ms: minted.expires_wall_ms,
+            token: Some(token.text),
+            token_id: convert::token_id_bytes(token.id),
+            expires_wall_ms: token.expires_wall_ms,
         })
     }
 
-    /// Lets a member vote.
+    /// Promotes a learner to a voter, and waits for the promotion. If it stays pending, the error
+    /// says why.
     pub(crate) async fn add_member(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::AddMemberRequest,
     ) -> Result<v1::MembersResponse, Refusal> {
         if !self.leads() {
             return Err(self.not_leading());
         }
         let id = MemberId(request.member_id);
-        self.propose_member_change(who, Cluster::AddMember(id)).await?;
-        let votes = |state: &State| {
+        self.propose_member_change(caller, Cluster::AddMember(id)).await?;
+        let is_voter = |state: &State| {
             state.membership.joint.is_none() && state.membership.voters.contains(&id)
         };
-        let until = Instant::now() + CHANGE;
-        let (lacks, problems, unlisted) = loop {
-            let voted = timeout(PROMOTE, self.wait_for_members(votes)).await;
-            if voted.unwrap_or(false) {
+        let deadline = Instant::now() + CHANGE;
+        let (missing_data, problems, listing_error) = loop {
+            let promoted_in_time = timeout(PROMOTE, self.wait_for_members(is_voter)).await;
+            if promoted_in_time.unwrap_or(false) {
                 return Ok(self.members_now());
             }
             let storages = replication::status(self).await?.members;
             let storage = storages.into_iter().find(|storage| storage.member_id == id.0);
             let v1::MemberStorage { lacks_required, problems, unreachable, .. } =
                 storage.unwrap_or_default();
-            let lacks = lacks_required.filter(|lacks| lacks.items > 0);
-            if (lacks.is_some() && !problems.is_empty()) || Instant::now() >= until {
-                break (lacks, problems, unreachable);
+            let missing_data = lacks_required.filter(|missing_data| missing_data.items > 0);
+            if (missing_data.is_some() && !problems.is_empty()) || Instant::now() >= deadline {
+                break (missing_data, problems, unreachable);
             }
         };
         let lag = self.raft.view().and_then(|view| {
             view.matched.get(&id).map(|matched| view.last.0.saturating_sub(matched.0))
         });
-        let why = match (lacks, lag) {
-            (Some(lacks), _) => {
-                let lacks = format!("it lacks the keys and code of: {}", affected_text(&lacks));
-                [vec![lacks], problems].concat().join("; ")
+        let reason = match (missing_data, lag) {
+            (Some(missing_data), _) => {
+                let summary =
+                    format!("it lacks the keys and code of: {}", affected_text(&missing_data));
+                [vec![summary], problems].concat().join("; ")
             }
-            (None, Some(0)) if !unlisted.is_empty() => {
-                format!("its stored data cannot be listed: {unlisted}")
+            (None, Some(0)) if !listing_error.is_empty() => {
+                format!("its stored data cannot be listed: {listing_error}")
             }
             (None, Some(lag)) => format!("it is {lag} log entries behind, or does not answer"),
             (None, None) => "it is not running yet; start it".into(),
         };
-        let message =
-            format!("coordinator {id} cannot vote yet, and is promoted as soon as it can: {why}");
+        let message = format!(
+            "coordinator {id} cannot vote yet, and is promoted as soon as it can: {reason}"
+        );
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message))
     }
 
-    /// Removes a coordinator, for clients that can neither show progress nor force it.
+    /// Removes a coordinator. Serves older clients, which can neither show progress nor force a
+    /// removal.
     pub(crate) async fn remove_member(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::MembersResponse, Refusal> {
         let member_id = request.member_id;
-        let until = Instant::now() + CHANGE;
+        let deadline = Instant::now() + CHANGE;
         let request = v1::DecommissionMemberRequest { member_id, force: false };
-        while !self.decommission(who, request).await?.is_removed {
-            if Instant::now() >= until {
+        while !self.decommission(caller, request).await?.is_removed {
+            if Instant::now() >= deadline {
                 return Err(Refusal::unavailable(format!(
                     "the data of coordinator {member_id} is still being moved; repeat the command"
                 )));
@@ -128,52 +135,59 @@ impl Api {
         Ok(self.members_now())
     }
 
-    /// Whether a coordinator was part of the cluster, and is gone.
+    /// Whether a coordinator was once part of the cluster, and has been removed.
     pub(super) fn was_removed(&self, id: MemberId) -> bool {
         let (_, state) = self.raft.state();
-        // After a restore, ids begin at the number of the incarnation.
-        let first =
+        // After a restore, coordinator ids start at the incarnation number.
+        let first_id =
             if state.incarnation > FIRST_INCARNATION { u64::from(state.incarnation.0) } else { 1 };
-        (first..=state.member_last).contains(&id.0) && !self.is_known_member(id, &state)
+        (first_id..=state.member_last).contains(&id.0) && !self.is_known_member(id, &state)
     }
 
-    /// Checks that the cluster can operate without a coordinator, and transfers leadership if it
-    /// is this one. Returns whether it must be drained: not if its removal is committed already,
-    /// or will be rejected.
+    /// Checks that the cluster keeps a quorum without coordinator `id`. If `id` is this
+    /// coordinator, transfers leadership and redirects the client to the new leader.
+    ///
+    /// Returns whether the coordinator's data must be moved first. That is not needed if its
+    /// removal is already committed, or will be rejected.
     pub(super) async fn prepare_removal(&self, id: MemberId) -> Result<bool, Refusal> {
         if self.was_removed(id) {
             return Ok(false);
         }
         let (_, state) = self.raft.state();
-        let works = |view: &LeaderView| {
-            let rest = view.standing.without(id, &state.members);
-            rest.is_empty() || view.standing.works(&rest)
+        let keeps_quorum = |view: &LeaderView| {
+            let remaining = view.standing.without(id, &state.members);
+            remaining.is_empty() || view.standing.works(&remaining)
         };
-        let Some(view) = self.wait_for_leader_view(works).await.filter(|_| self.leads()) else {
+        let Some(view) = self.wait_for_leader_view(keeps_quorum).await.filter(|_| self.leads())
+        else {
             return Err(self.not_leading());
         };
-        let rest = view.standing.without(id, &state.members);
-        // Before anything is written down: what cannot be done now must not be done later, when
-        // nobody expects it.
-        if view.standing.voters.contains(&id) && !rest.is_empty() && !view.standing.works(&rest) {
-            let answer = rest.intersection(&view.standing.answers).count();
+        let remaining = view.standing.without(id, &state.members);
+        // Check before proposing: a committed removal that has to wait for a quorum would take
+        // effect later, when the operator no longer expects it.
+        if view.standing.voters.contains(&id)
+            && !remaining.is_empty()
+            && !view.standing.works(&remaining)
+        {
+            let reachable = remaining.intersection(&view.standing.answers).count();
             let message = format!(
-                "of the {} voting coordinators that would remain, only {answer} answer, \
+                "of the {} voting coordinators that would remain, only {reachable} answer, \
                  which is not a quorum; start the others first, or remove them",
-                rest.len()
+                remaining.len()
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        if id == self.id && !rest.is_empty() {
-            let next = self.successor().await.filter(|next| rest.contains(next));
-            self.hand_over_to(next).await?;
-            return Err(self.led_by(next));
+        if id == self.id && !remaining.is_empty() {
+            let successor =
+                self.successor().await.filter(|successor| remaining.contains(successor));
+            self.hand_over_to(successor).await?;
+            return Err(self.led_by(successor));
         }
-        let leaves = state.members.get(&id).is_some_and(|record| record.leaves);
-        Ok(!rest.is_empty() && !leaves && self.is_known_member(id, &state))
+        let is_leaving = state.members.get(&id).is_some_and(|record| record.leaves);
+        Ok(!remaining.is_empty() && !is_leaving && self.is_known_member(id, &state))
     }
 
-    /// Waits for a removal that is committed.
+    /// Waits until a committed removal has taken effect.
     pub(super) async fn wait_until_removed(&self, id: MemberId) -> Result<(), Refusal> {
         if self.wait_for_members(|state| !self.is_known_member(id, state)).await {
             return Ok(());
@@ -181,7 +195,8 @@ impl Api {
         Err(Refusal::unavailable(format!("the removal of coordinator {id} is still in progress")))
     }
 
-    /// Another member is to lead.
+    /// Transfers leadership to the requested voter, or to the best successor if the request has id
+    /// 0.
     pub(crate) async fn hand_over(
         &self,
         _: &ApiCaller,
@@ -191,105 +206,113 @@ impl Api {
             return Err(self.not_leading());
         }
         let (_, state) = self.raft.state();
-        let to = match request.member_id {
+        let target = match request.member_id {
             0 => {
-                let others = |view: &LeaderView| view.standing.answers.len() > 1;
-                self.wait_for_leader_view(others).await;
+                let has_reachable_follower = |view: &LeaderView| view.standing.answers.len() > 1;
+                self.wait_for_leader_view(has_reachable_follower).await;
                 self.successor().await
             }
             id => Some(MemberId(id)).filter(|id| state.membership.is_voter(*id)),
         };
-        // One that does not answer, or lacks the log, would be waited for, and nobody could write
-        // meanwhile.
-        let answers = |view: &LeaderView| to.is_none_or(|to| view.standing.answers.contains(&to));
-        let fit = |view: &LeaderView| {
-            answers(view) && to.is_none_or(|to| view.standing.caught_up.contains(&to))
+        // Raft would wait for a target that is unreachable or behind, and block all writes
+        // meanwhile. So give the target time to catch up, and refuse it if it is unreachable.
+        let is_reachable =
+            |view: &LeaderView| target.is_none_or(|target| view.standing.answers.contains(&target));
+        let is_ready = |view: &LeaderView| {
+            is_reachable(view)
+                && target.is_none_or(|target| view.standing.caught_up.contains(&target))
         };
-        if let Some(to) = to
-            && !self.wait_for_leader_view(fit).await.as_ref().is_some_and(answers)
+        if let Some(target) = target
+            && !self.wait_for_leader_view(is_ready).await.as_ref().is_some_and(is_reachable)
         {
-            let message = format!("coordinator {to} does not answer");
+            let message = format!("coordinator {target} does not answer");
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        let to = self.hand_over_to(to).await?;
+        let target = self.hand_over_to(target).await?;
         let (_, state) = self.raft.state();
-        let term = state.leader.filter(|id| id.member == to).map_or(0, |id| id.term);
-        Ok(v1::TransferLeaderResponse { leader: Some(v1::Leader { term, member_id: to.0 }) })
+        let term = state.leader.filter(|id| id.member == target).map_or(0, |id| id.term);
+        Ok(v1::TransferLeaderResponse { leader: Some(v1::Leader { term, member_id: target.0 }) })
     }
 
-    /// Whether a member is part of the cluster in any way.
+    /// Whether a coordinator is a voter, has a record in the state, or is a Raft peer.
     fn is_known_member(&self, id: MemberId, state: &State) -> bool {
-        let known = state.membership.is_voter(id) || state.members.contains(&id);
-        known || self.raft.peers().contains_key(&id)
+        let is_in_state = state.membership.is_voter(id) || state.members.contains(&id);
+        is_in_state || self.raft.peers().contains_key(&id)
     }
 
-    /// What this leader knows of the others, once it is as wanted: one that has just taken the lead
-    /// has not heard of anybody yet. After a while it is as it is.
+    /// Waits until the leader's view of its followers meets `condition`, since a new leader has no
+    /// responses yet. After a timeout, returns the current view. `None` if this coordinator is not
+    /// the leader.
     async fn wait_for_leader_view(
         &self,
-        wanted: impl Fn(&LeaderView) -> bool,
+        condition: impl Fn(&LeaderView) -> bool,
     ) -> Option<LeaderView> {
-        let until = Instant::now() + HEAR;
+        let deadline = Instant::now() + HEAR;
         loop {
             let view = self.raft.view()?;
-            if wanted(&view) || Instant::now() >= until {
+            if condition(&view) || Instant::now() >= deadline {
                 return Some(view);
             }
             sleep(LOOK).await;
         }
     }
 
-    async fn hand_over_to(&self, to: Option<MemberId>) -> Result<MemberId, Refusal> {
-        let to = to.ok_or_else(|| {
+    /// Transfers leadership to `target`, and waits until its first log entry is applied here.
+    async fn hand_over_to(&self, target: Option<MemberId>) -> Result<MemberId, Refusal> {
+        let target = target.ok_or_else(|| {
             let message = "cannot transfer leadership: no other voting coordinator is reachable \
                            and up to date";
             Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message)
         })?;
-        if to != self.id {
-            let asked = self.raft.transfer_leadership(to).await;
-            asked.map_err(|error| match error {
-                MembersError::Refused(why) => {
-                    Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, why)
+        if target != self.id {
+            let result = self.raft.transfer_leadership(target).await;
+            result.map_err(|error| match error {
+                MembersError::Refused(reason) => {
+                    Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, reason)
                 }
                 error => Refusal::unavailable(error.to_string()),
             })?;
         }
         let mut leadership = self.raft.leadership();
-        let leads = |now: &Leadership| match now {
-            Leadership::Leader { id, .. } => id.member == to,
-            Leadership::Follower { leader } => *leader == Some(to),
+        let is_target_leader = |current: &Leadership| match current {
+            Leadership::Leader { id, .. } => id.member == target,
+            Leadership::Follower { leader } => *leader == Some(target),
         };
-        // Its first entry is applied here: it works by now.
-        let works = |state: &State| state.leader.is_some_and(|leader| leader.member == to);
-        let taken = async {
-            leadership.wait_for(leads).await.is_ok() && self.wait_for_members(works).await
+        // Once the new leader's first entry is applied here, that leader is known to accept writes.
+        let has_applied_first_entry =
+            |state: &State| state.leader.is_some_and(|leader| leader.member == target);
+        let transfer_done = async {
+            leadership.wait_for(is_target_leader).await.is_ok()
+                && self.wait_for_members(has_applied_first_entry).await
         };
-        match timeout(HAND_OVER, taken).await {
-            Ok(true) => Ok(to),
+        match timeout(HAND_OVER, transfer_done).await {
+            Ok(true) => Ok(target),
             Ok(false) | Err(_) => {
-                Err(Refusal::unavailable(format!("coordinator {to} did not become the leader")))
+                Err(Refusal::unavailable(format!("coordinator {target} did not become the leader")))
             }
         }
     }
 
-    /// Has a change written down. Done twice it is as done once, so that any request id will do.
+    /// Commits a membership change. These commands are idempotent, so a random request id is safe.
     pub(super) async fn propose_member_change(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         change: Cluster,
     ) -> Result<(), Refusal> {
-        let request = self.any_request_id();
-        self.change(who, &request, Command::Cluster(change)).await.map(drop)
+        let request_id = self.any_request_id();
+        self.change(caller, &request_id, Command::Cluster(change)).await.map(drop)
     }
 
-    /// Waits until the members are as wanted. False: they are not yet.
-    async fn wait_for_members(&self, wanted: impl Fn(&State) -> bool) -> bool {
-        let until = Instant::now() + CHANGE;
+    /// Waits until the state meets `condition`. Returns `false` on a timeout.
+    async fn wait_for_members(&self, condition: impl Fn(&State) -> bool) -> bool {
+        let deadline = Instant::now() + CHANGE;
         loop {
-            if wanted(&self.raft.state().1) {
+            let (_, state) = self.raft.state();
+            if condition(&state) {
                 return true;
             }
-            if Instant::now() >= until {
+            drop(state);
+            if Instant::now() >= deadline {
                 return false;
             }
             sleep(LOOK).await;
@@ -298,12 +321,8 @@ impl Api {
 
     fn members_now(&self) -> v1::MembersResponse {
         let (index, state) = self.raft.state();
-        let members = self.member_rows(
-            &state,
-            &self.raft.peers(),
-            self.leader(),
-            &std::collections::BTreeMap::new(),
-        );
+        let no_statuses = std::collections::BTreeMap::new();
+        let members = self.member_rows(&state, &self.raft.peers(), self.leader(), &no_statuses);
         v1::MembersResponse { members, applied_index: index.0 }
     }
 }

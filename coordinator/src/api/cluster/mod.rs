@@ -1,4 +1,4 @@
-//! The calls about the cluster itself.
+//! `ClusterService`: status, events, membership, feature level, backups and usage.
 
 mod backup;
 mod feature_level;
@@ -41,19 +41,20 @@ serve!(ClusterService [
 });
 
 impl Api {
+    /// Lists the usage counters of the state, by day, owner, queue and GPU model.
     async fn usage(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::UsageRequest,
     ) -> Result<v1::UsageResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = match page::after_name(request.page.as_ref()) {
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_key = match page::after_name(request.page.as_ref()) {
             "" => None,
             key => Some(usage_key(key).ok_or(convert::ConvertError::BadKey)?),
         };
         let owner = match request.owner.as_str() {
             "" => None,
-            // Whether there is such a user is nobody's business but an operator's.
+            // An unknown user matches nothing. An error would reveal which users exist.
             name => Some(yard_convert::user_id(&view.state, name).ok()),
         };
         let queue = match request.queue.as_str() {
@@ -62,32 +63,32 @@ impl Api {
         };
         let last_day = if request.last_day == 0 { u32::MAX } else { request.last_day };
         let rows = view.state.usage.iter().filter(|(key, _)| {
-            after.as_ref().is_none_or(|after| *key > after)
+            after_key.as_ref().is_none_or(|after_key| *key > after_key)
                 && (request.first_day..=last_day).contains(&key.day)
                 && owner.is_none_or(|owner| owner == Some(key.owner))
                 && queue.is_none_or(|queue| queue == key.queue)
                 && may_see_usage(&view, key)
         });
-        let told = rows.map(|(key, usage)| {
-            let name = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
-            (name, yard_convert::usage_row(&view.state, key, usage))
+        let keyed_rows = rows.map(|(key, usage)| {
+            let page_key = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
+            (page_key, yard_convert::usage_row(&view.state, key, usage))
         });
-        let (rows, next_key) = crate::api::shared::read::page_of(told, request.page.as_ref());
+        let (rows, next_key) = crate::api::shared::read::page_of(keyed_rows, request.page.as_ref());
         Ok(v1::UsageResponse { rows, page: Some(view.page_info(next_key)) })
     }
 }
 
-/// One's own, and everybody's for those who see the whole cluster.
+/// Users see their own usage. A viewer of the whole cluster sees that of all users.
 fn may_see_usage(view: &View, key: &UsageKey) -> bool {
     key.owner == view.user || view.has_everywhere(Role::Viewer)
 }
 
-/// A row's key, as a page before has given it.
+/// Parses a page key, `DAY/OWNER/QUEUE/MODEL`.
 fn usage_key(text: &str) -> Option<UsageKey> {
     let mut parts = text.splitn(4, '/');
-    let mut number = || parts.next()?.parse::<u32>().ok();
-    let day = number()?;
-    let owner = PrincipalId(number()?);
-    let queue = QueueId(number()?);
+    let mut next_number = || parts.next()?.parse::<u32>().ok();
+    let day = next_number()?;
+    let owner = PrincipalId(next_number()?);
+    let queue = QueueId(next_number()?);
     Some(UsageKey { day, owner, queue, model: parts.next()?.into() })
 }

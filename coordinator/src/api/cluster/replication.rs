@@ -1,4 +1,5 @@
-//! The replication of stored data: its status, and moving it off a coordinator that is removed.
+//! Reports the replication status of stored data, and moves a coordinator's data away before its
+//! removal.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -11,20 +12,23 @@ use yard_core::command::{Cluster, Role};
 use yard_proto::v1;
 
 impl Api {
-    /// As this coordinator sees it, even without a leader.
+    /// The replication status as this coordinator sees it, which needs no leader. If the request
+    /// names a node, lists that node's outputs and logs that have no copy.
     pub(crate) async fn stored_data_status(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ReplicationStatusRequest,
     ) -> Result<v1::ReplicationStatusResponse, Refusal> {
-        let user = who.user()?;
+        let user = caller.user()?;
         if !request.node.is_empty() {
-            let node = yard_convert::node_id(&self.raft.state().1, &request.node)?;
-            let found = replication::uncopied_on(self, node).await?;
+            let (_, state) = self.raft.state();
+            let node = yard_convert::node_id(&state, &request.node)?;
+            drop(state);
+            let uncopied = replication::uncopied_on(self, node).await?;
             return Ok(v1::ReplicationStatusResponse {
-                uncopied: Some(affected_jobs(&found.outputs)),
-                uncopied_logs: Some(affected_jobs(&found.logs)),
-                is_confirmed_by_node: found.is_confirmed,
+                uncopied: Some(affected_jobs(&uncopied.outputs)),
+                uncopied_logs: Some(affected_jobs(&uncopied.logs)),
+                is_confirmed_by_node: uncopied.is_confirmed,
                 ..v1::ReplicationStatusResponse::default()
             });
         }
@@ -36,10 +40,11 @@ impl Api {
         Ok(status)
     }
 
-    /// Moves a coordinator's data for a moment, and removes the coordinator once that is done.
+    /// Advances the removal of a coordinator: waits briefly while its data is moved, and removes it
+    /// once that is done. The client repeats the call until the response has `is_removed`.
     pub(crate) async fn decommission(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::DecommissionMemberRequest,
     ) -> Result<v1::DecommissionMemberResponse, Refusal> {
         let id = MemberId(request.member_id);
@@ -48,7 +53,8 @@ impl Api {
         if self.prepare_removal(id).await? {
             match removal.poll(self, id).await? {
                 Drained::Moving { items, bytes } => {
-                    (response.copies_left, response.bytes_left) = (items, bytes);
+                    response.copies_left = items;
+                    response.bytes_left = bytes;
                     return Ok(response);
                 }
                 Drained::Busy(other) => {
@@ -61,18 +67,20 @@ impl Api {
                     return Err(last_copies(id, &outcome));
                 }
                 Drained::Done(Outcome { losses, warnings }) => {
-                    // The drain took time, in which a voter may have failed.
+                    // The drain took time, and a voter may have failed meanwhile: check the quorum
+                    // again.
                     self.prepare_removal(id).await?;
                     if !losses.is_empty() {
                         let lost = losses.join("; ");
                         tracing::warn!(%id, lost, "removing a coordinator with last copies");
                     }
-                    (response.lost, response.warnings) = (losses, warnings);
+                    response.lost = losses;
+                    response.warnings = warnings;
                 }
             }
         }
         if !self.was_removed(id) {
-            self.propose_member_change(who, Cluster::RemoveMember(id)).await?;
+            self.propose_member_change(caller, Cluster::RemoveMember(id)).await?;
         }
         drop(removal);
         self.wait_until_removed(id).await?;
@@ -83,16 +91,17 @@ impl Api {
 
 /// A viewer sees all jobs, but may not list secrets.
 fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
-    let of_kinds = status
+    let affected_by_kind = status
         .kinds
         .iter_mut()
         .flat_map(|kind| [&mut kind.under_replicated, &mut kind.unavailable, &mut kind.lost]);
-    let of_members = status.members.iter_mut().map(|member| &mut member.lacks_required);
-    for affected in of_kinds.chain(of_members).flatten() {
+    let affected_by_member = status.members.iter_mut().map(|member| &mut member.lacks_required);
+    for affected in affected_by_kind.chain(affected_by_member).flatten() {
         affected.secret_names.clear();
     }
 }
 
+/// The error for a removal that would lose the last copies of some data.
 fn last_copies(id: MemberId, outcome: &Outcome) -> Refusal {
     let mut message = format!("cannot remove coordinator {id}, because this would lose:");
     for loss in &outcome.losses {

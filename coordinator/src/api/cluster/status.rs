@@ -1,4 +1,4 @@
-//! The status of the cluster, and of each of its members.
+//! The status of the cluster and of each coordinator.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -17,42 +17,43 @@ use yard_core::state::State;
 use yard_proto::internal::{AboutResponse, LeaderView, Progress};
 use yard_proto::{convert, v1};
 
-/// What each member says of itself, or why it says nothing.
+/// The status of each coordinator, or the error of the request for it.
 pub(crate) type MemberStatuses = BTreeMap<MemberId, Result<AboutResponse, String>>;
 
 impl Api {
-    /// As this member sees it, also while nobody leads.
+    /// The cluster's status as this coordinator sees it. Works even without a leader.
     pub(crate) async fn cluster_status(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::StatusRequest,
     ) -> Result<v1::StatusResponse, Refusal> {
-        let told = self.ask_members(request.brief).await;
-        let no_quorum = if request.brief { None } else { self.quorum_alarm(&told).await };
+        let statuses = self.ask_members(request.brief).await;
+        let quorum_alarm = if request.brief { None } else { self.quorum_alarm(&statuses).await };
         let (index, state) = self.raft.state();
         let (members_index, peers) = self.raft.roster();
         let leader = match *self.raft.leadership().borrow() {
             Leadership::Leader { id, .. } => Some((id.term, id.member)),
             // The term of another leader is known once its first entry is applied.
             Leadership::Follower { leader } => leader.map(|leader| {
-                let known = state.leader.filter(|id| id.member == leader);
-                (known.map_or(0, |id| id.term), leader)
+                let applied_leader = state.leader.filter(|id| id.member == leader);
+                (applied_leader.map_or(0, |id| id.term), leader)
             }),
         };
-        // A follower remembers its leader until another one is elected.
-        let leader = leader.filter(|_| no_quorum.is_none());
-        let mut alarms = Vec::from_iter(no_quorum);
+        // Without a quorum, report no leader: a follower remembers the old one until the next
+        // election.
+        let leader = leader.filter(|_| quorum_alarm.is_none());
+        let mut alarms = Vec::from_iter(quorum_alarm);
         alarms.extend(self.disk_alarms());
-        alarms.extend(told.values().flatten().flat_map(|about| about.alarms.clone()));
+        alarms.extend(statuses.values().flatten().flat_map(|status| status.alarms.clone()));
         alarms.extend(provisioning::metrics::alarms(&state));
-        alarms.extend(spending_alarms::alarms(&state, self.now(&state), who.user().ok()));
+        alarms.extend(spending_alarms::alarms(&state, self.now(&state), caller.user().ok()));
         Ok(v1::StatusResponse {
             cluster_id: convert::cluster_id_bytes(self.cluster),
             incarnation: state.incarnation.0,
             feature_level: state.feature_level.0,
             feature_level_max: self.build.feature_level_max.0,
             leader: leader.map(|(term, member)| v1::Leader { term, member_id: member.0 }),
-            members: self.member_rows(&state, &peers, leader.map(|(_, member)| member), &told),
+            members: self.member_rows(&state, &peers, leader.map(|(_, member)| member), &statuses),
             applied_index: index.0,
             committed_index: index.0,
             now: Some(self.now(&state).to_proto()),
@@ -65,75 +66,81 @@ impl Api {
         })
     }
 
-    /// An alarm if too few voters have answered, and no leader confirms a read.
+    /// An alarm if no majority of the voters has responded, and no leader confirms a read index.
     async fn quorum_alarm(&self, statuses: &MemberStatuses) -> Option<v1::Alarm> {
-        let membership = self.raft.state().1.membership.clone();
-        let answering = |voters: &BTreeSet<MemberId>| {
+        let membership = {
+            let (_, state) = self.raft.state();
+            state.membership.clone()
+        };
+        let count_reachable = |voters: &BTreeSet<MemberId>| {
             voters.iter().filter(|id| statuses.get(*id).is_some_and(Result::is_ok)).count()
         };
-        let (reachable, voters) = std::iter::once(&membership.voters)
+        let (reachable, voter_count) = std::iter::once(&membership.voters)
             .chain(&membership.joint)
-            .map(|voters| (answering(voters), voters.len()))
-            .find(|(reachable, voters)| *voters > 0 && *reachable <= voters / 2)?;
-        // Busy coordinators may be late for a status request, and still have a quorum.
+            .map(|voters| (count_reachable(voters), voters.len()))
+            .find(|(reachable, voter_count)| *voter_count > 0 && *reachable <= voter_count / 2)?;
+        // Busy coordinators may miss the deadline of a status request, and still form a quorum.
         if self.read_index.index().await != Err(ReadIndexError::NoLeader) {
             return None;
         }
         let message = format!(
-            "no quorum: coordinator {} reaches {reachable} of {voters} voting coordinators, and \
-             {} are needed; start the others, or if they are permanently lost, follow \
+            "no quorum: coordinator {} reaches {reachable} of {voter_count} voting coordinators, \
+             and {} are needed; start the others, or if they are permanently lost, follow \
              docs/operating/bad-day.md",
             self.id,
-            voters / 2 + 1
+            voter_count / 2 + 1
         );
+        // Id 0: the alarm concerns the whole cluster.
         Some(v1::Alarm { member_id: 0, code: ErrorCode::NoQuorum.to_string(), message })
     }
 
-    /// The coordinators whose disk is full.
+    /// An alarm for each coordinator whose disk is full.
     fn disk_alarms(&self) -> Vec<v1::Alarm> {
-        let full = self.raft.disks().into_iter().filter(|(_, disk)| disk.is_full);
-        let alarm = |(member, disk): (MemberId, DiskReport)| v1::Alarm {
+        let full_disks = self.raft.disks().into_iter().filter(|(_, disk)| disk.is_full);
+        let to_alarm = |(member, disk): (MemberId, DiskReport)| v1::Alarm {
             member_id: member.0,
             code: ErrorCode::DiskFull.to_string(),
             message: format!("the disk is full: {} MiB are free", disk.free_bytes >> 20),
         };
-        full.map(alarm).collect()
+        full_disks.map(to_alarm).collect()
     }
 
-    /// A state that differs from another coordinator's, and an entry that could not be applied.
+    /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
+    /// invariant.
     fn own_alarms(&self) -> Vec<v1::Alarm> {
-        let differs = self.raft.difference().map(|what| v1::Alarm {
+        let divergence_alarm = self.raft.difference().map(|difference| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::MembersDiffer.to_string(),
-            message: format!("this coordinator's state differs from another's {what}"),
+            message: format!("this coordinator's state differs from another's {difference}"),
         });
-        let broken = self.raft.broken().map(|(index, rule)| v1::Alarm {
+        let invariant_alarm = self.raft.broken().map(|(index, rule)| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
         });
-        differs.into_iter().chain(broken).collect()
+        divergence_alarm.into_iter().chain(invariant_alarm).collect()
     }
 
-    /// Asks all members at once, each with a deadline; with `brief` only itself.
-    pub(crate) async fn ask_members(&self, brief: bool) -> MemberStatuses {
+    /// Requests the status of all coordinators concurrently, each with a deadline. With
+    /// `is_local_only`, returns only this coordinator's status.
+    pub(crate) async fn ask_members(&self, is_local_only: bool) -> MemberStatuses {
         let mut peers = self.raft.peers();
         peers.remove(&self.id);
-        if brief {
+        if is_local_only {
             peers.clear();
         }
-        let asked = peers.iter().map(|(id, peer)| async move {
-            let answer = self.peers.about(*id, &peer.address).await;
-            (*id, answer.map_err(|error| error.to_string()))
+        let requests = peers.iter().map(|(id, peer)| async move {
+            let response = self.peers.about(*id, &peer.address).await;
+            (*id, response.map_err(|error| error.to_string()))
         });
-        let mut told: MemberStatuses = join_all(asked).await.into_iter().collect();
-        told.insert(self.id, Ok(self.own_status()));
-        told
+        let mut statuses: MemberStatuses = join_all(requests).await.into_iter().collect();
+        statuses.insert(self.id, Ok(self.own_status()));
+        statuses
     }
 
-    /// How this member is.
+    /// This coordinator's status, as reported to its peers.
     pub(crate) fn own_status(&self) -> AboutResponse {
-        let leads = self.raft.view().filter(|_| self.leads()).map(|view| LeaderView {
+        let leader_view = self.raft.view().filter(|_| self.leads()).map(|view| LeaderView {
             term: view.term,
             last_index: view.last.0,
             progress: view
@@ -142,56 +149,62 @@ impl Api {
                 .map(|(id, index)| Progress { member_id: id.0, matched_index: index.0 })
                 .collect(),
         });
+        let (applied_index, _) = self.raft.state();
         AboutResponse {
             version: self.build.version.into(),
-            applied_index: self.raft.state().0.0,
+            applied_index: applied_index.0,
             certificate_expires_wall_ms: self.certificate.ends_wall_ms(),
             flush_p99_us: self.raft.flush_p99_us(),
-            leads,
+            leads: leader_view,
             alarms: self.own_alarms(),
             feature_level_max: self.build.feature_level_max.0,
             longest_lease_ms: Some(self.leases.longest().lease_ms()),
         }
     }
 
+    /// A row for each coordinator that the state or Raft knows, completed from `statuses`.
     pub(crate) fn member_rows(
         &self,
         state: &State,
         peers: &BTreeMap<MemberId, Peer>,
         leader: Option<MemberId>,
-        told: &MemberStatuses,
+        statuses: &MemberStatuses,
     ) -> Vec<v1::Member> {
         let mut addresses: BTreeMap<MemberId, String> =
             state.members.iter().map(|(id, record)| (*id, record.address.to_string())).collect();
         addresses.extend(peers.iter().map(|(id, peer)| (*id, peer.address.clone())));
-        let views = told.values().flatten().filter_map(|about| about.leads.as_ref());
-        // An old leader may not know yet that it is none.
-        let view = views.max_by_key(|view| view.term);
+        let leader_views = statuses.values().flatten().filter_map(|status| status.leads.as_ref());
+        // A deposed leader may not know of its successor yet, so use the view with the highest
+        // term.
+        let leader_view = leader_views.max_by_key(|leader_view| leader_view.term);
         let members = addresses.into_iter().map(|(id, address)| {
             let mut member = v1::Member { id: id.0, address, ..Default::default() };
             member.leaves = state.members.get(&id).is_some_and(|record| record.leaves);
-            member.set_role(match state.membership.is_voter(id) {
-                _ if leader == Some(id) => v1::MemberRole::Leader,
-                true => v1::MemberRole::Follower,
-                false => v1::MemberRole::Learner,
+            member.set_role(if leader == Some(id) {
+                v1::MemberRole::Leader
+            } else if state.membership.is_voter(id) {
+                v1::MemberRole::Follower
+            } else {
+                v1::MemberRole::Learner
             });
-            match told.get(&id) {
-                Some(Ok(about)) => {
-                    member.version.clone_from(&about.version);
-                    member.feature_level_max = Some(about.feature_level_max);
-                    member.longest_lease_ms = about.longest_lease_ms;
-                    member.applied_index = Some(about.applied_index);
-                    member.flush_p99_us = about.flush_p99_us;
-                    member.certificate_expires_wall_ms = Some(about.certificate_expires_wall_ms);
+            match statuses.get(&id) {
+                Some(Ok(status)) => {
+                    member.version.clone_from(&status.version);
+                    member.feature_level_max = Some(status.feature_level_max);
+                    member.longest_lease_ms = status.longest_lease_ms;
+                    member.applied_index = Some(status.applied_index);
+                    member.flush_p99_us = status.flush_p99_us;
+                    member.certificate_expires_wall_ms = Some(status.certificate_expires_wall_ms);
                 }
-                Some(Err(why)) => member.unreachable.clone_from(why),
+                Some(Err(error)) => member.unreachable.clone_from(error),
                 None => {}
             }
-            if let Some(view) = view {
-                let known = view.progress.iter().find(|known| known.member_id == id.0);
-                member.matched_index = known.map(|known| known.matched_index);
-                member.lag_entries =
-                    known.map(|known| view.last_index.saturating_sub(known.matched_index));
+            if let Some(leader_view) = leader_view {
+                let progress =
+                    leader_view.progress.iter().find(|progress| progress.member_id == id.0);
+                member.matched_index = progress.map(|progress| progress.matched_index);
+                member.lag_entries = progress
+                    .map(|progress| leader_view.last_index.saturating_sub(progress.matched_index));
             }
             member
         });

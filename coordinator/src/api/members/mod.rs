@@ -1,4 +1,4 @@
-//! The calls between members.
+//! `MemberService`: the internal calls between coordinators.
 
 mod join;
 
@@ -21,7 +21,7 @@ use yard_proto::internal::{
     self, Busy, NotLeader, RaftMessage, forward_response, read_index_response,
 };
 
-/// When a member with too much to do is to be asked again, in milliseconds.
+/// The delay after which a follower should retry a command if the leader is overloaded.
 const BUSY_MS: u64 = 50;
 
 #[tonic::async_trait]
@@ -38,7 +38,7 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(self.serve_each(request, |api, it| api.append(it)))
+        Ok(self.serve_each(request, |api, message| api.append(message)))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -102,22 +102,22 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<internal::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStreamStream>, Status> {
-        Ok(self.serve_each(request, |api, it| api.forward(it)))
+        Ok(self.serve_each(request, |api, message| api.forward(message)))
     }
 
     async fn sweep(
         &self,
         request: Request<internal::SweepRequest>,
     ) -> Result<Response<internal::SweepResponse>, Status> {
-        let asked = Sweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
-        if ApiCaller::of(&request).member()? != asked.leader.member {
+        let sweep = Sweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
+        if ApiCaller::of(&request).member()? != sweep.leader.member {
             return Err(Status::permission_denied(
                 "cannot sweep leases on behalf of another coordinator",
             ));
         }
         let (_, state) = self.raft.state();
-        let swept = self.leases.sweep(&state, &asked).await;
-        let payload = swept.to_payload().map_err(Refusal::from)?;
+        let result = self.leases.sweep(&state, &sweep).await;
+        let payload = result.to_payload().map_err(Refusal::from)?;
         Ok(Response::new(internal::SweepResponse { payload }))
     }
 
@@ -128,8 +128,8 @@ impl MemberService for Api {
         let internal::CallAgentRequest { node_id, call } = request.into_inner();
         let call = call.ok_or_else(|| Refusal::invalid("call", "the field is required"))?;
         let not_leader = (!self.leads()).then(|| self.not_leader(self.leader()));
-        let told = not_leader.is_none() && self.sessions.call(NodeId(node_id), call);
-        Ok(Response::new(internal::CallAgentResponse { told, not_leader }))
+        let is_delivered = not_leader.is_none() && self.sessions.call(NodeId(node_id), call);
+        Ok(Response::new(internal::CallAgentResponse { told: is_delivered, not_leader }))
     }
 
     async fn join(
@@ -202,9 +202,9 @@ impl MemberService for Api {
         &self,
         request: Request<internal::FetchHistoryRequest>,
     ) -> Result<Response<internal::FetchHistoryResponse>, Status> {
-        let wanted = request.into_inner();
+        let request = request.into_inner();
         let records =
-            self.history.read(move |db| db.fetch(&wanted)).await.map_err(Refusal::from)?;
+            self.history.read(move |db| db.fetch(&request)).await.map_err(Refusal::from)?;
         Ok(Response::new(internal::FetchHistoryResponse { records }))
     }
 
@@ -233,59 +233,60 @@ impl MemberService for Api {
         &self,
         request: Request<internal::RecallRequest>,
     ) -> Result<Response<internal::RecallResponse>, Status> {
-        let from = AllocationId(request.get_ref().from_allocation_id);
-        let payload = self.attempts.page(from).to_payload().map_err(Refusal::from)?;
+        let first_allocation = AllocationId(request.get_ref().from_allocation_id);
+        let payload = self.attempts.page(first_allocation).to_payload().map_err(Refusal::from)?;
         Ok(Response::new(internal::RecallResponse { payload }))
     }
 }
 
 impl Api {
-    /// Answers each request of a stream with a unary method.
+    /// Serves each request of a stream with the unary handler `method`, in order.
     fn serve_each<Q: Send + 'static, A: 'static>(
         &self,
         request: Request<Streaming<Q>>,
         method: fn(&Api, Request<Q>) -> Reply<'_, A>,
     ) -> Response<Answers<A>> {
-        let who = ApiCaller::of(&request);
+        let caller = ApiCaller::of(&request);
         let api = self.clone();
         let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Response::new(Box::pin(requests.then(move |request| {
-            let who = who.clone();
+            let caller = caller.clone();
             let api = api.clone();
             async move {
                 // The caller may have been removed since it opened the stream.
-                who.admitted(&api)?;
+                caller.admitted(&api)?;
                 let mut request = Request::new(request?);
-                request.extensions_mut().insert(who);
+                request.extensions_mut().insert(caller);
                 Ok(method(&api, request).await?.into_inner())
             }
         })))
     }
 
-    /// A message of the consensus. Authentication has made sure that a member sent it.
+    /// Passes a Raft message to the Raft layer. Authentication has verified that a coordinator sent
+    /// it.
     async fn consensus(
         &self,
-        question: Question,
+        kind: Question,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let body = request.into_inner().payload;
-        let answer = self.raft.answer(question, &body).await.map_err(|error| match error {
+        let reply = self.raft.answer(kind, &body).await.map_err(|error| match error {
             AnswerError::TooLong(_) | AnswerError::Unknown(_) => {
                 Status::new(Code::InvalidArgument, error.to_string())
             }
-            // Whoever asks tries again after a pause, as with a member that is away.
+            // The sender retries after a delay, as it does for an unreachable coordinator.
             AnswerError::Stopped(_) | AnswerError::Full => {
                 Status::new(Code::Unavailable, error.to_string())
             }
         })?;
-        Ok(Response::new(RaftMessage { payload: answer }))
+        Ok(Response::new(RaftMessage { payload: reply }))
     }
 
     fn not_leader(&self, hint: Option<MemberId>) -> NotLeader {
         NotLeader { leader: hint.and_then(|hint| self.address_of(hint)) }
     }
 
-    /// Proposes what another member was asked.
+    /// Proposes a command that a follower has forwarded.
     async fn propose_forwarded(
         &self,
         request: &internal::ForwardRequest,
