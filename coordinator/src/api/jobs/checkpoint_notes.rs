@@ -16,16 +16,16 @@ use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::state::{Job, Phase, State, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
 
-/// Options of the Trainer and of Lightning that take an empty value for a path.
+/// Options of the Hugging Face Trainer and of Lightning that treat an empty value as a path.
 const RESUME_OPTIONS: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
-/// Commands that prepare for a training program, and are never that program.
+/// Shell commands that only prepare the environment, and are never the training program.
 const SETUP: [&str; 11] =
     [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
 
 impl Api {
-    /// What the first node noted about the checkpoints of the latest attempt, and what the state
-    /// implies for the next one.
+    /// The checkpoint notes in the prepare log of the latest attempt's first node, and a note on
+    /// the consequences if the task has reported no checkpoint.
     pub(crate) async fn checkpoint_remarks(
         &self,
         state: &State,
@@ -36,22 +36,28 @@ impl Api {
         if job.plan.checkpoint.is_none() || status.attempt.0 == 0 {
             return Vec::new();
         }
-        let current = status.phase.allocation().and_then(|allocation| {
-            let share = state.allocations.get(allocation)?.shares.first()?;
-            Some((allocation, (share.node, share.group)))
+        let of_current_attempt = status.phase.allocation().and_then(|allocation| {
+            let assignment = state.allocations.get(allocation)?.shares.first()?;
+            Some((allocation, (assignment.node, assignment.group)))
         });
-        let ended = || {
-            let (allocation, kept) = self.attempts.find(id, task, status.attempt)?;
-            Some((allocation, *kept.shares.first()?))
+        let of_ended_attempt = || {
+            let (allocation, record) = self.attempts.find(id, task, status.attempt)?;
+            Some((allocation, *record.shares.first()?))
         };
         let mut remarks = Vec::new();
-        let first = current
-            .or_else(ended)
+        let first_assignment = of_current_attempt
+            .or_else(of_ended_attempt)
             .filter(|(_, (node, _))| !is_away(self, *node) || may_be_evacuated(state, *node));
-        if let Some((allocation, share)) = first {
-            let log = self.lines_of((id, task, status.attempt), allocation, share, 0, true).await;
-            // The job's `prepare` writes to the same log.
+        if let Some((allocation, node_and_group)) = first_assignment {
+            let location = (id, task, status.attempt);
+            let local_rank = 0;
+            let is_prepare_log = true;
+            let log = self
+                .lines_of(location, allocation, node_and_group, local_rank, is_prepare_log)
+                .await;
+            // The job's `prepare` command writes to the same log, and might print a secret.
             let log = self.mask_secrets(state, job, &log).await;
+            // Skip the notes that the failure report already quotes.
             let quoted = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
             let quoted = String::from_utf8_lossy(quoted.unwrap_or_default());
             let log = String::from_utf8_lossy(&log);
@@ -65,7 +71,7 @@ impl Api {
     }
 }
 
-/// The consequence for a task that has never reported a checkpoint.
+/// The note for a task that has never reported a checkpoint, if that has consequences now.
 fn unreported(
     state: &State,
     job: &Job,
@@ -73,16 +79,16 @@ fn unreported(
     explanation: &Explanation,
 ) -> Option<String> {
     let spec = JobSpec::from_json(&job.spec).ok()?;
-    let checkpoint = spec.checkpoint.as_ref().filter(|own| own.format.is_none())?;
+    let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.format.is_none())?;
     let progress = explanation.progress.as_ref();
     let is_waiting = matches!(status.phase, Phase::Blocked | Phase::Queued | Phase::Backoff(_));
     let text = if progress.is_some_and(|progress| progress.checkpoint_until_cluster_ms.is_some()) {
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_waiting && checkpoint.mode == CheckpointMode::Published {
-        // The number of an incarnation is the second of its restore.
-        let restored_s = u64::from(state.incarnation.0);
-        if restored_s > 1 && job.submitted.wall_ms / 1_000 <= restored_s {
+        // An incarnation number above 1 is the Unix time of the restore, in seconds.
+        let restored_at_s = u64::from(state.incarnation.0);
+        if restored_at_s > 1 && job.submitted.wall_ms / 1_000 <= restored_at_s {
             "the cluster was restored from a backup that has no checkpoint of this task; the next \
              attempt resumes from the last report that is recorded in checkpoint.dir, if any"
         } else {
@@ -94,40 +100,43 @@ fn unreported(
     Some(format!("{CHECKPOINT_NOTE_PREFIX}{text}"))
 }
 
-/// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find.
-pub(crate) fn warnings(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
-    let of_checkpoint = spec.checkpoint.iter().flat_map(|own| {
+/// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find, and
+/// about arguments that may not reach the training program.
+pub(crate) fn warnings(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
+    let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
         let command = command_text(spec);
         [
-            overlapping_attempts(own, plan),
-            shared_by_tasks(own, plan, &command),
+            overlapping_attempts(checkpoint, compiled),
+            shared_by_tasks(checkpoint, compiled, &command),
             empty_resume_path(&command),
-            unused_resume_flag(spec, own),
+            unused_resume_flag(spec, checkpoint),
         ]
     });
-    of_checkpoint
+    checkpoint_warnings
         .flatten()
-        .chain(shared_outputs(spec, plan))
+        .chain(shared_outputs(spec, compiled))
         .chain(unused_parameters(spec))
         .collect()
 }
 
 /// The warning for a `checkpoint.dir` in the submission directory, if the ranks start in the
-/// `WORKDIR` of an image instead. `names_workdir`: the user chose where they start.
+/// `WORKDIR` of an image instead. `has_explicit_workdir`: the user chose the working directory.
 pub(crate) fn outside_image_workdir(
     spec: &JobSpec,
     has_image: bool,
-    names_workdir: bool,
+    has_explicit_workdir: bool,
 ) -> Option<Warning> {
-    let uses_workdir = spec.container().and_then(|image| image.use_workdir);
-    let is_moved = has_image && uses_workdir.unwrap_or(!names_workdir);
-    // A program that publishes its checkpoints has to read the variable.
-    let own = spec.checkpoint.as_ref().filter(|own| own.mode == CheckpointMode::Simple)?;
-    let dir = own.dir.as_str();
+    let use_image_workdir = spec.container().and_then(|image| image.use_workdir);
+    let starts_in_image_workdir = has_image && use_image_workdir.unwrap_or(!has_explicit_workdir);
+    // In `published` mode, a program has to read `YARD_CHECKPOINT_DIR` anyway, so it finds the
+    // directory.
+    let checkpoint =
+        spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple)?;
+    let dir = checkpoint.dir.as_str();
     let command = command_text(spec);
     let relative = Path::new(dir).strip_prefix(spec.workdir.as_ref()?.as_str()).ok()?;
-    let is_found = command.contains("YARD_CHECKPOINT_DIR") || command.contains(dir);
-    (is_moved && !is_found).then(|| {
+    let command_names_dir = command.contains("YARD_CHECKPOINT_DIR") || command.contains(dir);
+    (starts_in_image_workdir && !command_names_dir).then(|| {
         let message = format!(
             "the directory is {dir}, but ranks start in the image's WORKDIR if it has one: \
              checkpoints that they save to ./{} are deleted with the attempt",
@@ -143,7 +152,7 @@ fn warning(field: &str, message: String, fix: &str) -> Warning {
     Warning { field: field.into(), message, fix: fix.into() }
 }
 
-/// The commands and arguments of all roles.
+/// The commands and arguments of all roles, joined with spaces.
 fn command_text(spec: &JobSpec) -> String {
     let commands = spec.command.iter().chain(spec.roles.iter().map(|role| &role.command));
     let words = commands.flat_map(|command| match command {
@@ -153,17 +162,19 @@ fn command_text(spec: &JobSpec) -> String {
     words.chain(spec.args.iter().map(|word| word.as_str())).collect::<Vec<_>>().join(" ")
 }
 
-fn overlapping_attempts(own: &Checkpoint, plan: &JobPlan) -> Option<Warning> {
-    // Below feature level 8 there is no other mode to advise.
-    let may_overlap = own.mode == CheckpointMode::Simple
-        && plan.isolation.class == IsolationClass::Fenced
-        && plan.checkpoint.is_some();
-    // A format needs one directory for all attempts, and checks its files before each of them.
-    (may_overlap && own.format.is_none()).then(|| {
+fn overlapping_attempts(checkpoint: &Checkpoint, compiled: &JobPlan) -> Option<Warning> {
+    // Below feature level 8, the compiled job has no checkpoint, and there is no other mode to
+    // advise.
+    let may_overlap = checkpoint.mode == CheckpointMode::Simple
+        && compiled.isolation.class == IsolationClass::Fenced
+        && compiled.checkpoint.is_some();
+    // With a format, all attempts must share one directory, and the shim verifies its files before
+    // each attempt.
+    (may_overlap && checkpoint.format.is_none()).then(|| {
         let message = format!(
             "all attempts write to {}, so an attempt may load a partly written checkpoint, or \
              overlap with an earlier attempt on a partitioned node",
-            own.dir
+            checkpoint.dir
         );
         let fix = "set checkpoint.format (huggingface, lightning or a pattern), or use \
                    checkpoint.mode: published and call `yard report`; isolation: strict prevents \
@@ -172,19 +183,19 @@ fn overlapping_attempts(own: &Checkpoint, plan: &JobPlan) -> Option<Warning> {
     })
 }
 
-fn shared_by_tasks(own: &Checkpoint, plan: &JobPlan, command: &str) -> Option<Warning> {
-    let dir = own.dir.as_str();
-    let is_by_task = command.contains("YARD_TASK_INDEX");
-    if plan.array.is_none() || own.per_task == Some(false) || is_by_task {
+fn shared_by_tasks(checkpoint: &Checkpoint, compiled: &JobPlan, command: &str) -> Option<Warning> {
+    let dir = checkpoint.dir.as_str();
+    let uses_task_index = command.contains("YARD_TASK_INDEX");
+    if compiled.array.is_none() || checkpoint.per_task == Some(false) || uses_task_index {
         return None;
     }
-    let mut needs = plan.shape.place.needs.iter().flatten();
-    let is_separated = own.mode == CheckpointMode::Published
-        || needs.any(|name| **name == *capability::CHECKPOINT_TASKS);
+    let mut required_capabilities = compiled.shape.place.needs.iter().flatten();
+    let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
+        || required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
     let fix = if words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
         "write $YARD_CHECKPOINT_DIR in the command instead of the path"
-    } else if !is_separated {
+    } else if !has_directory_per_task {
         "save below $YARD_CHECKPOINT_DIR/$YARD_TASK_INDEX"
     } else {
         return None;
@@ -195,12 +206,14 @@ fn shared_by_tasks(own: &Checkpoint, plan: &JobPlan, command: &str) -> Option<Wa
 
 fn empty_resume_path(command: &str) -> Option<Warning> {
     let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
-    let pair = words.windows(2).find(|pair| {
-        RESUME_OPTIONS.iter().any(|option| pair[0].starts_with(option))
-            && pair[1].trim_matches(['"', '$', '{', '}', '\n']) == "YARD_RESUME_FROM"
+    let option = words.windows(2).find_map(|pair| {
+        let [option, value] = *pair else { return None };
+        let is_resume_option = RESUME_OPTIONS.iter().any(|known| option.starts_with(known));
+        let is_variable = value.trim_matches(['"', '$', '{', '}', '\n']) == "YARD_RESUME_FROM";
+        (is_resume_option && is_variable).then_some(option)
     });
-    // A script that tests the variable names it a second time.
-    let option = pair.filter(|_| command.matches("YARD_RESUME_FROM").count() == 1)?[0];
+    // A second mention suggests that the script tests whether the variable is empty.
+    let option = option.filter(|_| command.matches("YARD_RESUME_FROM").count() == 1)?;
     let message = format!("{option} gets an empty path in the first attempt");
     let fix = format!("remove it from the command, and set checkpoint.resume_flag: {option}");
     Some(warning("command", message, &fix))
@@ -209,8 +222,8 @@ fn empty_resume_path(command: &str) -> Option<Warning> {
 const PASS_ARGUMENTS: &str =
     "write the command as several lines, with \"$@\" after the program's arguments";
 
-fn unused_resume_flag(spec: &JobSpec, own: &Checkpoint) -> Option<Warning> {
-    let flag = own.resume_flag.as_ref()?;
+fn unused_resume_flag(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
+    let flag = checkpoint.resume_flag.as_ref()?;
     drops_arguments(spec.command.as_ref()?).then(|| {
         let message = format!("{flag} may not reach the training program, which would not resume");
         warning("checkpoint.resume_flag", message, PASS_ARGUMENTS)
@@ -218,16 +231,18 @@ fn unused_resume_flag(spec: &JobSpec, own: &Checkpoint) -> Option<Warning> {
 }
 
 fn unused_parameters(spec: &JobSpec) -> Option<Warning> {
-    let passes = spec.search.as_ref()?.pass != Pass::Env;
+    let passes_as_arguments = spec.search.as_ref()?.pass != Pass::Env;
     let message = "the parameters may not reach the training program".into();
-    (passes && drops_arguments(spec.command.as_ref()?))
+    (passes_as_arguments && drops_arguments(spec.command.as_ref()?))
         .then(|| warning("search.pass", message, PASS_ARGUMENTS))
 }
 
+/// Whether arguments that are appended to `command` may not reach the training program.
 fn drops_arguments(command: &Command) -> bool {
     match command {
         Command::Shell(script) => script_drops_arguments(script.as_str().trim()),
-        // `bash -c SCRIPT` takes the next word for `$0`, and passes the others only on request.
+        // `bash -c SCRIPT` uses the next argument as `$0`. The others reach the program only if the
+        // script passes them on.
         Command::Exec(words) => {
             match &words.iter().map(|word| word.as_str()).collect::<Vec<_>>()[..] {
                 [shell, option, script, rest @ ..] if is_shell_option(shell, option) => {
@@ -246,7 +261,7 @@ fn is_shell_option(program: &str, option: &str) -> bool {
 }
 
 fn uses_arguments(script: &str) -> bool {
-    ["$@", "${@", "$*", "$1", "${1"].iter().any(|one| script.contains(one))
+    ["$@", "${@", "$*", "$1", "${1"].iter().any(|pattern| script.contains(pattern))
 }
 
 /// Whether a shell command may fail to pass its arguments to the training program.
@@ -254,28 +269,30 @@ fn script_drops_arguments(script: &str) -> bool {
     if uses_arguments(script) {
         return false;
     }
-    if let Some((first, _)) = script.split_once('\n') {
-        return !(first.starts_with("#!") && first.contains("python"));
+    if let Some((first_line, _)) = script.split_once('\n') {
+        return !(first_line.starts_with("#!") && first_line.contains("python"));
     }
     // Arguments are appended to the line, so only its last command gets them.
-    let mut earlier = script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
-    earlier.pop();
+    let mut earlier_commands =
+        script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
+    earlier_commands.pop();
     let is_setup =
         |command: &&str| command.split_whitespace().next().is_none_or(|name| SETUP.contains(&name));
-    [" | ", " || ", " #"].iter().any(|mark| script.contains(mark)) || !earlier.iter().all(is_setup)
+    [" | ", " || ", " #"].iter().any(|operator| script.contains(operator))
+        || !earlier_commands.iter().all(is_setup)
 }
 
-fn shared_outputs(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
-    if plan.array.is_none() || command_text(spec).contains("YARD_TASK_INDEX") {
+fn shared_outputs(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
+    if compiled.array.is_none() || command_text(spec).contains("YARD_TASK_INDEX") {
         return Vec::new();
     }
-    let fixed = spec.outputs.0.iter().filter_map(|(name, output)| {
+    let absolute_path_warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
         let Output::Path(path) = output else { return None };
         let message = format!("all tasks write to {path}, and may overwrite each other's files");
         let fix = format!("write {{under: {path}}}, which gives each task its own directory");
         path.as_str().starts_with('/').then(|| warning(&format!("outputs.{name}"), message, &fix))
     });
-    fixed.collect()
+    absolute_path_warnings.collect()
 }
 
 #[cfg(test)]
@@ -287,35 +304,41 @@ mod tests {
 
     fn fixes(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let plan = compile(&spec, &Context::NONE).at_level(level);
-        warnings(&spec, &plan).into_iter().map(|one| one.fix).collect()
+        let compiled = compile(&spec, &Context::NONE).at_level(level);
+        warnings(&spec, &compiled).into_iter().map(|warning| warning.fix).collect()
     }
 
     #[test]
     fn a_checkpoint_directory_that_the_workdir_of_an_image_misses_gets_a_warning() {
-        let found = |rest: &str, has_image, names_workdir| {
-            let spec = JobSpec::from_yaml(&format!("workdir: /w\n{rest}")).unwrap();
-            outside_image_workdir(&spec, has_image, names_workdir).map(|one| one.message)
+        let message_for = |yaml: &str, has_image, has_explicit_workdir| {
+            let spec = JobSpec::from_yaml(&format!("workdir: /w\n{yaml}")).unwrap();
+            outside_image_workdir(&spec, has_image, has_explicit_workdir)
+                .map(|warning| warning.message)
         };
+        let in_image = |yaml: &str| message_for(yaml, true, false);
+        let without_image = |yaml: &str| message_for(yaml, false, false);
+        let with_explicit_workdir = |yaml: &str| message_for(yaml, true, true);
         let relative = "checkpoint: /w/ck\ncommand: t ck";
-        assert!(found(relative, true, false).unwrap().contains("save to ./ck are deleted"));
-        assert_eq!((found(relative, false, false), found(relative, true, true)), (None, None));
-        for rest in [
+        assert!(in_image(relative).unwrap().contains("save to ./ck are deleted"));
+        assert_eq!(without_image(relative), None);
+        assert_eq!(with_explicit_workdir(relative), None);
+        for yaml in [
             "checkpoint: /w/ck\ncommand: t $YARD_CHECKPOINT_DIR",
             "checkpoint: /w/ck\ncommand: t /w/ck",
             "checkpoint: /share/ck\ncommand: t",
         ] {
-            assert_eq!(found(rest, true, false), None, "{rest}");
+            assert_eq!(in_image(yaml), None, "{yaml}");
         }
     }
 
     #[test]
     fn jobs_that_would_share_or_miss_checkpoints_get_a_warning() {
         let sweep = "sweep: {lr: [1, 2]}\nisolation: strict\n";
-        let flag = "checkpoint: {dir: /c, format: huggingface, resume_flag: --from}\n";
+        let with_resume_flag = "checkpoint: {dir: /c, format: huggingface, resume_flag: --from}\n";
         let published = "checkpoint: {dir: /c, mode: published}\n";
         let option = "--resume_from_checkpoint \"$YARD_RESUME_FROM\"";
-        for (head, rest, fix) in [
+        // An empty `expected_fix` means that there must be no warning.
+        for (common_yaml, case_yaml, expected_fix) in [
             (sweep, "checkpoint: /c\ncommand: t $YARD_CHECKPOINT_DIR", ""),
             (sweep, "checkpoint: /c\ncommand: t --out=/c/", "instead of the path"),
             (sweep, "checkpoint: {dir: /c, per_task: false}\ncommand: t /c", ""),
@@ -323,20 +346,23 @@ mod tests {
             ("", "outputs: {m: {path: /m}}\ncommand: t", ""),
             (published, &*format!("command: t {option}"), "resume_flag: --resume_from_checkpoint"),
             (published, &*format!("command: t ${{YARD_RESUME_FROM:+{option}}}"), ""),
-            (flag, "command: t", ""),
-            (flag, "command: cd a && . env/bin/activate; t", ""),
-            (flag, "command: t && evaluate", "\"$@\""),
-            (flag, "command: 't # note'", "\"$@\""),
-            (flag, "command: [bash, -c, t]", "\"$@\""),
-            (flag, "command: [bash, -c, 't \"$@\"', name]", ""),
-            (flag, "command: t | tee log", "\"$@\""),
-            (flag, "command: |\n  cd a\n  t", "\"$@\""),
-            (flag, "command: |\n  cd a\n  t \"$@\"", ""),
+            (with_resume_flag, "command: t", ""),
+            (with_resume_flag, "command: cd a && . env/bin/activate; t", ""),
+            (with_resume_flag, "command: t && evaluate", "\"$@\""),
+            (with_resume_flag, "command: 't # note'", "\"$@\""),
+            (with_resume_flag, "command: [bash, -c, t]", "\"$@\""),
+            (with_resume_flag, "command: [bash, -c, 't \"$@\"', name]", ""),
+            (with_resume_flag, "command: t | tee log", "\"$@\""),
+            (with_resume_flag, "command: |\n  cd a\n  t", "\"$@\""),
+            (with_resume_flag, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
-            let found = fixes(&format!("{head}{rest}"), feature::RESULTS);
-            assert!(found.contains(fix) && found.is_empty() == fix.is_empty(), "{rest}: {found}");
+            let actual = fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
+            assert!(
+                actual.contains(expected_fix) && actual.is_empty() == expected_fix.is_empty(),
+                "{case_yaml}: {actual}"
+            );
         }
-        let before = fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
-        assert!(before.contains("$YARD_TASK_INDEX"), "{before}");
+        let at_older_level = fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
+        assert!(at_older_level.contains("$YARD_TASK_INDEX"), "{at_older_level}");
     }
 }

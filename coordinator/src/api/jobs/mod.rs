@@ -1,4 +1,7 @@
-//! The calls about jobs.
+//! `JobService`. This file reads, lists and changes jobs; the submodules serve the other calls.
+//!
+//! A task has two numbers: the array index that users see (*shown*), and its *position* in the
+//! state.
 
 mod checkpoint_notes;
 mod explain;
@@ -66,18 +69,18 @@ serve!(JobService [
 impl Api {
     async fn get_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetJobRequest,
     ) -> Result<v1::GetJobResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         if let Some(record) = self.archived(&view, request.job_id).await? {
             return Ok(view.archived_details(record));
         }
         let (id, job) = view.job(request.job_id)?;
-        let mut told = yard_convert::job(&view.state, id, job);
-        PendingReasons::of(&view.state, view.now_ms()).add_reason(id, job, &mut told);
+        let mut message = yard_convert::job(&view.state, id, job);
+        PendingReasons::of(&view.state, view.now_ms()).add_reason(id, job, &mut message);
         Ok(v1::GetJobResponse {
-            job: Some(told),
+            job: Some(message),
             spec: visible_spec(&view, job),
             applied_index: view.applied_index(),
             now: view.now(),
@@ -90,10 +93,10 @@ impl Api {
 
     async fn list_jobs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListJobsRequest,
     ) -> Result<v1::ListJobsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         let mut response = Api::list_current(&view, &request)?;
         if request.history {
             self.add_archived(&view, request, &mut response).await?;
@@ -101,59 +104,61 @@ impl Api {
         Ok(response)
     }
 
+    /// One page of the jobs that are in the state, as opposed to archived ones.
     fn list_current(
         view: &View,
         request: &v1::ListJobsRequest,
     ) -> Result<v1::ListJobsResponse, Refusal> {
         let state = &view.state;
         let filter = Filter::of(view, request)?;
-        let after = page::after_number::<u64>(request.page.as_ref())?;
-        let end = state.jobs.next_id().0;
-        let first = JobId(after.map_or(0, |after| after.saturating_add(1)));
-        let end = JobId(after.unwrap_or(end).min(end));
-        // A page costs what it looks at, which is bounded.
-        let found: Box<dyn Iterator<Item = (JobId, &Job)>> = if request.newest_first {
-            Box::new(state.jobs.iter_before(end))
+        let after_id = page::after_number::<u64>(request.page.as_ref())?;
+        let end_id = state.jobs.next_id().0;
+        let first_id = JobId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
+        let end_id = JobId(after_id.unwrap_or(end_id).min(end_id));
+        // A page scans at most `LIST_SCAN_MAX` jobs, even if few of them match, to limit its cost.
+        let candidates: Box<dyn Iterator<Item = (JobId, &Job)>> = if request.newest_first {
+            Box::new(state.jobs.iter_before(end_id))
         } else {
-            Box::new(state.jobs.iter_from(first))
+            Box::new(state.jobs.iter_from(first_id))
         };
         let rows_max = page::rows_max(request.page.as_ref());
         let mut jobs = Vec::new();
-        let mut waiting = PendingReasons::of(state, view.now_ms());
+        let mut pending_reasons = PendingReasons::of(state, view.now_ms());
         let mut next_key = None;
-        for (looked_at, (id, job)) in found.enumerate() {
-            if jobs.len() >= rows_max || looked_at >= LIST_SCAN_MAX {
-                let last = if request.newest_first { id.0 + 1 } else { id.0 - 1 };
-                next_key = Some(last.to_string());
+        for (scanned, (id, job)) in candidates.enumerate() {
+            if jobs.len() >= rows_max || scanned >= LIST_SCAN_MAX {
+                let last_scanned_id = if request.newest_first { id.0 + 1 } else { id.0 - 1 };
+                next_key = Some(last_scanned_id.to_string());
                 break;
             }
             if !filter.accepts(view, job) {
                 continue;
             }
-            let mut told = yard_convert::job(state, id, job);
-            waiting.add_reason(id, job, &mut told);
-            jobs.push(told);
+            let mut message = yard_convert::job(state, id, job);
+            pending_reasons.add_reason(id, job, &mut message);
+            jobs.push(message);
         }
         let page = Some(view.page_info(next_key));
         Ok(v1::ListJobsResponse { jobs, page, warnings: Vec::new(), supports_history: true })
     }
 
+    /// Lists a job's tasks as runs: ranges of consecutive tasks with the same status.
     async fn list_task_runs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         if let Some(record) = self.archived(&view, request.job_id).await? {
             return view.archived_tasks(record, &request);
         }
         let (_, job) = view.job(request.job_id)?;
-        let all = job.tasks.range();
-        let wanted = positions(job, request.tasks.as_ref())?.unwrap_or(all);
-        // The key is the position that the page begins at.
-        let from = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
-        let first = wanted.first.max(from).max(all.first);
-        let end = wanted.end().min(all.end());
+        let all_tasks = job.tasks.range();
+        let selected = positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
+        // The page key is the position of the page's first task.
+        let page_start = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
+        let first = selected.first.max(page_start).max(all_tasks.first);
+        let end = selected.end().min(all_tasks.end());
         if first >= end {
             let page = Some(view.page_info(None));
             return Ok(v1::ListTasksResponse { runs: Vec::new(), page });
@@ -162,62 +167,66 @@ impl Api {
         let accepts =
             |status: &TaskStatus| states.is_empty() || states.contains(&status.phase.state());
         let rows_max = page::rows_max(request.page.as_ref());
-        let wanted = TaskRange::between(first, end);
-        let (runs, next) = yard_convert::task_runs(&view.state, job, wanted, accepts, rows_max);
-        let page = view.page_info(next.map(|next| next.to_string()));
+        let selected = TaskRange::between(first, end);
+        let (runs, next_position) =
+            yard_convert::task_runs(&view.state, job, selected, accepts, rows_max);
+        let page = view.page_info(next_position.map(|next_position| next_position.to_string()));
         Ok(v1::ListTasksResponse { runs, page: Some(page) })
     }
 
     async fn list_attempts(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::AttemptsRequest,
     ) -> Result<v1::AttemptsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         if let Some(record) = self.archived(&view, request.job_id).await? {
             return view.archived_attempts(record, &request);
         }
         let (id, job) = view.job(request.job_id)?;
-        let wanted = convert::range(request.tasks.as_ref())?;
-        let after = page::after_number::<u64>(request.page.as_ref())?;
-        let mut found: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
-        let known: BTreeMap<AllocationId, Kept> = self.attempts.of(id).into_iter().collect();
-        for (allocation, kept) in &known {
-            found.insert(*allocation, ended_attempts(&view.state, job, *allocation, kept));
+        let task_filter = convert::range(request.tasks.as_ref())?;
+        let after_id = page::after_number::<u64>(request.page.as_ref())?;
+        let mut by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
+        let journal: BTreeMap<AllocationId, Kept> = self.attempts.of(id).into_iter().collect();
+        for (allocation, journal_record) in &journal {
+            by_allocation
+                .insert(*allocation, ended_attempts(&view.state, job, *allocation, journal_record));
         }
         let indices = TaskIndices::of(&job.plan);
         for allocation in allocations_of(job) {
             let Some(record) = view.state.allocations.get(allocation) else { continue };
-            let mut present = yard_convert::attempts(&view.state, allocation, record);
-            if let Some(kept) = known.get(&allocation) {
-                for attempt in &mut present {
-                    attempt.started = started(attempt, kept, &indices);
-                    attempt.granted = Some(kept.granted.to_proto());
+            let mut current = yard_convert::attempts(&view.state, allocation, record);
+            if let Some(journal_record) = journal.get(&allocation) {
+                for attempt in &mut current {
+                    attempt.started = started(attempt, journal_record, &indices);
+                    attempt.granted = Some(journal_record.granted.to_proto());
                 }
             }
-            found.entry(allocation).or_default().extend(present);
+            by_allocation.entry(allocation).or_default().extend(current);
         }
-        let meets = |attempt: &v1::Attempt| {
+        let matches_filter = |attempt: &v1::Attempt| {
             let tasks = attempt.tasks.unwrap_or_default();
-            wanted.is_none_or(|wanted| {
-                tasks.first < wanted.end() && wanted.first < tasks.first.saturating_add(tasks.len)
+            task_filter.is_none_or(|task_filter| {
+                tasks.first < task_filter.end()
+                    && task_filter.first < tasks.first.saturating_add(tasks.len)
             })
         };
-        // The attempts of one allocation stay on one page, whose key is its id.
+        // Newest first. The attempts of one allocation stay on one page, whose key is the
+        // allocation's id.
         let rows_max = page::rows_max(request.page.as_ref());
         let mut attempts = Vec::new();
-        let mut last = None;
+        let mut last_key = None;
         let mut next_key = None;
-        for (id, group) in found.into_iter().rev() {
-            if after.is_some_and(|after| id.0 >= after) {
+        for (id, allocation_attempts) in by_allocation.into_iter().rev() {
+            if after_id.is_some_and(|after_id| id.0 >= after_id) {
                 continue;
             }
             if attempts.len() >= rows_max {
-                next_key = last;
+                next_key = last_key;
                 break;
             }
-            attempts.extend(group.into_iter().filter(meets));
-            last = Some(id.to_string());
+            attempts.extend(allocation_attempts.into_iter().filter(matches_filter));
+            last_key = Some(id.to_string());
         }
         let page = Some(view.page_info(next_key));
         Ok(v1::AttemptsResponse { attempts, page })
@@ -225,89 +234,89 @@ impl Api {
 
     async fn cancel_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CancelRequest,
     ) -> Result<v1::JobChanged, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
         let tasks = positions(record, request.tasks.as_ref())?;
         let command = JobCommand::Cancel { job, tasks, reason: request.reason };
-        self.change_job(who, &request.request_id, command).await
+        self.change_job(caller, &request.request_id, command).await
     }
 
     async fn requeue_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RequeueRequest,
     ) -> Result<v1::JobChanged, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
         let tasks = positions(record, request.tasks.as_ref())?;
-        self.change_job(who, &request.request_id, JobCommand::Requeue { job, tasks }).await
+        self.change_job(caller, &request.request_id, JobCommand::Requeue { job, tasks }).await
     }
 
     async fn hold_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::HoldRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let command = JobCommand::Hold { job: JobId(request.job_id), reason: request.reason };
-        self.change_job(who, &request.request_id, command).await
+        self.change_job(caller, &request.request_id, command).await
     }
 
     async fn release_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ReleaseRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let command = JobCommand::Release(JobId(request.job_id));
-        self.change_job(who, &request.request_id, command).await
+        self.change_job(caller, &request.request_id, command).await
     }
 
     async fn suspend_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SuspendRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let job = JobId(request.job_id);
-        // Afterwards the job may have left its nodes.
-        let (_, before) = self.raft.state();
+        // Read the state first: once suspended, the job may no longer have its nodes.
+        let (_, state_before) = self.raft.state();
         let command = JobCommand::Suspend { job, reason: request.reason };
-        let mut changed = self.change_job(who, &request.request_id, command).await?;
-        changed.warnings.extend(suspend_warning::local_checkpoint(&before, job));
-        Ok(changed)
+        let mut response = self.change_job(caller, &request.request_id, command).await?;
+        response.warnings.extend(suspend_warning::local_checkpoint(&state_before, job));
+        Ok(response)
     }
 
     async fn resume_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ResumeRequest,
     ) -> Result<v1::JobChanged, Refusal> {
         let command = JobCommand::Resume(JobId(request.job_id));
-        self.change_job(who, &request.request_id, command).await
+        self.change_job(caller, &request.request_id, command).await
     }
 
-    /// Apply judges whether the job exists for the caller, and may be changed by it.
+    /// Commits a job command. Apply checks that the caller may see and change the job.
     async fn change_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         command: JobCommand,
     ) -> Result<v1::JobChanged, Refusal> {
-        let written = self.change(who, request_id, Command::Job(command)).await?;
-        let tasks = match written.reply {
+        let outcome = self.change(caller, request_id, Command::Job(command)).await?;
+        let tasks = match outcome.reply {
             Reply::Tasks(tasks) => tasks,
             _ => 0,
         };
-        Ok(v1::JobChanged { tasks, applied_index: written.index.0, warnings: Vec::new() })
+        Ok(v1::JobChanged { tasks, applied_index: outcome.index.0, warnings: Vec::new() })
     }
 
     async fn adjust_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::AdjustRequest,
     ) -> Result<v1::AdjustResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
         let before = Some(yard_convert::job(&view.state, job, record));
         let change = Adjust {
@@ -316,14 +325,15 @@ impl Api {
             running_max: request.running_max,
         };
         let command = Command::Job(JobCommand::Adjust { job, change });
-        let written = self.change(who, &request.request_id, command).await?;
+        let outcome = self.change(caller, &request.request_id, command).await?;
         let (_, state) = self.raft.state();
         let after = state.jobs.get(job).map(|record| yard_convert::job(&state, job, record));
-        Ok(v1::AdjustResponse { before, after, applied_index: written.index.0 })
+        Ok(v1::AdjustResponse { before, after, applied_index: outcome.index.0 })
     }
 }
 
-/// The file of a job, with what looks like a secret for its owner alone.
+/// A job's spec as the view's user may see it: values that look like secrets are shown only to the
+/// owner.
 fn visible_spec(view: &View, job: &Job) -> String {
     if job.owner == view.user {
         return job.spec.to_string();
@@ -331,7 +341,7 @@ fn visible_spec(view: &View, job: &Job) -> String {
     hide_confidential(&job.spec)
 }
 
-/// A canonical spec as other users than its owner see it.
+/// A canonical spec as users other than its owner see it, with confidential values hidden.
 pub(crate) fn hide_confidential(text: &str) -> String {
     match JobSpec::from_json(text) {
         Ok(mut spec) if spec.confidential().next().is_some() => {
@@ -339,80 +349,84 @@ pub(crate) fn hide_confidential(text: &str) -> String {
             spec.to_json()
         }
         Ok(_) => text.to_string(),
-        // Of a later version: what is in it, nobody here can tell.
+        // A later version wrote this spec, so its confidential values are unknown. Hide all of it.
         Err(_) => "{}".into(),
     }
 }
 
-/// When an attempt that is under way started, as this member remembers it.
-fn started(attempt: &v1::Attempt, kept: &Kept, indices: &TaskIndices) -> Option<v1::Stamp> {
+/// When a running attempt started, according to this coordinator's attempt journal.
+fn started(attempt: &v1::Attempt, record: &Kept, indices: &TaskIndices) -> Option<v1::Stamp> {
     let shown = convert::range(attempt.tasks.as_ref()).ok()??;
-    let first = indices.positions(TaskRange::one(shown.first))?.first;
-    kept.start_of(first).as_ref().map(ToProto::to_proto)
+    let first_position = indices.positions(TaskRange::one(shown.first))?.first;
+    record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
-/// The allocations that tasks of a job hold, as far as its first runs of tasks tell.
+/// The allocations of a job's tasks. Only the first [`SUMMARY_RUNS_MAX`] runs of tasks are scanned.
 fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(SUMMARY_RUNS_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }
 
-/// The positions of tasks that people mean by a range.
+/// Converts a range of shown array indexes to positions. `None` if the request has no range.
 pub(crate) fn positions(
     job: &Job,
     range: Option<&v1::TaskRange>,
 ) -> Result<Option<TaskRange>, Refusal> {
     let Some(shown) = convert::range(range)? else { return Ok(None) };
-    let found = TaskIndices::of(&job.plan).positions(shown);
-    found.map(Some).ok_or_else(|| Refusal::no_such("task", shown))
+    let range_of_positions = TaskIndices::of(&job.plan).positions(shown);
+    range_of_positions.map(Some).ok_or_else(|| Refusal::no_such("task", shown))
 }
 
-/// The position of the one task that a request is about. Who named none says 0, which need not be
-/// an index of the array: the first task is meant then.
+/// The position of the task that a request refers to. `explicit_index` takes precedence over
+/// `default_index`, the field that has no "unset" value. If only that is given and it is 0, which
+/// need not be an index of the array, the first task is meant.
 pub(crate) fn position(
     job: &Job,
-    named: Option<u32>,
-    task_index: u32,
+    explicit_index: Option<u32>,
+    default_index: u32,
 ) -> Result<TaskIndex, Refusal> {
-    let shown = named.unwrap_or(task_index);
+    let shown = explicit_index.unwrap_or(default_index);
     let tasks = job.tasks.range();
-    let found = TaskIndices::of(&job.plan).positions(TaskRange::one(shown));
-    match found.filter(|found| tasks.contains(found.first)) {
-        Some(found) => Ok(found.first),
-        None if named.is_none() && shown == 0 => Ok(tasks.first),
+    let range = TaskIndices::of(&job.plan).positions(TaskRange::one(shown));
+    match range.filter(|range| tasks.contains(range.first)) {
+        Some(range) => Ok(range.first),
+        None if explicit_index.is_none() && shown == 0 => Ok(tasks.first),
         None => Err(Refusal::no_such("task", shown)),
     }
 }
 
-/// Which jobs are listed.
+/// The conditions that a job must meet to be listed.
 struct Filter {
     workspace: Option<yard_common::id::WorkspaceId>,
-    /// None of it: nobody has this name, so that no job can be whoever's it is.
+    /// `Some(None)`: the request names an unknown user, so no job matches.
     owner: Option<Option<yard_common::id::PrincipalId>>,
     queue: Option<yard_common::id::QueueId>,
     experiment: Option<String>,
     name: Option<String>,
     states: Vec<JobState>,
-    /// Jobs that ended before are left out, in the cluster's time.
+    /// Jobs that finished before this cluster time are excluded.
     ended_since_ms: Option<u64>,
     ended_since_wall_ms: u64,
     ended_until_wall_ms: Option<u64>,
     labels: Vec<String>,
+    /// Text that the name of the job or of its experiment must contain, ignoring ASCII case.
     search: String,
 }
 
 impl Filter {
     fn of(view: &View, request: &v1::ListJobsRequest) -> Result<Filter, Refusal> {
         let state = &view.state;
-        let given = |text: &str| (!text.is_empty()).then(|| text.to_string());
-        let owner = match (request.mine, request.owner.as_str()) {
-            (true, _) => Some(Some(view.user)),
-            (false, "") => None,
-            // Whether there is such a user is nobody's business but an operator's.
-            (false, name) => Some(yard_convert::user_id(state, name).ok()),
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_string());
+        let owner = if request.mine {
+            Some(Some(view.user))
+        } else if request.owner.is_empty() {
+            None
+        } else {
+            // An unknown user matches nothing. An error would reveal which users exist.
+            Some(yard_convert::user_id(state, &request.owner).ok())
         };
         if request.labels.len() > FILTER_LABELS_MAX
-            || request.labels.iter().any(|it| !it.contains('='))
+            || request.labels.iter().any(|label| !label.contains('='))
         {
             let problem = format!("expected at most {FILTER_LABELS_MAX} labels as KEY=VALUE");
             return Err(Refusal::invalid("labels", &problem));
@@ -422,13 +436,15 @@ impl Filter {
             search: request.search.clone(),
             ended_since_wall_ms: request.ended_since_wall_ms,
             ended_until_wall_ms: request.ended_until_wall_ms,
-            workspace: given(&request.workspace).map(|name| view.workspace(&name)).transpose()?,
+            workspace: non_empty(&request.workspace)
+                .map(|name| view.workspace(&name))
+                .transpose()?,
             owner,
-            queue: given(&request.queue)
+            queue: non_empty(&request.queue)
                 .map(|name| yard_convert::queue_id(state, &name))
                 .transpose()?,
-            experiment: given(&request.experiment),
-            name: given(&request.name),
+            experiment: non_empty(&request.experiment),
+            name: non_empty(&request.name),
             states: convert::known_all::<v1::JobState, JobState>("states", &request.states)?,
             ended_since_ms: request
                 .ended_within_ms
@@ -437,34 +453,40 @@ impl Filter {
     }
 
     fn accepts(&self, view: &View, job: &Job) -> bool {
-        let experiment = || {
+        let experiment_name = || {
             let id = job.experiment?;
-            view.state.experiments.get(id).map(|found| &*found.name)
+            view.state.experiments.get(id).map(|record| &*record.name)
         };
         view.sees(job.workspace)
             && self.workspace.is_none_or(|workspace| workspace == job.workspace)
             && self.owner.is_none_or(|owner| owner == Some(job.owner))
             && self.queue.is_none_or(|queue| queue == job.queue)
             && self.name.as_deref().is_none_or(|name| name == &*job.plan.name)
-            && self.experiment.as_deref().is_none_or(|name| Some(name) == experiment())
+            && self.experiment.as_deref().is_none_or(|name| Some(name) == experiment_name())
             && (self.states.is_empty() || self.states.contains(&job.state))
             && self
                 .ended_since_ms
                 .is_none_or(|since_ms| job.ended.is_none_or(|ended| ended.cluster_ms >= since_ms))
             && job.ended.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
-            && self.ended_until_wall_ms.is_none_or(|ms| job.ended.is_some_and(|it| it.wall_ms < ms))
-            && (self.finds(&job.plan.name) || experiment().is_some_and(|name| self.finds(name)))
+            && self.ended_until_wall_ms.is_none_or(|until_wall_ms| {
+                job.ended.is_some_and(|ended| ended.wall_ms < until_wall_ms)
+            })
+            && (self.finds(&job.plan.name)
+                || experiment_name().is_some_and(|name| self.finds(name)))
             && (self.labels.is_empty() || self.has_labels(&job_labels(job)))
     }
 
     fn finds(&self, name: &str) -> bool {
-        let text = self.search.as_bytes();
-        text.is_empty()
-            || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text))
+        let needle = self.search.as_bytes();
+        needle.is_empty()
+            || name
+                .as_bytes()
+                .windows(needle.len())
+                .any(|window| window.eq_ignore_ascii_case(needle))
     }
 
     fn has_labels(&self, labels: &[String]) -> bool {
-        self.labels.iter().all(|wanted| labels.contains(wanted))
+        self.labels.iter().all(|label| labels.contains(label))
     }
 }
 

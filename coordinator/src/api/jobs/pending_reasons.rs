@@ -1,4 +1,4 @@
-//! Pending reasons for lists of jobs, as far as they are cheap to compute.
+//! The pending reasons in job lists, limited to those that are cheap to compute.
 
 use super::explain::pool_waits::pool_waits;
 use super::submit::unsatisfiable::short_group;
@@ -11,13 +11,14 @@ use yard_core::state::{Job, State};
 use yard_proto::v1;
 use yard_scheduler::{Forecast, could_provide, forecast};
 
-/// Judges jobs that nothing but the machines can keep waiting: whether the machines that there are
-/// could ever run them. Jobs that are alike are judged once, and only so many kinds of them.
+/// Determines whether a queued job can never run, or waits for a managed pool. Results are cached
+/// by shape and queue, for at most [`SHAPES_JUDGED_MAX`] combinations.
 pub(crate) struct PendingReasons<'a> {
     state: &'a State,
+    /// For each shape and queue that was checked, whether no node could ever run such a job.
     hopeless: BTreeMap<(ShapeId, QueueId), bool>,
     now_ms: u64,
-    /// Computed for the first queued job.
+    /// Computed on first use.
     forecast: Option<Forecast>,
 }
 
@@ -26,40 +27,41 @@ impl<'a> PendingReasons<'a> {
         PendingReasons { state, hopeless: BTreeMap::new(), now_ms, forecast: None }
     }
 
-    /// Adds the reason to what is told of a job. Whether others are ahead of it, or a limit is
-    /// reached, only `explain` knows: it plays a round of the scheduler.
-    pub(crate) fn add_reason(&mut self, id: JobId, job: &Job, told: &mut v1::Job) {
-        let queued = job.state == JobState::Queued && job.tasks.counts().of(TaskState::Queued) > 0;
-        let open = told.reason() == v1::PendingReason::Unspecified;
-        if !queued || !open {
+    /// Sets the pending reason in a job's message. Reasons such as jobs ahead or an exceeded quota
+    /// need a scheduling round, so only `explain` reports them.
+    pub(crate) fn add_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
+        let is_queued =
+            job.state == JobState::Queued && job.tasks.counts().of(TaskState::Queued) > 0;
+        let lacks_reason = message.reason() == v1::PendingReason::Unspecified;
+        if !is_queued || !lacks_reason {
             return;
         }
         let state = self.state;
         if job.plan.any_of.is_empty() && self.is_unsatisfiable(job) {
-            told.set_reason(PendingReason::Unsatisfiable.into());
+            message.set_reason(PendingReason::Unsatisfiable.into());
         } else if !state.managed_pools.is_empty() && state.pending.len() <= LIST_FORECAST_JOBS_MAX {
-            let found = self.forecast.get_or_insert_with(|| forecast(state, self.now_ms));
-            let waits = found.waits(state, id);
+            let cached_forecast = self.forecast.get_or_insert_with(|| forecast(state, self.now_ms));
+            let waits = cached_forecast.waits(state, id);
             let waits = waits.into_iter().filter(|wait| !wait.cause.is_permanent()).take(1);
-            told.pool_wait = pool_waits(state, &waits.collect::<Vec<_>>()).pop();
-            if told.pool_wait.is_some() {
-                told.set_reason(PendingReason::Resources.into());
+            message.pool_wait = pool_waits(state, &waits.collect::<Vec<_>>()).pop();
+            if message.pool_wait.is_some() {
+                message.set_reason(PendingReason::Resources.into());
             }
         }
     }
 
     fn is_unsatisfiable(&mut self, job: &Job) -> bool {
         let key = (job.shape, job.queue);
-        if let Some(known) = self.hopeless.get(&key) {
-            return *known;
+        if let Some(cached) = self.hopeless.get(&key) {
+            return *cached;
         }
         let Some(queue) = self.state.queues.get(job.queue) else { return false };
         if self.hopeless.len() >= SHAPES_JUDGED_MAX {
             return false;
         }
-        let found = short_group(self.state, queue, &job.plan.shape).is_some()
+        let is_unsatisfiable = short_group(self.state, queue, &job.plan.shape).is_some()
             && could_provide(self.state, &job.plan.shape, &queue.set.pools).is_err();
-        self.hopeless.insert(key, found);
-        found
+        self.hopeless.insert(key, is_unsatisfiable);
+        is_unsatisfiable
     }
 }

@@ -1,6 +1,6 @@
-//! Removal of jobs that have ended: first the job, then what their machines keep of it.
+//! Removes a finished job: first from the state, then its files from its nodes.
 //!
-//! Copies on coordinators go wherever a job is forgotten: see `member::forgotten`.
+//! Each coordinator deletes its own copies when the job leaves the state: see `member::forgotten`.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -19,33 +19,34 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{OutputRemoveWant, member_data};
 use yard_proto::v1;
 
-/// How long a machine may take. It may be about to let go of the job.
+/// How long a node may take to respond. It may first have to finish cleaning up the job.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Machines that are asked at the same time.
+/// The maximum number of concurrent requests to nodes.
 const AT_ONCE: usize = 32;
-/// What is said where the journal of attempts lacks some.
+/// The problem to report if the attempt journal lacks some of the job's attempts.
 const FORGOTTEN: &str = "the nodes of some attempts are no longer on record: their files stay \
                          there until they expire (logs.keep)";
 
 impl Api {
     pub(crate) async fn remove_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveJobRequest,
     ) -> Result<v1::RemoveJobResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = JobId(request.job_id);
         if let Some(record) = self.archived(&view, request.job_id).await? {
             return self.remove_archived(&view, id, &record).await;
         }
-        // With the job, this goes too.
-        let known = self.attempts.of(id);
-        // What is refused, the command refuses, and nothing is gone then.
+        // Read the journal first: its entries are deleted with the job.
+        let journal_entries = self.attempts.of(id);
+        // Apply checks permissions and the job's state. If it rejects the command, no files are
+        // deleted.
         let command = Command::Job(JobCommand::Remove(id));
-        let written = self.change(who, &request.request_id, command).await?;
-        let mut response = self.remove_output(&view, id, &known).await;
-        response.applied_index = written.index.0;
-        if !view.remembers_all(id, &known) {
+        let outcome = self.change(caller, &request.request_id, command).await?;
+        let mut response = self.remove_output(&view, id, &journal_entries).await;
+        response.applied_index = outcome.index.0;
+        if !view.remembers_all(id, &journal_entries) {
             let problems = [std::mem::take(&mut response.problem), FORGOTTEN.into()];
             let problems = problems.into_iter().filter(|problem| !problem.is_empty());
             response.problem = problems.collect::<Vec<String>>().join("; ");
@@ -53,28 +54,31 @@ impl Api {
         Ok(response)
     }
 
-    /// Has all machines remove what they keep of a job. Those that cannot be asked are told.
+    /// Deletes a job's files on all its nodes. The response names the nodes on which that failed.
     async fn remove_output(
         &self,
         view: &View,
         id: JobId,
-        known: &[Noted],
+        journal_entries: &[Noted],
     ) -> v1::RemoveJobResponse {
-        let nodes = known.iter().flat_map(|(_, kept)| kept.shares.iter().map(|(node, _)| *node));
-        // One that was taken out for good belongs to nobody here.
-        let is_ours = |node: &NodeId| !is_removed(&view.state, *node);
-        let mut nodes: BTreeSet<NodeId> = nodes.filter(is_ours).collect();
-        // The files of attempts that are not on record would keep their machines running.
-        if !view.remembers_all(id, known) {
+        let nodes = journal_entries
+            .iter()
+            .flat_map(|(_, record)| record.shares.iter().map(|(node, _)| *node));
+        // Skip removed nodes, which are no longer part of the cluster.
+        let is_in_cluster = |node: &NodeId| !is_removed(&view.state, *node);
+        let mut nodes: BTreeSet<NodeId> = nodes.filter(is_in_cluster).collect();
+        // With an incomplete journal, include all managed nodes: leftover files would keep their
+        // VMs running.
+        if !view.remembers_all(id, journal_entries) {
             let managed = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
             nodes.extend(managed.filter(|node| !is_away(self, *node)));
         }
-        let answers = stream::iter(nodes)
+        let requests = stream::iter(nodes)
             .map(|node| async move { (node, self.remove_output_on(node, id).await) });
-        let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+        let results: Vec<_> = requests.buffer_unordered(AT_ONCE).collect().await;
         let mut response = v1::RemoveJobResponse::default();
-        for (node, answer) in answers {
-            let Err(refusal) = answer else { continue };
+        for (node, result) in results {
+            let Err(refusal) = result else { continue };
             response.missing_nodes.push(name_of(&view.state, node));
             if response.problem.is_empty() {
                 response.problem = refusal.message().to_string();
@@ -86,8 +90,8 @@ impl Api {
     }
 
     async fn remove_output_on(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
-        let question = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
-        match self.ask_once(node, question, PATIENCE).await? {
+        let request = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
+        match self.ask_once(node, request, PATIENCE).await? {
             What::OutputRemoved(_) => Ok(()),
             What::Error(error) => Err(crate::api::shared::attempt_location::agent_error(&error)),
             _ => Err(unexpected_reply()),
@@ -96,12 +100,14 @@ impl Api {
 }
 
 impl View {
-    /// Whether these are all attempts of a job. Nobody knows of one that an earlier try removed.
-    fn remembers_all(&self, id: JobId, known: &[Noted]) -> bool {
+    /// Whether `journal_entries` cover all attempts of a job. False if the job is no longer in the
+    /// state, as in the retry of a removal.
+    fn remembers_all(&self, id: JobId, journal_entries: &[Noted]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
-        let has = |task, attempt| known.iter().any(|(_, kept)| kept.has(task, attempt));
+        let is_recorded =
+            |task, attempt| journal_entries.iter().any(|(_, record)| record.has(task, attempt));
         job.tasks.iter().take(SUMMARY_RUNS_MAX).all(|(tasks, status)| {
-            (1..=status.attempt.0).all(|attempt| has(tasks.first, AttemptNumber(attempt)))
+            (1..=status.attempt.0).all(|attempt| is_recorded(tasks.first, AttemptNumber(attempt)))
         })
     }
 }

@@ -6,28 +6,31 @@ use yard_common::spec::JobSpec;
 use yard_core::state::State;
 use yard_proto::v1::Warning;
 
-/// None: the job has no checkpoints, or they outlive the machines.
+/// A warning if the job's checkpoints are on a VM's own disk. `None` if the job has no checkpoints,
+/// or they outlive the machines.
 pub(super) fn local_checkpoint(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let directory = spec.checkpoint.as_ref()?.dir.as_str();
-    let checkpoints = job.checkpoints.iter().flat_map(|all| all.iter());
+    let checkpoints = job.checkpoints.iter().flat_map(|by_task| by_task.iter());
     let mut reported = checkpoints
-        .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri, true)))
+        .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri)))
         .peekable();
     let allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
-    let shares = allocations.flat_map(|(_, allocation)| &allocation.shares);
-    // A job that has reported a checkpoint elsewhere does not resume from its directory.
+    let assignments = allocations.flat_map(|(_, allocation)| &allocation.shares);
+    // A job that has reported a checkpoint resumes from that one, so `checkpoint.dir` then does not
+    // matter.
     let has_reported = reported.peek().is_some();
-    let running = shares.filter(|_| !has_reported).map(|share| (share.node, directory, false));
-    reported.chain(running).find_map(|(node, path, is_reported)| {
+    let expected =
+        assignments.filter(|_| !has_reported).map(|assignment| (assignment.node, directory));
+    reported.chain(expected).find_map(|(node, path)| {
         let node = state.nodes.get(node)?;
         let machine = &state.machine_of(node)?.name;
         let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
         if !path.starts_with('/') || is_mounted || !is_on_vm_disk(state, node.pool, path) {
             return None;
         }
-        let consequence = if is_reported {
+        let consequence = if has_reported {
             "the machine is kept, and billed, while the job is suspended"
         } else {
             "the machine is kept, and billed, if the job reports a checkpoint before it stops. \

@@ -1,4 +1,4 @@
-//! Watches: events from an index on, until the watcher goes.
+//! Watches: streams of events from a log index on, until the client disconnects.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -20,45 +20,48 @@ use yard_core::event::Event;
 use yard_proto::v1;
 use yard_proto::v1::watch_response::What;
 
-/// How often a quiet watch is told how far it is.
+/// How often a watch without events sends a progress message.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// How much time passes between looks of two watches of one user, and for each event that is told.
+/// The time that one poll for events is charged against the user's watch rate limit.
 const LOOK: Duration = Duration::from_millis(1);
+/// The time that each sent message is charged against that limit.
 const TELL: Duration = Duration::from_micros(50);
 
-/// What a watcher wants to know.
+/// The events that a watch selects.
 enum WatchFilter {
-    /// Jobs that it may see: these, or those of a workspace.
+    /// The events of visible jobs, optionally limited to these ids and to one workspace.
     Jobs { ids: BTreeSet<JobId>, workspace: Option<WorkspaceId> },
-    /// Everything of these kinds.
+    /// All events of these kinds, or of any kind if the list is empty.
     All(Vec<v1::EventKind>),
 }
 
-/// One watch.
+/// The state of one watch stream.
 struct Watch {
     api: Api,
     user: PrincipalId,
+    /// Counts this watch against its user's limit.
     turn: UserPermit,
-    /// What it has told since it last left time for others.
+    /// The messages queued since this watch last yielded to the user's other watches.
     told: u32,
     wanted: WatchFilter,
-    /// The position that comes next.
+    /// The log index from which the next poll reads.
     next: u64,
+    /// Changes when the events of a new log entry become available.
     seen: watch::Receiver<LogIndex>,
     out: VecDeque<v1::WatchResponse>,
-    /// When it must be told how far it is, if nothing else is told before.
+    /// When a progress message is due, unless another message is sent first.
     due: Instant,
-    /// Whether it was told all that had happened when it began.
+    /// Whether the watch has caught up with the log at least once.
     is_level: bool,
     over: bool,
 }
 
 impl Api {
-    /// Events of jobs.
+    /// Streams the events of jobs.
     pub(crate) async fn watch_jobs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::WatchJobsRequest,
     ) -> Result<Answers<v1::WatchResponse>, Refusal> {
         if request.job_ids.len() > WATCH_JOBS_MAX {
@@ -66,23 +69,24 @@ impl Api {
                 format!("{} jobs exceed the limit of {WATCH_JOBS_MAX}", request.job_ids.len());
             return Err(Refusal::invalid("job_ids", &problem));
         }
-        let turn = self.watcher(who)?;
-        let view = self.view(who, None).await?;
+        let permit = self.watcher(caller)?;
+        let view = self.view(caller, None).await?;
         let workspace = match request.workspace.as_str() {
             "" => None,
             name => Some(view.workspace(name)?),
         };
         let ids: Result<BTreeSet<JobId>, Refusal> =
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
-        let wanted = WatchFilter::Jobs { ids: ids?, workspace };
-        let answers = self.watch_from(turn, &view, request.from_index, wanted);
-        Ok(self.while_admitted(who, None, answers))
+        let filter = WatchFilter::Jobs { ids: ids?, workspace };
+        let responses = self.watch_from(permit, &view, request.from_index, filter);
+        Ok(self.while_admitted(caller, None, responses))
     }
 
-    /// A place for one more watch. Each looks at everything that happens. Who finds none asks
-    /// another member, or later: a program that waits for a job must not fail while the job runs.
-    fn watcher(&self, who: &ApiCaller) -> Result<UserPermit, Refusal> {
-        self.user_limits.watches.try_enter(who.user()?).ok_or_else(|| {
+    /// Takes a permit for one more watch. Their number is limited, since each scans all events. At
+    /// the limit the error is `Unavailable`, so that the client retries, here or on another
+    /// coordinator: a program that waits for a job must not fail while the job runs.
+    fn watcher(&self, caller: &ApiCaller) -> Result<UserPermit, Refusal> {
+        self.user_limits.watches.try_enter(caller.user()?).ok_or_else(|| {
             let message = format!(
                 "you have reached the limit of {USER_WATCHES_MAX} watches at this \
                  coordinator; name up to {WATCH_JOBS_MAX} jobs in one, as `yard wait` does"
@@ -91,35 +95,36 @@ impl Api {
         })
     }
 
-    /// Everything that happens.
+    /// Streams the events of the whole cluster.
     pub(crate) async fn watch_all(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::EventsRequest,
     ) -> Result<Answers<v1::WatchResponse>, Refusal> {
-        let turn = self.watcher(who)?;
-        let view = self.view(who, None).await?;
-        // A kind of a newer version matches nothing here.
+        let permit = self.watcher(caller)?;
+        let view = self.view(caller, None).await?;
+        // An event kind from a newer client matches nothing here.
         let kinds = request.kinds().collect();
-        let answers = self.watch_from(turn, &view, request.from_index, WatchFilter::All(kinds));
-        Ok(self.while_admitted(who, None, answers))
+        let responses = self.watch_from(permit, &view, request.from_index, WatchFilter::All(kinds));
+        Ok(self.while_admitted(caller, None, responses))
     }
 
+    /// Starts a watch at `from_index`, or after the view's state if that is 0.
     fn watch_from(
         &self,
-        turn: UserPermit,
+        permit: UserPermit,
         view: &View,
         from_index: u64,
-        wanted: WatchFilter,
+        filter: WatchFilter,
     ) -> Answers<v1::WatchResponse> {
-        let next = if from_index == 0 { view.applied_index() + 1 } else { from_index };
+        let next_index = if from_index == 0 { view.applied_index() + 1 } else { from_index };
         let watch = Watch {
             api: self.clone(),
             user: view.user,
-            turn,
+            turn: permit,
             told: 0,
-            wanted,
-            next,
+            wanted: filter,
+            next: next_index,
             seen: self.recent.seen(),
             out: VecDeque::new(),
             due: Instant::now() + QUIET,
@@ -144,11 +149,11 @@ impl Watch {
             }
             self.yield_to_other_watches().await;
             self.seen.borrow_and_update();
-            let before = self.next;
+            let previous_index = self.next;
             match self.api.recent.from(self.next, WATCH_EVENTS_MAX) {
-                Page::Some(happened, next) => {
-                    self.next = next;
-                    self.push_entries(&happened);
+                Page::Some(entries, next_index) => {
+                    self.next = next_index;
+                    self.push_entries(&entries);
                 }
                 Page::Compacted(first_index) => {
                     self.over = true;
@@ -158,22 +163,24 @@ impl Watch {
             if !self.out.is_empty() {
                 continue;
             }
-            // Also while much happens that is nothing to this watch.
+            // Send progress even while the log advances with events that this watch filters out.
             if Instant::now() >= self.due {
                 let applied_index = self.next - 1;
                 self.push_event(What::Progress(v1::Progress { applied_index }));
-            } else if self.next == before {
-                if std::mem::replace(&mut self.is_level, true) {
+            } else if self.next == previous_index {
+                let had_caught_up = std::mem::replace(&mut self.is_level, true);
+                if had_caught_up {
                     self.wait().await
                 } else {
-                    // Who wants what has happened so far need not wait to know that this is all.
+                    // Report immediately that the watch has caught up, for clients that want only
+                    // past events.
                     self.push_event(What::Progress(v1::Progress { applied_index: self.next - 1 }))
                 }
             }
         }
     }
 
-    /// Waits for something new, or until it must be told how far the watch is.
+    /// Waits for a new log entry, the next progress deadline, or shutdown.
     async fn wait(&mut self) {
         let stop = self.api.stop.clone();
         tokio::select! {
@@ -183,40 +190,43 @@ impl Watch {
         }
     }
 
-    /// Lets others have their turn after what this has looked at and told. All watches of a user
-    /// wake at once when something happens: they look one after the other. The only one waits for
-    /// nobody.
+    /// Charges this watch's last poll and messages against its user's rate limit, and waits
+    /// accordingly. A new entry wakes all of a user's watches together, and this makes them poll in
+    /// turn. A user's only watch never waits.
     async fn yield_to_other_watches(&mut self) {
-        let told = std::mem::take(&mut self.told);
+        let messages = std::mem::take(&mut self.told);
         if self.turn.others() > 0 {
-            let takes = LOOK.saturating_add(TELL.saturating_mul(told));
-            // Its client must hear of it in time, whatever its user's others have told.
-            let turn = self.api.user_limits.watch_rate.pass(self.user, takes);
-            let _ = timeout(QUIET / 2, turn).await;
+            let cost = LOOK.saturating_add(TELL.saturating_mul(messages));
+            // The wait is capped, so that progress messages stay on time however busy the other
+            // watches are.
+            let rate_limit = self.api.user_limits.watch_rate.pass(self.user, cost);
+            let _ = timeout(QUIET / 2, rate_limit).await;
         }
     }
 
-    fn push_event(&mut self, what: What) {
+    fn push_event(&mut self, message: What) {
         self.told += 1;
         self.due = Instant::now() + QUIET;
-        self.out.push_back(v1::WatchResponse { what: Some(what) });
+        self.out.push_back(v1::WatchResponse { what: Some(message) });
     }
 
-    fn push_entries(&mut self, happened: &[Happened]) {
-        if happened.is_empty() {
+    /// Queues the selected events of `entries`.
+    fn push_entries(&mut self, entries: &[Happened]) {
+        if entries.is_empty() {
             return;
         }
         let (_, state) = self.api.raft.state();
         let view = self.api.view_of(state, self.user);
-        for one in happened {
+        for entry in entries {
             let mut position = 0;
-            for event in &one.events {
-                // Counted whether told or not, so that every watch has the same positions.
-                let told = self.wants(&view, event);
-                for mut what in yard_convert::event(&view.state, event) {
-                    if told {
-                        self.place(&view, &mut what);
-                        let event = yard_convert::event_at(one.index, position, one.at, what);
+            for event in &entry.events {
+                // Count filtered events too, so that an event has the same position in every watch.
+                let is_selected = self.wants(&view, event);
+                for mut message in yard_convert::event(&view.state, event) {
+                    if is_selected {
+                        self.place(&view, &mut message);
+                        let event =
+                            yard_convert::event_at(entry.index, position, entry.at, message);
                         self.push_event(What::Event(event));
                     }
                     position += 1;
@@ -225,9 +235,9 @@ impl Watch {
         }
     }
 
-    /// Adds where an attempt is, or was: what has ended is not in the state any more.
-    fn place(&self, view: &View, what: &mut v1::event::What) {
-        if let v1::event::What::Granted(granted) = what
+    /// Adds the node names to a `Granted` event whose allocation has already left the state.
+    fn place(&self, view: &View, message: &mut v1::event::What) {
+        if let v1::event::What::Granted(granted) = message
             && granted.nodes.is_empty()
         {
             let allocation = AllocationId(granted.allocation_id);
@@ -245,7 +255,7 @@ impl Watch {
             | Event::AttemptEnded { job, .. }
             | Event::Checkpoint { job, .. }
             | Event::Silence { job, .. } => Some(*job),
-            // It is not in the state any more.
+            // The allocation may have left the state, so use the attempt journal.
             Event::Freed(allocation)
             | Event::ShareLost { allocation, .. }
             | Event::Spares { allocation, .. } => self.api.attempts.job_of(*allocation),
@@ -260,13 +270,15 @@ impl Watch {
             WatchFilter::All(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
             WatchFilter::Jobs { ids, workspace } => {
                 let Some(id) = self.job_of(event) else { return false };
-                let asked = ids.is_empty() || ids.contains(&id);
+                let is_requested = ids.is_empty() || ids.contains(&id);
                 let job = view.state.jobs.get(id);
-                // One that was forgotten can be told of only to those who named it.
-                let seen = job.map_or(ids.contains(&id), |job| {
-                    view.sees(job.workspace) && workspace.is_none_or(|only| only == job.workspace)
+                // The workspace of a job that has left the state is unknown, so only watches that
+                // named the job get its events.
+                let is_visible = job.map_or(ids.contains(&id), |job| {
+                    view.sees(job.workspace)
+                        && workspace.is_none_or(|selected| selected == job.workspace)
                 });
-                asked && seen
+                is_requested && is_visible
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Collects the circumstances of a failure, for [`yard_present::view::failure`] to word.
+//! Collects the circumstances of a failure. [`yard_present::view::failure`] turns them into text.
 
 use crate::api::shared::read::View;
 use crate::member::attempts::Fault as Blame;
@@ -15,73 +15,78 @@ use yard_core::launch::launcher;
 use yard_core::state::{Job, TaskStatus};
 use yard_present::view::failure::{Cancellation, Dependency, Failure, Next, PoolImage, Program};
 
-/// The end of a task, or of its last attempt.
+/// The last failed attempt of a task, or a task that failed or was cancelled without an attempt.
 pub(crate) struct FailedAttempt<'a> {
-    /// Who asks, and the state.
+    /// The state, and the user who requests the explanation.
     pub(crate) view: &'a View,
-    /// The job.
+    /// The job's id.
     pub(crate) id: JobId,
-    /// It.
+    /// The job.
     pub(crate) job: &'a Job,
     /// The task.
     pub(crate) task: TaskIndex,
-    /// Its status.
+    /// The task's current status.
     pub(crate) status: &'a TaskStatus,
-    /// Why it ended.
+    /// Why the attempt or the task ended.
     pub(crate) cause: ExitCause,
-    /// The attempt that ended; 0: there was none.
+    /// The number of the attempt that ended, or 0 if there was none.
     pub(crate) attempt: u32,
-    /// Whether it is tried again.
+    /// Whether the task gets another attempt.
     pub(crate) goes_on: bool,
-    /// Who is to blame, if somebody is.
+    /// The node and rank that caused the failure, if known.
     pub(crate) blame: Option<Blame>,
 }
 
 impl FailedAttempt<'_> {
     /// Everything that the report's text depends on.
     pub(crate) fn failure(&self) -> Failure {
-        let plan = &self.job.plan;
-        let index = TaskIndices::of(plan).shown_one(self.task);
+        let compiled = &self.job.plan;
+        let index = TaskIndices::of(compiled).shown_one(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
         let is_earlier = self.attempt > 0 && self.attempt < self.status.attempt.0;
         let node = self.blame.and_then(|blame| self.view.state.nodes.get(blame.node));
         let pool = node.and_then(|node| self.view.state.pools.get(node.pool));
         Failure {
             cause: self.cause,
-            task: match plan.array {
+            task: match compiled.array {
                 Some(_) => format!("{}[{index}]", self.id),
                 None => self.id.to_string(),
             },
             earlier_attempt: is_earlier.then_some(self.attempt),
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
-            next: match self.goes_on {
-                true if self.moved_for_missing_path() => Next::Move,
-                true => Next::Retry,
-                false => Next::Nothing,
+            next: if self.moved_for_missing_path() {
+                Next::Move
+            } else if self.goes_on {
+                Next::Retry
+            } else {
+                Next::Nothing
             },
-            has_image: plan.has_image(),
+            has_image: compiled.has_image(),
             old_image_agent: self.old_image_agent(),
             pool_image: self.refused_pool_image(),
             networks: pool.and_then(|pool| pool.set.networks.clone()),
             program: self.program(),
-            time_limit_ms: plan.time_limit_ms,
+            time_limit_ms: compiled.time_limit_ms,
             limits: self.limits(),
             cancellation: self.cancellation(),
             dependency: self.failed_dependency(),
         }
     }
 
-    /// Whether it did not find something on a node that others have, or may have.
+    /// Whether the task is retried elsewhere because its node lacked a path that other nodes may
+    /// have.
     pub(crate) fn moved_for_missing_path(&self) -> bool {
         let needs = self.job.plan.needs.as_ref();
-        let missed = needs.is_some_and(|needs| needs.missed(self.cause).is_some());
-        self.goes_on && missed && self.status.tries.elsewhere.is_some()
+        let missed_path = needs.is_some_and(|needs| needs.missed(self.cause).is_some());
+        self.goes_on && missed_path && self.status.tries.elsewhere.is_some()
     }
 
+    /// The version of the blamed node's agent, if the job has an image and that agent is too old to
+    /// support the image's `USER`.
     fn old_image_agent(&self) -> Option<String> {
-        let facts = &self.view.state.nodes.get(self.blame?.node)?.facts;
-        let is_old = self.job.plan.has_image() && !facts.can(capability::IMAGE_USER);
-        is_old.then(|| facts.version.clone())
+        let inventory = &self.view.state.nodes.get(self.blame?.node)?.facts;
+        let is_old = self.job.plan.has_image() && !inventory.can(capability::IMAGE_USER);
+        is_old.then(|| inventory.version.clone())
     }
 
     /// The default image of the node's pool, if that is the image which the node refused.
@@ -98,23 +103,24 @@ impl FailedAttempt<'_> {
             .then(|| PoolImage { pool: pool.name.to_string(), reference: reference.into() })
     }
 
-    /// What the job may use of the node that is to blame, or of any.
+    /// The job's resource limits on the blamed node, or else on any node of the job's pool.
     fn limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
-        let group = self.blame.map_or(0, |blame| blame.group);
-        let group = self.job.plan.shape.groups.get(usize::from(group))?;
+        let group_index = self.blame.map_or(0, |blame| blame.group);
+        let group = self.job.plan.shape.groups.get(usize::from(group_index))?;
         let node = self.blame.and_then(|blame| state.nodes.get(blame.node));
         let pool = node.map(|node| node.pool).or(self.job.plan.shape.pool);
+        // Default amounts are derived from a pool's nodes, so they are unknown for an empty pool.
         let pool = pool.and_then(|pool| state.pools.get(pool)).filter(|pool| pool.nodes > 0);
-        match (self.job.plan.shape.exclusive, node) {
-            (true, node) => node.map(|node| node.facts.amounts),
-            // Without nodes nothing is known of what was left to the cluster.
-            (false, _) => pool.map(|pool| pool.amounts_of(group)),
+        if self.job.plan.shape.exclusive {
+            node.map(|node| node.facts.amounts)
+        } else {
+            pool.map(|pool| pool.amounts_of(group))
         }
     }
 
     /// The program that failed to start, unless the job runs a shell. If a launcher starts the
-    /// ranks, only its own program can fail that way.
+    /// ranks, only the launcher's program can fail to start.
     fn program(&self) -> Option<Program> {
         if !matches!(self.cause, ExitCause::StartFailed(_)) {
             return None;
@@ -123,9 +129,9 @@ impl FailedAttempt<'_> {
         if let Some(program) = launcher(spec.launch).and_then(|launcher| launcher.program) {
             return Some(Program::Launcher(program));
         }
-        let group = self.blame.map_or(0, |blame| blame.group);
-        let role = spec.roles.get(usize::from(group)).map(|role| &role.command);
-        match role.or(spec.command.as_ref())? {
+        let group_index = self.blame.map_or(0, |blame| blame.group);
+        let role_command = spec.roles.get(usize::from(group_index)).map(|role| &role.command);
+        match role_command.or(spec.command.as_ref())? {
             Command::Exec(words) => words.first().map(ToString::to_string).map(Program::Command),
             Command::Shell(_) => None,
         }
@@ -133,8 +139,11 @@ impl FailedAttempt<'_> {
 
     fn cancellation(&self) -> Option<Cancellation> {
         if let Some(cancel) = self.job.cancel_of(self.task) {
-            let by = self.view.state.name_of_actor(cancel.by);
-            return Some(Cancellation::Requested { by, reason: cancel.reason.to_string() });
+            let cancelled_by = self.view.state.name_of_actor(cancel.by);
+            return Some(Cancellation::Requested {
+                by: cancelled_by,
+                reason: cancel.reason.to_string(),
+            });
         }
         let max = self.job.plan.array.as_ref().and_then(|array| array.failures_max)?;
         let failures = self.job.tasks.counts().of(TaskState::Failed);
@@ -142,33 +151,36 @@ impl FailedAttempt<'_> {
         self.job.has_failed_too_often().then_some(cancellation)
     }
 
-    /// The dependency that did not finish as required, if it is still known.
+    /// The dependency that did not finish as required, if it is still in the state.
     fn failed_dependency(&self) -> Option<Dependency> {
         let view = self.view;
         let after = &self.job.plan.after;
-        let whole = after.whole();
-        let mut known =
-            whole.filter_map(|(id, wanted)| Some((id, wanted, view.state.jobs.get(id)?)));
-        let whole = known.find(|(_, wanted, other)| {
-            let succeeded = other.state == JobState::Succeeded;
-            other.state.is_terminal()
-                && match wanted {
-                    RequiredOutcome::Success => !succeeded,
+        let mut whole_job_dependencies = after
+            .whole()
+            .filter_map(|(id, required)| Some((id, required, view.state.jobs.get(id)?)));
+        let unmet = whole_job_dependencies.find(|(_, required, dependency)| {
+            let has_succeeded = dependency.state == JobState::Succeeded;
+            dependency.state.is_terminal()
+                && match required {
+                    RequiredOutcome::Success => !has_succeeded,
                     RequiredOutcome::End => false,
-                    RequiredOutcome::Failure => succeeded,
+                    RequiredOutcome::Failure => has_succeeded,
                 }
         });
-        let (id, name, state, needs_success) = match whole {
-            Some((id, wanted, other)) => {
-                let needs_success = !matches!(wanted, RequiredOutcome::Failure);
-                (id, id.to_string(), other.state.to_string(), needs_success)
+        let (id, name, state, needs_success) = match unmet {
+            Some((id, required, dependency)) => {
+                let needs_success = !matches!(required, RequiredOutcome::Failure);
+                (id, id.to_string(), dependency.state.to_string(), needs_success)
             }
+            // With `after.each`, a task needs the corresponding task of another array to succeed.
             None => after.each.iter().find_map(|id| {
-                let other = view.state.jobs.get(*id)?;
-                let state = other.tasks.get(self.task)?.phase.state();
-                let index = TaskIndices::of(&other.plan).shown_one(self.task);
-                let failed = matches!(state, TaskState::Failed | TaskState::Cancelled);
-                failed.then(|| (*id, format!("{id}[{index}]"), state.to_string(), true))
+                let dependency = view.state.jobs.get(*id)?;
+                let state = dependency.tasks.get(self.task)?.phase.state();
+                let index = TaskIndices::of(&dependency.plan).shown_one(self.task);
+                let has_failed = matches!(state, TaskState::Failed | TaskState::Cancelled);
+                let needs_success = true;
+                has_failed
+                    .then(|| (*id, format!("{id}[{index}]"), state.to_string(), needs_success))
             })?,
         };
         if !view.sees_job(id) {

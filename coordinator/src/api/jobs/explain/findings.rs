@@ -1,4 +1,4 @@
-//! Warnings about a task that runs or has run, from the findings of its nodes
+//! Warnings about a running or finished task, from the findings of its nodes
 //! ([`yard_core::launch::Finding`]).
 
 use crate::api::Api;
@@ -11,49 +11,60 @@ use yard_core::launch::Finding;
 use yard_core::state::{Job, Phase, TaskStatus};
 
 impl Api {
-    /// The warnings of a task's last attempt, as remarks. Nodes are asked only if the job can have
-    /// any.
+    /// The warnings about a task's last attempt, as remarks. The nodes are queried only if the job
+    /// can have findings: if it has several assignments, or a checkpoint signal.
     pub(crate) async fn warnings(
         &self,
         (id, job): (JobId, &Job),
         task: TaskIndex,
         status: &TaskStatus,
     ) -> Vec<String> {
-        let found = self.attempts.find(id, task, status.attempt);
-        let Some((allocation, shares)) = found.map(|(id, kept)| (id, kept.shares.clone())) else {
+        let attempt = self.attempts.find(id, task, status.attempt);
+        let Some((allocation, assignments)) =
+            attempt.map(|(id, record)| (id, record.shares.clone()))
+        else {
             return Vec::new();
         };
-        let text = job.spec.clone();
-        let read =
-            move || JobSpec::from_json(&text).map_err(|error| io::Error::other(error.to_string()));
-        let Ok(spec) = run_blocking(&*self.env, read).await else { return Vec::new() };
-        if shares.len() < 2 && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none()) {
+        let spec_json = job.spec.clone();
+        let parse = move || {
+            JobSpec::from_json(&spec_json).map_err(|error| io::Error::other(error.to_string()))
+        };
+        let Ok(spec) = run_blocking(&*self.env, parse).await else { return Vec::new() };
+        if assignments.len() < 2
+            && spec.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.signal.is_none())
+        {
             return Vec::new();
         }
         let location = (id, task, status.attempt);
-        let log = |share| async move {
-            let lines = self.lines_of(location, allocation, share, Finding::LOG_SOURCE, true).await;
+        let read_findings = |assignment| async move {
+            let is_prepare_log = true;
+            let lines = self
+                .lines_of(location, allocation, assignment, Finding::LOG_SOURCE, is_prepare_log)
+                .await;
             String::from_utf8_lossy(&lines).into_owned()
         };
-        let Some(first) = shares.first().copied() else { return Vec::new() };
-        let first = log(first).await;
+        let Some(first_assignment) = assignments.first().copied() else { return Vec::new() };
+        let first_log = read_findings(first_assignment).await;
         let mut warnings = Vec::new();
-        // With `custom` the first node starts all processes, so its finding is enough.
-        let is_unconnected = |log: &str| Finding::UNCONNECTED.open_in(log).is_some();
-        if let Some(second) = shares.get(1).copied().filter(|_| is_unconnected(&first))
-            && (spec.launch == Launch::Custom || is_unconnected(&log(second).await))
+        // With `launch: custom`, the first node starts all processes, so its finding is enough.
+        // Otherwise the second node must confirm it.
+        let reports_unconnected = |log: &str| Finding::UNCONNECTED.open_in(log).is_some();
+        if let Some(second_assignment) =
+            assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))
+            && (spec.launch == Launch::Custom
+                || reports_unconnected(&read_findings(second_assignment).await))
         {
             let is_running = matches!(status.phase, Phase::Running(_));
-            warnings.push(unconnected(spec.launch, shares.len(), is_running));
+            warnings.push(unconnected(spec.launch, assignments.len(), is_running));
         }
-        warnings.extend(Finding::UNHANDLED_SIGNAL.open_in(&first).map(String::from));
+        warnings.extend(Finding::UNHANDLED_SIGNAL.open_in(&first_log).map(String::from));
         warnings.iter().map(|warning| format!("warning: {warning}")).collect()
     }
 }
 
 /// The warning for nodes that have not connected to each other.
 fn unconnected(launch: Launch, nodes: usize, is_running: bool) -> String {
-    let fact = match (launch, is_running) {
+    let problem = match (launch, is_running) {
         (Launch::Custom, true) => {
             format!("only the first of {nodes} nodes has run anything so far")
         }
@@ -86,5 +97,5 @@ fn unconnected(launch: Launch, nodes: usize, is_running: bool) -> String {
         Launch::Jax => "The program must call jax.distributed.initialize()",
         _ => "The program must use the framework's distributed mode",
     };
-    format!("{fact}. {fix}")
+    format!("{problem}. {fix}")
 }

@@ -1,4 +1,4 @@
-//! Warns about a job's pools whose lease is longer than a coordinator grants.
+//! Warns if a job's pool has a longer lease than some coordinator grants.
 
 use crate::api::Api;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use yard_proto::v1;
 const ASK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Api {
-    /// A warning for each such pool in which the task runs, or may run.
+    /// A warning for each pool with too long a lease in which the task runs, or may run.
     pub(super) async fn lease_warnings(
         &self,
         state: &State,
@@ -29,30 +29,34 @@ impl Api {
         if pools.is_empty() {
             return Vec::new();
         }
-        let statuses = match timeout(ASK_TIMEOUT, self.ask_members(false)).await {
+        let fetch_statuses = |is_local_only| self.ask_members(is_local_only);
+        let statuses = match timeout(ASK_TIMEOUT, fetch_statuses(false)).await {
             Ok(statuses) => statuses,
-            Err(_) => self.ask_members(true).await,
+            // Fall back to the settings of this coordinator alone.
+            Err(_) => fetch_statuses(true).await,
         };
-        let members = statuses.into_iter().map(|(id, about)| v1::Member {
+        let members = statuses.into_iter().map(|(id, result)| v1::Member {
             id: id.0,
-            longest_lease_ms: about.ok().and_then(|about| about.longest_lease_ms),
+            longest_lease_ms: result.ok().and_then(|about| about.longest_lease_ms),
             ..Default::default()
         });
         let members: Vec<_> = members.collect();
-        let refused = pools.into_iter().filter_map(|id| {
+        let refusals = pools.into_iter().filter_map(|id| {
             lease::refused(&state.pools[id].name, state.pools[id].set.lease_ms, &members)
         });
-        refused.map(|finding| format!("warning: {}; {}", finding.problem, finding.fix)).collect()
+        refusals.map(|refusal| format!("warning: {}; {}", refusal.problem, refusal.fix)).collect()
     }
 }
 
+/// The pools of the task's nodes if it has an allocation, or else all pools that it may use.
 fn pools_of_task(state: &State, job: &Job, status: &TaskStatus) -> BTreeSet<PoolId> {
     if let Some(allocation) = status.phase.allocation().and_then(|id| state.allocations.get(id)) {
-        let nodes = allocation.shares.iter().filter_map(|share| state.nodes.get(share.node));
+        let nodes =
+            allocation.shares.iter().filter_map(|assignment| state.nodes.get(assignment.node));
         return nodes.map(|node| node.pool).collect();
     }
-    let of_queue = state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools[..]);
+    let queue_pools = state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools[..]);
     let is_allowed =
-        |id: &PoolId| job.plan.alternatives().any(|shape| may_use_pool(shape, of_queue, *id));
+        |id: &PoolId| job.plan.alternatives().any(|shape| may_use_pool(shape, queue_pools, *id));
     state.pools.iter().map(|(id, _)| id).filter(is_allowed).collect()
 }

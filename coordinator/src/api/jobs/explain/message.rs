@@ -1,4 +1,4 @@
-//! Converts the scheduler's explanation of why a task waits to its message.
+//! Converts the scheduler's explanation of why a task waits to its protobuf message.
 
 use super::pool_waits::pool_waits;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
@@ -14,28 +14,30 @@ use yard_scheduler::{
     Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
 };
 
-/// What the scheduler says about a task. Whoever answers adds how its last attempt failed, and
-/// how far the present one is. `now_ms`: the cluster's time, from which times are told. `sees`:
-/// whether the one who asks may know of a job; others are counted.
+/// Converts the scheduler's explanation of a task. The caller adds the failure report and the
+/// progress.
+///
+/// `now_ms` is the cluster time to which times in the text are relative. Jobs for which
+/// `is_visible` is false are only counted, and not named.
 #[must_use]
 pub(crate) fn explanation(
     state: &State,
     explanation: &Explanation,
     now_ms: u64,
-    sees: &dyn Fn(JobId) -> bool,
+    is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::Explanation {
     let job = state.jobs.get(explanation.task.job);
     let indices = job.map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    let convert = |one: &Constraint| constraint(state, one, now_ms, sees);
+    let convert_constraint = |item: &Constraint| constraint(state, item, now_ms, is_visible);
     let mut message = v1::Explanation {
         job_id: explanation.task.job.0,
         task_index: indices.shown_one(explanation.task.index),
-        constraints: explanation.constraints.iter().map(convert).collect(),
+        constraints: explanation.constraints.iter().map(convert_constraint).collect(),
         changes: explanation.changes.iter().map(change_message).collect(),
         start: explanation
             .start
             .as_ref()
-            .map(|it| super::policies::estimate(state, it, now_ms, sees)),
+            .map(|start| super::policies::estimate(state, start, now_ms, is_visible)),
         checkpoint: job.and_then(|job| task_checkpoint(job, explanation.task.index)),
         ..v1::Explanation::default()
     };
@@ -55,15 +57,18 @@ fn constraint<'a>(
     state: &State,
     constraint: &'a Constraint,
     now_ms: u64,
-    sees: &dyn Fn(JobId) -> bool,
+    is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::Constraint {
-    let what = match constraint {
-        Constraint::Reserved(all) => return super::policies::reserved(state, all),
+    let kind = match constraint {
+        Constraint::Reserved(reservations) => {
+            return super::policies::reserved(state, reservations);
+        }
         Constraint::Held(reason) => What::Held(reason.to_string()),
         Constraint::Suspended(reason) => What::Suspended(reason.to_string()),
         Constraint::Dependency(jobs) => {
-            let (seen, hidden): (Vec<JobId>, Vec<_>) = jobs.iter().partition(|job| sees(**job));
-            let job_ids = seen.into_iter().map(|job| job.0).collect();
+            let (visible, hidden): (Vec<JobId>, Vec<_>) =
+                jobs.iter().partition(|job| is_visible(**job));
+            let job_ids = visible.into_iter().map(|job| job.0).collect();
             What::Dependency(v1::JobIds { job_ids, hidden: count(hidden.len()) })
         }
         Constraint::NotBefore(at_ms) => What::NotBeforeClusterMs(*at_ms),
@@ -82,31 +87,19 @@ fn constraint<'a>(
         Constraint::Nodes(groups) => {
             What::Nodes(v1::GroupNumbersList { groups: groups.iter().map(group_numbers).collect() })
         }
-        Constraint::Claimed(jobs) => {
-            let (seen, hidden): (Vec<(JobId, u32)>, Vec<_>) =
-                jobs.iter().copied().partition(|(job, _)| sees(*job));
-            let claim = |(job, nodes): (JobId, u32)| v1::Claim { job_id: job.0, nodes };
-            let claims = seen.into_iter().map(claim).collect();
-            let hidden = hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, 0)));
-            What::Claimed(v1::Claims { claims, hidden })
-        }
-        Constraint::HeldBy(holders) => {
-            let (seen, hidden): (Vec<&Holder>, Vec<_>) =
-                holders.iter().partition(|holder| sees(holder.job));
-            let holders = seen.into_iter().map(holder_message).collect();
-            let hidden = hidden.into_iter().map(|holder| (holder.nodes, holder.gpu_parts));
-            What::HeldBy(v1::Holders { holders, hidden: hidden_jobs(hidden) })
-        }
+        Constraint::Claimed(jobs) => claims(jobs, is_visible),
+        Constraint::HeldBy(jobs) => holding_jobs(jobs, is_visible),
         Constraint::InDoubt { silent, unreaped } => {
             What::InDoubt(v1::InDoubt { silent: *silent, unreaped: *unreaped })
         }
         Constraint::Cordoned(nodes) => cordoned(state, nodes),
-        Constraint::Incapable(all) => {
-            let of = |one: &'a Incapable| one.nodes.iter().map(|id| (*id, &*one.name));
-            lacking(state, all.iter().flat_map(of))
+        Constraint::Incapable(incapable_sets) => {
+            let nodes_with_capability_name =
+                |incapable: &'a Incapable| incapable.nodes.iter().map(|id| (*id, &*incapable.name));
+            lacking(state, incapable_sets.iter().flat_map(nodes_with_capability_name))
         }
         Constraint::Lacking(nodes) => {
-            lacking(state, nodes.iter().map(|(id, lack)| (*id, &*lack.from)))
+            lacking(state, nodes.iter().map(|(id, missing)| (*id, &*missing.from)))
         }
         Constraint::Avoids(nodes) => avoided(state, nodes),
         Constraint::Repair(repair) => What::Repair(v1::Repair {
@@ -124,94 +117,118 @@ fn constraint<'a>(
             What::Position(v1::QueuePosition { queue: queue_name(state, *queue), ahead: *ahead })
         }
     };
-    v1::Constraint { text: text(state, constraint, &what, now_ms), what: Some(what) }
+    v1::Constraint { text: text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
 
 /// The text of a constraint, including the details for which its message has no field.
-fn text(state: &State, constraint: &Constraint, what: &What, now_ms: u64) -> String {
-    match (constraint, what) {
-        (Constraint::Incapable(all), _) => incapable_text(state, all),
+fn text(state: &State, constraint: &Constraint, kind: &What, now_ms: u64) -> String {
+    match (constraint, kind) {
+        (Constraint::Incapable(incapable_sets), _) => incapable_text(state, incapable_sets),
         (Constraint::Lacking(nodes), _) => wording::missing(
-            nodes.iter().map(|(id, lack)| (node_name(state, *id), lack.to_string())),
+            nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
         ),
         (Constraint::Avoids(nodes), What::Avoided(list)) => {
-            let excluded = nodes.iter().find(|one| one.is_bad);
-            let excluded = excluded.map(|one| node_name(state, one.node));
+            let excluded = nodes.iter().find(|avoided_node| avoided_node.is_bad);
+            let excluded = excluded.map(|avoided_node| node_name(state, avoided_node.node));
             wording::avoided(&list.nodes, excluded.as_deref())
         }
-        (Constraint::Repair(numbers), What::Repair(repair)) => {
-            wording::repair(repair, numbers.smaller.map(|(_, nodes_min)| nodes_min), now_ms)
+        (Constraint::Repair(repair), What::Repair(message)) => {
+            wording::repair(message, repair.smaller.map(|(_, nodes_min)| nodes_min), now_ms)
         }
-        _ => wording::describe(what, now_ms),
+        _ => wording::describe(kind, now_ms),
     }
 }
 
 /// One line for each set of nodes that lack a capability.
-pub(crate) fn incapable_text(state: &State, all: &[Incapable]) -> String {
-    let line = |one: &Incapable| wording::missing_capability(&missing_capability(state, one));
-    all.iter().map(line).collect::<Vec<_>>().join("\n")
+pub(crate) fn incapable_text(state: &State, incapable_sets: &[Incapable]) -> String {
+    let to_line =
+        |incapable: &Incapable| wording::missing_capability(&missing_capability(state, incapable));
+    incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Resolves the names of nodes that lack a capability.
-pub(crate) fn missing_capability<'a>(state: &State, one: &'a Incapable) -> MissingCapability<'a> {
+pub(crate) fn missing_capability<'a>(
+    state: &State,
+    incapable: &'a Incapable,
+) -> MissingCapability<'a> {
     MissingCapability {
-        name: &one.name,
-        nodes: one.nodes.iter().map(|id| node_name(state, *id)).collect(),
-        cause: match &one.why {
+        name: &incapable.name,
+        nodes: incapable.nodes.iter().map(|id| node_name(state, *id)).collect(),
+        cause: match &incapable.why {
             Incapacity::Unknown(version) => CapabilityCause::UnknownToAgent(version),
-            Incapacity::Lacks(why) if capability::is_volume(&one.name) => {
-                CapabilityCause::Volume(why)
+            Incapacity::Lacks(reason) if capability::is_volume(&incapable.name) => {
+                CapabilityCause::Volume(reason)
             }
-            Incapacity::Lacks(why) => CapabilityCause::Prerequisite(why),
+            Incapacity::Lacks(reason) => CapabilityCause::Prerequisite(reason),
         },
-        is_everywhere: one.is_everywhere,
+        is_everywhere: incapable.is_everywhere,
     }
 }
 
+/// Converts the jobs ahead of the task, each with the number of nodes that it waits for.
+fn claims(jobs: &[(JobId, u32)], is_visible: &dyn Fn(JobId) -> bool) -> What {
+    let (visible, hidden): (Vec<(JobId, u32)>, Vec<_>) =
+        jobs.iter().copied().partition(|(job, _)| is_visible(*job));
+    let to_claim = |(job, nodes): (JobId, u32)| v1::Claim { job_id: job.0, nodes };
+    let claims = visible.into_iter().map(to_claim).collect();
+    let gpu_parts = 0;
+    let hidden = hidden_jobs(hidden.into_iter().map(|(_, nodes)| (nodes, gpu_parts)));
+    What::Claimed(v1::Claims { claims, hidden })
+}
+
+/// Converts the jobs that hold the resources which the task waits for.
+fn holding_jobs(holders: &[Holder], is_visible: &dyn Fn(JobId) -> bool) -> What {
+    let (visible, hidden): (Vec<&Holder>, Vec<_>) =
+        holders.iter().partition(|holder| is_visible(holder.job));
+    let holders = visible.into_iter().map(holder_message).collect();
+    let hidden = hidden.into_iter().map(|holder| (holder.nodes, holder.gpu_parts));
+    What::HeldBy(v1::Holders { holders, hidden: hidden_jobs(hidden) })
+}
+
 fn cordoned(state: &State, nodes: &[NodeId]) -> What {
-    let name = |id: &NodeId| state.nodes.get(*id).map(|node| node.name.to_string());
-    What::Cordoned(v1::CordonedNodes { nodes: nodes.iter().filter_map(name).collect() })
+    let name_of = |id: &NodeId| state.nodes.get(*id).map(|node| node.name.to_string());
+    What::Cordoned(v1::CordonedNodes { nodes: nodes.iter().filter_map(name_of).collect() })
 }
 
 fn avoided(state: &State, nodes: &[Avoided]) -> What {
-    let avoided = |avoided: &Avoided| {
+    let to_message = |avoided: &Avoided| {
         let node = state.nodes.get(avoided.node)?.name.to_string();
         let attempt = avoided.attempt.map(|attempt| attempt.0);
         Some(v1::AvoidedNode { node, attempt })
     };
-    What::Avoided(v1::AvoidedNodes { nodes: nodes.iter().filter_map(avoided).collect() })
+    What::Avoided(v1::AvoidedNodes { nodes: nodes.iter().filter_map(to_message).collect() })
 }
 
-/// Nodes, each with what it lacks.
+/// Converts pairs of a node and the path or capability that it lacks.
 fn lacking<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) -> What {
-    let lacking = |(id, lack): (NodeId, &str)| v1::LackingNode {
+    let to_message = |(id, missing): (NodeId, &str)| v1::LackingNode {
         node: node_name(state, id),
-        path: lack.into(),
+        path: missing.into(),
     };
-    What::Lacking(v1::LackingNodes { nodes: nodes.map(lacking).collect() })
+    What::Lacking(v1::LackingNodes { nodes: nodes.map(to_message).collect() })
 }
 
 fn count(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Nodes and parts of GPUs of jobs that are not told of one by one; none: there are none.
+/// Sums the `(nodes, gpu_parts)` of the jobs that the user may not see. `None` if there are none.
 fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
-    hidden.fold(None, |all, (nodes, gpu_parts)| {
-        let all: v1::HiddenJobs = all.unwrap_or_default();
+    hidden.fold(None, |total, (nodes, gpu_parts)| {
+        let total: v1::HiddenJobs = total.unwrap_or_default();
         Some(v1::HiddenJobs {
-            jobs: all.jobs.saturating_add(1),
-            nodes: all.nodes.saturating_add(nodes),
-            gpu_parts: all.gpu_parts.saturating_add(gpu_parts),
+            jobs: total.jobs.saturating_add(1),
+            nodes: total.nodes.saturating_add(nodes),
+            gpu_parts: total.gpu_parts.saturating_add(gpu_parts),
         })
     })
 }
 
 /// The message for the node counts of a group.
 pub(crate) fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
-    let unfit = group.unfit.iter().map(|(why, nodes)| {
+    let unfit = group.unfit.iter().map(|(reason, nodes)| {
         let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
-        count.set_why(why.to_proto());
+        count.set_why(reason.to_proto());
         count
     });
     v1::GroupNumbers {
@@ -233,7 +250,7 @@ pub(crate) fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
         most_free: group.most_free.as_ref().map(Into::into),
         most_free_gpus: group.most_free_gpus,
         together: group.together,
-        // Who has heard it from the nodes adds it.
+        // Only the leader has the nodes' reports, and fills this in later.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),
     }
@@ -244,19 +261,22 @@ fn holder_message(holder: &Holder) -> v1::Holder {
 }
 
 fn change_message(suggestion: &Change) -> v1::Change {
-    let what = match suggestion {
+    let kind = match suggestion {
         Change::Nodes(nodes) => change::What::Nodes(*nodes),
         Change::Gpus(gpus) => change::What::Gpus((*gpus).into()),
-        Change::Limit { what, bound } => {
-            change::What::Limit(v1::HigherLimit { what: (*what).to_string(), bound: *bound })
+        Change::Limit { what: resource, bound } => {
+            change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *bound })
         }
         Change::Release => change::What::Release(true),
-        Change::TimeLimit(ms) => {
-            return v1::Change { text: yard_present::view::start::shorter_limit(*ms), what: None };
+        Change::TimeLimit(time_limit_ms) => {
+            return v1::Change {
+                text: yard_present::view::start::shorter_limit(*time_limit_ms),
+                what: None,
+            };
         }
         Change::OpenQueue => change::What::OpenQueue(true),
     };
-    v1::Change { text: wording::change(&what), what: Some(what) }
+    v1::Change { text: wording::change(&kind), what: Some(kind) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Explanations of jobs in every state: what the scheduler says, how the last attempt failed, and
-//! how far the present one is.
+//! Explains a job for `yard why`: the scheduler's reasons, how the last attempt failed, and the
+//! progress of the current one.
 
 mod failure_report;
 mod findings;
@@ -37,7 +37,8 @@ use yard_proto::v1::constraint::What;
 use yard_scheduler::{Explanation, Policy, explain};
 
 impl Api {
-    /// Explains one task of a job. The explanation is complete only on the leader.
+    /// Explains one task of a job. The explanation is complete only on the leader, which has the
+    /// nodes' reports.
     pub(crate) async fn explain_task(
         &self,
         view: View,
@@ -46,27 +47,28 @@ impl Api {
         self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = match request.task_index {
-            Some(first) => {
-                let one = v1::TaskRange { first, len: 1 };
-                let found = positions(job, Some(&one))?.map_or(first, |range| range.first);
-                job.tasks.get(found).ok_or_else(|| Refusal::no_such("task", first))?;
-                found
+            Some(shown_index) => {
+                let range = v1::TaskRange { first: shown_index, len: 1 };
+                let position =
+                    positions(job, Some(&range))?.map_or(shown_index, |range| range.first);
+                job.tasks.get(position).ok_or_else(|| Refusal::no_such("task", shown_index))?;
+                position
             }
             None => most_relevant_task(job),
         };
-        let told = Some(yard_convert::job(&view.state, id, job));
+        let job_message = Some(yard_convert::job(&view.state, id, job));
         let status = job.tasks.get(task).copied();
         let status = status.ok_or_else(|| Refusal::no_such("task", task))?;
         let now_ms = self.raft.time_ms().max(view.state.now_ms());
         let state = view.state.clone();
-        // It plays rounds of the scheduler, which may take a while.
+        // The explanation runs scheduling rounds, which may take a while.
         let permit = self.dry_runs.enter().await?;
         let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
-        let work = move || -> io::Result<Option<Explanation>> {
+        let dry_run = move || -> io::Result<Option<Explanation>> {
             let _permit = permit;
             Ok(explain(&state, now_ms, &policy, id, task))
         };
-        let explained = run_blocking(&*self.env, work).await.unwrap_or_else(|error| {
+        let explained = run_blocking(&*self.env, dry_run).await.unwrap_or_else(|error| {
             tracing::error!(%error, job = %id, task, "cannot explain a job");
             None
         });
@@ -86,29 +88,41 @@ impl Api {
         }
         explanation.progress = self.progress(&view.state, job, &status, now_ms).await;
         if let Some(progress) = &mut explanation.progress {
-            let of = |one: &v1::StuckProcesses| one.allocation_id;
-            progress.stuck = self.of_nodes(&view.state, &status, |facts| facts.stuck, of);
-            // Nodes tell of it seconds later, when the task may run already.
-            if matches!(status.phase, Phase::Preparing(_)) {
-                let of = |one: &v1::PreparingStep| one.allocation_id;
-                let part = |facts: v1::NodeFacts| facts.preparing;
-                progress.preparing = self.of_nodes(&view.state, &status, part, of);
-            }
-            progress.late = self.delayed_log_exports(&view.state, (id, task), &status);
-            progress.mounts = self.mounts_away(&view.state, &status);
-            progress.unheard = unreachable_nodes_of(&view.state, &status, now_ms);
+            self.add_node_reports(progress, &view.state, (id, task), &status, now_ms);
         }
         explanation.remarks =
             self.notes_and_warnings(&view, (id, job), (task, &status), &explanation).await;
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
-            job: told,
+            job: job_message,
             applied_index: view.applied_index(),
             now: view.now(),
         })
     }
 
-    /// Notes and warnings about a task, each once: the job's stderr repeats some of them.
+    /// Adds the problems that the nodes of the current attempt have reported to `progress`.
+    fn add_node_reports(
+        &self,
+        progress: &mut v1::ProgressReport,
+        state: &State,
+        (job, task): (JobId, TaskIndex),
+        status: &TaskStatus,
+        now_ms: u64,
+    ) {
+        let allocation_of = |stuck: &v1::StuckProcesses| stuck.allocation_id;
+        progress.stuck = self.of_nodes(state, status, |report| report.stuck, allocation_of);
+        // Reports lag by seconds, so they may still list a prepare step of a running task.
+        if matches!(status.phase, Phase::Preparing(_)) {
+            let allocation_of = |step: &v1::PreparingStep| step.allocation_id;
+            let select_steps = |report: v1::NodeFacts| report.preparing;
+            progress.preparing = self.of_nodes(state, status, select_steps, allocation_of);
+        }
+        progress.late = self.delayed_log_exports(state, (job, task), status);
+        progress.mounts = self.mounts_away(state, status);
+        progress.unheard = unreachable_nodes_of(state, status, now_ms);
+    }
+
+    /// Notes and warnings about a task, without duplicates: the job's stderr repeats some of them.
     async fn notes_and_warnings(
         &self,
         view: &View,
@@ -139,58 +153,71 @@ impl Api {
         remarks.extend(crate::api::services::portal::warnings(&view.state, id, self.env.wall_ms()));
         if job.plan.reports_progress() {
             let details = super::job_details(&view.state, id, job);
-            remarks.extend(details.search.as_ref().and_then(|it| search::decision(it, task)));
-            remarks.extend(progress::warnings(&details).iter().map(|it| format!("warning: {it}")));
+            let search_status = details.search.as_ref();
+            remarks.extend(search_status.and_then(|status| search::decision(status, task)));
+            remarks.extend(
+                progress::warnings(&details).iter().map(|warning| format!("warning: {warning}")),
+            );
         }
         remarks
     }
 
-    /// Adds what nodes keep for their systems where that alone is in the way, as they have told a
-    /// member that leads: a job of a whole machine asks for more than is given.
+    /// For each group that would fit a node but for the memory that the node reserves for its
+    /// system, adds the size of that reserve. This explains why a job cannot request a node's whole
+    /// memory. Only the leader has the nodes' reports of their reserves.
     fn add_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
         let constraints = explanation.constraints.iter_mut();
-        let numbers = constraints.filter_map(|constraint| match &mut constraint.what {
-            Some(What::Nodes(numbers)) => Some(&mut numbers.groups),
+        let group_lists = constraints.filter_map(|constraint| match &mut constraint.what {
+            Some(What::Nodes(list)) => Some(&mut list.groups),
             _ => None,
         });
-        for group in numbers.flatten() {
-            let wanted = group.amounts.as_ref().map_or(0, |amounts| amounts.memory_bytes);
-            self.sessions.each_facts(|node, facts| {
-                let has = state.nodes.get(node).map_or(0, |node| node.facts.amounts.memory_bytes);
-                let kept = facts.memory_reserved_bytes;
-                if has < wanted && wanted <= has.saturating_add(kept) {
-                    group.memory_reserved_bytes = group.memory_reserved_bytes.max(kept);
+        for group in group_lists.flatten() {
+            let requested_bytes = group.amounts.as_ref().map_or(0, |amounts| amounts.memory_bytes);
+            self.sessions.each_facts(|node, report| {
+                let allocatable_bytes =
+                    state.nodes.get(node).map_or(0, |node| node.facts.amounts.memory_bytes);
+                let reserved_bytes = report.memory_reserved_bytes;
+                if allocatable_bytes < requested_bytes
+                    && requested_bytes <= allocatable_bytes.saturating_add(reserved_bytes)
+                {
+                    group.memory_reserved_bytes = group.memory_reserved_bytes.max(reserved_bytes);
                 }
             });
         }
+        // The text includes the reserve, so it must be generated again.
         for constraint in &mut explanation.constraints {
-            if let Some(what @ What::Nodes(_)) = &constraint.what {
-                constraint.text = yard_present::view::constraint::describe(what, state.now_ms());
+            if let Some(kind @ What::Nodes(_)) = &constraint.what {
+                constraint.text = yard_present::view::constraint::describe(kind, state.now_ms());
             }
         }
     }
 
-    /// What the present attempt waits for, as its nodes have told a member that leads: the part of
-    /// their facts that is `of` its allocation.
+    /// The entries about the current attempt in the reports of its nodes, which only the leader
+    /// has. `select` picks a list from a report, and `allocation_of` returns an entry's allocation
+    /// id.
     fn of_nodes<T: PartialEq>(
         &self,
         state: &State,
         status: &TaskStatus,
-        part: fn(v1::NodeFacts) -> Vec<T>,
-        of: fn(&T) -> u64,
+        select: fn(v1::NodeFacts) -> Vec<T>,
+        allocation_of: fn(&T) -> u64,
     ) -> Vec<T> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let shares = state.allocations.get(id).map(|allocation| &allocation.shares);
-        let told = shares.into_iter().flatten().filter_map(|share| self.sessions.facts(share.node));
-        let mut told: Vec<T> = told.flat_map(part).filter(|one| of(one) == id.0).collect();
-        // Groups of one gang may share a node.
-        told.dedup();
-        told.truncate(STUCK_TOLD_MAX);
-        told
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let reports = assignments
+            .into_iter()
+            .flatten()
+            .filter_map(|assignment| self.sessions.facts(assignment.node));
+        let mut entries: Vec<T> =
+            reports.flat_map(select).filter(|entry| allocation_of(entry) == id.0).collect();
+        // Several groups of one gang may be on the same node, which yields duplicates.
+        entries.dedup();
+        entries.truncate(STUCK_TOLD_MAX);
+        entries
     }
 
-    /// Which output of the present attempt does not arrive in its directory, as its nodes have told
-    /// a member that leads.
+    /// The log exports of the current attempt that are behind, from the reports of its nodes. Only
+    /// the leader has these reports.
     fn delayed_log_exports(
         &self,
         state: &State,
@@ -198,16 +225,19 @@ impl Api {
         status: &TaskStatus,
     ) -> Vec<v1::LateOutput> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let shares = state.allocations.get(id).map(|allocation| &allocation.shares);
-        let told = shares.into_iter().flatten().filter_map(|share| self.sessions.facts(share.node));
-        let mut late: Vec<_> = told.flat_map(|facts| facts.late).collect();
-        late.retain(|one| {
-            let of = (one.job_id, one.task_index, one.attempt);
-            of == (job.0, task, status.attempt.0)
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let reports = assignments
+            .into_iter()
+            .flatten()
+            .filter_map(|assignment| self.sessions.facts(assignment.node));
+        let mut delayed: Vec<_> = reports.flat_map(|report| report.late).collect();
+        delayed.retain(|export| {
+            let export_attempt = (export.job_id, export.task_index, export.attempt);
+            export_attempt == (job.0, task, status.attempt.0)
         });
-        late.dedup();
-        late.truncate(LATE_TOLD_MAX);
-        late
+        delayed.dedup();
+        delayed.truncate(LATE_TOLD_MAX);
+        delayed
     }
 
     /// How the last attempt of a task ended, unless it succeeded or is still running.
@@ -221,23 +251,24 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
-        // The last attempt that ended is the one before, while another one is under way.
-        let ended = self.attempts.of(id).into_iter().find(|(_, kept)| kept.end_of(task).is_some());
-        if let Some((_, kept)) = &ended {
-            report.attempt = kept.attempt_of(task).map_or(0, |attempt| attempt.0);
-            report.ended = kept.end_of(task).map(|end| end.at.to_proto());
-            if let Some(fault) = kept.fault_of(task) {
-                report.node = kept.names.of(state, fault.node);
-                report.rank = kept.rank_of(state, fault);
+        // While a new attempt is running, the cause belongs to the previous one.
+        let ended_attempt =
+            self.attempts.of(id).into_iter().find(|(_, record)| record.end_of(task).is_some());
+        if let Some((_, record)) = &ended_attempt {
+            report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
+            report.ended = record.end_of(task).map(|end| end.at.to_proto());
+            if let Some(fault) = record.fault_of(task) {
+                report.node = record.names.of(state, fault.node);
+                report.rank = record.rank_of(state, fault);
             }
         } else {
-            let running = status.phase.allocation().is_some();
-            report.attempt = status.attempt.0 - u32::from(running && status.attempt.0 > 0);
+            let is_running = status.phase.allocation().is_some();
+            report.attempt = status.attempt.0 - u32::from(is_running && status.attempt.0 > 0);
         }
         match status.phase {
-            Phase::Backoff(until_ms) => {
+            Phase::Backoff(retry_at_ms) => {
                 report.set_next(v1::NextStep::Retry);
-                report.retry_cluster_ms = Some(until_ms);
+                report.retry_cluster_ms = Some(retry_at_ms);
             }
             Phase::Succeeded | Phase::Failed | Phase::Cancelled => {
                 report.set_next(v1::NextStep::None);
@@ -248,30 +279,44 @@ impl Api {
             | Phase::Running(_)
             | Phase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
-        let blame = ended.as_ref().and_then(|(_, kept)| kept.fault_of(task).copied());
+        let blame = ended_attempt.as_ref().and_then(|(_, record)| record.fault_of(task).copied());
         let attempt = report.attempt;
-        let goes_on = report.next() == v1::NextStep::Retry;
-        let end = FailedAttempt { view, id, job, task, status, cause, attempt, goes_on, blame };
-        let failure = end.failure();
+        let is_retried = report.next() == v1::NextStep::Retry;
+        let failed_attempt = FailedAttempt {
+            view,
+            id,
+            job,
+            task,
+            status,
+            cause,
+            attempt,
+            goes_on: is_retried,
+            blame,
+        };
+        let failure = failed_attempt.failure();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
-        let is_of_cluster = end.moved_for_missing_path() || failure.pool_image.is_some();
-        if let Some(cause) = report.cause.as_mut().filter(|_| is_of_cluster) {
+        let is_infrastructure_fault =
+            failed_attempt.moved_for_missing_path() || failure.pool_image.is_some();
+        if let Some(cause) = report.cause.as_mut().filter(|_| is_infrastructure_fault) {
             cause.set_fault(v1::Fault::Infra);
         }
         Some(report)
     }
 }
 
-/// The task that tells most: one that failed, else one that waits, else one that runs.
+/// The task to explain if the request names none: a failed one, else a waiting one, else a running
+/// one.
 fn most_relevant_task(job: &Job) -> TaskIndex {
-    let is_routine = job.plan.reports_progress() && !job.waits.any() && job.cancels.is_empty();
-    let order = |state: TaskState| match state {
+    let are_pauses_routine =
+        job.plan.reports_progress() && !job.waits.any() && job.cancels.is_empty();
+    let sort_key = |state: TaskState| match state {
         TaskState::Failed => 0,
         TaskState::Backoff => 1,
         TaskState::Queued => 2,
-        // Trials that are paused, stopped or not sampled yet, and workers that were not needed.
-        TaskState::Blocked | TaskState::Cancelled if is_routine => 9,
+        // In a search or a batch job these are normal, and sort last: trials that are paused,
+        // stopped or not sampled yet, and workers that were not needed.
+        TaskState::Blocked | TaskState::Cancelled if are_pauses_routine => 9,
         TaskState::Blocked => 3,
         TaskState::Stopping => 4,
         TaskState::Running => 5,
@@ -280,12 +325,12 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
         TaskState::Succeeded => 8,
     };
     let runs = job.tasks.iter();
-    let most = runs.min_by_key(|(_, status)| order(status.phase.state()));
-    most.map_or(job.tasks.range().first, |(run, _)| run.first)
+    let most_relevant = runs.min_by_key(|(_, status)| sort_key(status.phase.state()));
+    most_relevant.map_or(job.tasks.range().first, |(run, _)| run.first)
 }
 
 impl Api {
-    /// How far the present attempt is, and what its ranks do.
+    /// The progress of the current attempt, including which of its ranks are stalled.
     async fn progress(
         &self,
         state: &State,
@@ -299,36 +344,41 @@ impl Api {
         if !matches!(status.phase, Phase::Running(_)) {
             return Some(report);
         }
-        let since_ms = allocation.silent_since_ms();
-        report.silent_ms = since_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
+        let stalled_since_ms = allocation.silent_since_ms();
+        report.silent_ms =
+            stalled_since_ms.map(|stalled_since_ms| now_ms.saturating_sub(stalled_since_ms));
         report.stall_cluster_ms = allocation.stall_ms;
-        if since_ms.is_none() {
-            let silent = allocation.shares.iter().filter(|share| share.silent_ms.is_some());
-            let names = silent.map(|share| yard_convert::node_name(state, share.node));
+        if stalled_since_ms.is_none() {
+            let stalled =
+                allocation.shares.iter().filter(|assignment| assignment.silent_ms.is_some());
+            let names = stalled.map(|assignment| yard_convert::node_name(state, assignment.node));
             report.silent_nodes = names.take(STALL_ODD_MAX).collect();
         }
         let ranks = self.silent_ranks(state, id, allocation).await;
         let spec = JobSpec::from_json(&job.spec).ok();
-        let matters = spec.and_then(|spec| spec.stall.warn.or(spec.stall.kill));
-        let matters = matters.or(Stall::DEFAULT.warn);
-        report.contrast = contrast(&ranks, matters.map_or(u64::MAX, |after| after.ms()));
+        let stall_threshold = spec.and_then(|spec| spec.stall.warn.or(spec.stall.kill));
+        let stall_threshold = stall_threshold.or(Stall::DEFAULT.warn);
+        report.contrast =
+            contrast(&ranks, stall_threshold.map_or(u64::MAX, |threshold| threshold.ms()));
         Some(report)
     }
 }
 
-/// The ranks that differ from the others.
-fn contrast(ranks: &[v1::SilentRank], silence_ms: u64) -> Option<v1::RankContrast> {
+/// The ranks whose activity differs from the others'. A rank counts as stalled after `threshold_ms`
+/// without activity.
+fn contrast(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::RankContrast> {
     use v1::RankContrastKind as Kind;
-    let known: Vec<(u32, u64)> = ranks.iter().map(|one| (one.rank, one.silent_ms)).collect();
-    let (kind, named, lead_ms) = match outliers(&known, silence_ms) {
+    let stall_durations: Vec<(u32, u64)> =
+        ranks.iter().map(|entry| (entry.rank, entry.silent_ms)).collect();
+    let (kind, outlier_ids, lead_ms) = match outliers(&stall_durations, threshold_ms) {
         Outliers::Nobody => return None,
         Outliers::First { rank, lead_ms } => (Kind::FellSilentFirst, vec![rank], lead_ms),
-        Outliers::Silent(named) => (Kind::Silent, named, 0),
-        Outliers::Active(named) => (Kind::Active, named, 0),
+        Outliers::Silent(outlier_ids) => (Kind::Silent, outlier_ids, 0),
+        Outliers::Active(outlier_ids) => (Kind::Active, outlier_ids, 0),
     };
-    let of = |rank: &u32| ranks.iter().find(|one| one.rank == *rank).cloned();
+    let entry_of = |rank: &u32| ranks.iter().find(|entry| entry.rank == *rank).cloned();
     let mut contrast = v1::RankContrast {
-        ranks: named.iter().filter_map(of).collect(),
+        ranks: outlier_ids.iter().filter_map(entry_of).collect(),
         lead_ms,
         ranks_known: u32::try_from(ranks.len()).unwrap_or(u32::MAX),
         ..v1::RankContrast::default()
@@ -337,16 +387,17 @@ fn contrast(ranks: &[v1::SilentRank], silence_ms: u64) -> Option<v1::RankContras
     Some(contrast)
 }
 
-/// How far an attempt is.
+/// The part of an attempt's progress report that follows from the state alone.
 fn progress(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
-    let ready = allocation.shares.iter().filter(|share| share.state >= AssignmentState::Ready);
-    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let ready =
+        allocation.shares.iter().filter(|assignment| assignment.state >= AssignmentState::Ready);
+    let saturating_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let mut report = v1::ProgressReport {
         attempt: status.attempt.0,
         granted_cluster_ms: Some(allocation.granted_ms),
         deadline_cluster_ms: allocation.deadline_ms,
-        ready: count(ready.count()),
-        shares: count(allocation.shares.len()),
+        ready: saturating_u32(ready.count()),
+        shares: saturating_u32(allocation.shares.len()),
         checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_ms),
         checkpoint_until_max_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_max_ms),
         stop_cause: allocation.cause.map(Into::into),
@@ -356,55 +407,56 @@ fn progress(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport 
     report
 }
 
-/// The attempts of an allocation that have ended, as this member remembers them.
+/// The finished attempts of an allocation, from its record in this coordinator's attempt journal.
 pub(crate) fn ended_attempts(
     state: &State,
     job: &Job,
     id: AllocationId,
-    kept: &Kept,
+    record: &Kept,
 ) -> Vec<v1::Attempt> {
     let indices = TaskIndices::of(&job.plan);
-    let group = |group: u8| job.plan.shape.groups.get(usize::from(group));
-    let mut found = Vec::new();
-    for end in &kept.ends {
-        let shares = kept.shares.iter().map(|(node, at)| {
-            let requested = group(*at).zip(state.nodes.get(*node)).map(|(group, node)| {
+    let group_at = |index: u8| job.plan.shape.groups.get(usize::from(index));
+    let mut attempts = Vec::new();
+    for end in &record.ends {
+        let assignments = record.shares.iter().map(|(node, group_index)| {
+            let group = group_at(*group_index);
+            let requested = group.zip(state.nodes.get(*node)).map(|(group, node)| {
                 Demand::of(&job.plan.shape, group, &state.pools[node.pool]).amounts_on(node)
             });
-            let mut share = v1::AttemptShare {
+            let mut assignment = v1::AttemptShare {
                 amounts: requested.as_ref().map(Into::into),
-                node: kept.names.of(state, *node),
+                node: record.names.of(state, *node),
                 node_id: node.0,
-                group: group(*at).map_or_else(String::new, |group| group.name.to_string()),
-                ranks: group(*at).map_or(0, |group| group.ranks_per_node),
-                first_rank: kept.first_rank(state, *node, *at).unwrap_or(0),
-                exit: kept.exit_of((*node, *at), end).map(Into::into),
+                group: group.map_or_else(String::new, |group| group.name.to_string()),
+                ranks: group.map_or(0, |group| group.ranks_per_node),
+                first_rank: record.first_rank(state, *node, *group_index).unwrap_or(0),
+                exit: record.exit_of((*node, *group_index), end).map(Into::into),
                 ..v1::AttemptShare::default()
             };
-            // Its ranks have all ended, unless it is their node's silence that ended the attempt.
-            let gone = share.exit.is_none() && end.cause == ExitCause::NodeLost;
-            let state = if gone { AssignmentState::Gone } else { AssignmentState::Exited };
-            share.set_state(state.into());
-            share
+            // Its ranks have all exited, unless the attempt ended because the node was lost.
+            let is_gone = assignment.exit.is_none() && end.cause == ExitCause::NodeLost;
+            let state = if is_gone { AssignmentState::Gone } else { AssignmentState::Exited };
+            assignment.set_state(state.into());
+            assignment
         });
-        let shares: Vec<v1::AttemptShare> = shares.collect();
-        for shown in indices.shown(end.tasks) {
+        let assignments: Vec<v1::AttemptShare> = assignments.collect();
+        for shown_tasks in indices.shown(end.tasks) {
             let mut attempt = v1::Attempt {
-                tasks: Some(shown.into()),
+                tasks: Some(shown_tasks.into()),
                 attempt: end.attempt.0,
                 allocation_id: id.0,
                 cause: Some(end.cause.into()),
-                granted_cluster_ms: Some(kept.granted.cluster_ms),
-                granted: Some(kept.granted.to_proto()),
-                shares: shares.clone(),
-                started: kept.start_of(end.tasks.first).as_ref().map(ToProto::to_proto),
+                granted_cluster_ms: Some(record.granted.cluster_ms),
+                granted: Some(record.granted.to_proto()),
+                shares: assignments.clone(),
+                started: record.start_of(end.tasks.first).as_ref().map(ToProto::to_proto),
                 ended: Some(end.at.to_proto()),
-                network: kept.network.clone().unwrap_or_default(),
+                network: record.network.clone().unwrap_or_default(),
                 ..v1::Attempt::default()
             };
             attempt.set_state(AttemptState::Ended.into());
-            found.push(attempt);
+            attempts.push(attempt);
         }
     }
-    found
+    attempts
 }

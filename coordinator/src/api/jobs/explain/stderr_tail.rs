@@ -1,4 +1,5 @@
-//! The last lines that a failed rank wrote, from the machine that has them.
+//! Reads the last lines of a rank's stderr for an explanation, from its node or from the
+//! coordinators' copies.
 
 use crate::api::Api;
 use crate::api::shared::attempt_location::share_locations;
@@ -15,55 +16,63 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, LogSource, LogWant, member_data};
 use yard_proto::v1::LogStream;
 
-/// How long an explanation waits for them. They are a help; the rest of it is not kept back.
+/// How long an explanation waits for the lines. They are optional, and must not delay the rest.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Api {
-    /// The last lines of stderr of the rank that failed first in an attempt, or of what its machine
-    /// wrote before the ranks if that failed; empty if nobody is to blame, or the machine does not
-    /// answer in time.
+    /// The last lines of stderr of the rank that caused an attempt to fail, or of its node's
+    /// prepare log if preparation failed. Empty if no rank is known, or the node does not respond
+    /// in time.
     pub(crate) async fn last_lines(&self, job: JobId, task: TaskIndex, attempt: u32) -> Bytes {
         let attempt = AttemptNumber(attempt);
-        let found = self.attempts.find(job, task, attempt);
-        let fault = found.and_then(|(id, kept)| Some((id, *kept.telling_of(task)?)));
+        let journal_entry = self.attempts.find(job, task, attempt);
+        let fault = journal_entry.and_then(|(id, record)| Some((id, *record.telling_of(task)?)));
         let Some((allocation, fault)) = fault.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
-        let prepare =
+        let is_prepare_log =
             matches!(fault.cause, ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_));
-        let Some(local_rank) = fault.rank.or(prepare.then_some(0)) else { return Bytes::new() };
-        let share = (fault.node, fault.group);
-        self.lines_of((job, task, attempt), allocation, share, local_rank, prepare).await
+        let Some(local_rank) = fault.rank.or(is_prepare_log.then_some(0)) else {
+            return Bytes::new();
+        };
+        let node_and_group = (fault.node, fault.group);
+        self.lines_of((job, task, attempt), allocation, node_and_group, local_rank, is_prepare_log)
+            .await
     }
 
-    /// What we have said at the end of the output of an attempt that succeeded: that something of
-    /// it was ended, say.
+    /// The `yard: ` messages at the end of a successful attempt's stderr, such as a notice that
+    /// leftover processes were killed.
     pub(crate) async fn final_notices(
         &self,
         job: JobId,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Vec<String> {
-        let found = self.attempts.find(job, task, attempt);
-        let first = found.and_then(|(id, kept)| Some((id, *kept.shares.first()?)));
-        let Some((allocation, share)) = first else { return Vec::new() };
+        let journal_entry = self.attempts.find(job, task, attempt);
+        let first_assignment =
+            journal_entry.and_then(|(id, record)| Some((id, *record.shares.first()?)));
+        let Some((allocation, node_and_group)) = first_assignment else { return Vec::new() };
         let location = (job, task, attempt);
-        let lines = self.lines_of(location, allocation, share, 0, false).await;
+        let local_rank = 0;
+        let is_prepare_log = false;
+        let lines =
+            self.lines_of(location, allocation, node_and_group, local_rank, is_prepare_log).await;
         let text = String::from_utf8_lossy(&lines);
-        let ours = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
-        let mut ours: Vec<String> = ours.map(str::to_string).collect();
-        ours.reverse();
-        ours
+        let notices = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
+        let mut notices: Vec<String> = notices.map(str::to_string).collect();
+        notices.reverse();
+        notices
     }
 
-    /// The last lines of stderr of a rank, or of what its machine wrote before the ranks.
+    /// The last lines of a rank's stderr. With `is_prepare_log`, those of the log that the node
+    /// wrote before the ranks started.
     pub(crate) async fn lines_of(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,
         (node, group): (NodeId, u8),
         local_rank: u32,
-        prepare: bool,
+        is_prepare_log: bool,
     ) -> Bytes {
         let assignment = AssignmentRef {
             allocation_id: allocation.0,
@@ -73,70 +82,73 @@ impl Api {
             attempt: attempt.0,
         };
         let stream = LogStream::Stderr.into();
-        let want = LogWant {
+        let request = LogWant {
             assignment: Some(assignment),
             sources: vec![LogSource { local_rank, stream, offset: 0 }],
             tail_lines: FAILURE_TAIL_LINES,
-            prepare,
+            prepare: is_prepare_log,
             ..LogWant::default()
         };
         let mut tail = Vec::new();
-        let read = async {
+        let read_tail = async {
             if is_away(self, node) {
-                tail = self.copied_lines((job, task, attempt), (node, group), &want).await?;
+                tail = self.copied_lines((job, task, attempt), (node, group), &request).await?;
                 return Some(());
             }
-            let mut answer =
-                ask_small(self, node, None, member_data::What::Log(want)).await.ok()?;
+            let mut agent_stream =
+                ask_small(self, node, None, member_data::What::Log(request)).await.ok()?;
             loop {
-                match answer.next().await.ok()?? {
+                match agent_stream.next().await.ok()?? {
                     What::Log(log) => keep_end(&mut tail, &log.data),
                     What::LogGap(_) => {}
                     _ => return Some(()),
                 }
             }
         };
-        // What came until then is better than nothing.
-        if timeout(PATIENCE, read).await.is_err() {
+        // After a timeout, return the lines that have arrived so far.
+        if timeout(PATIENCE, read_tail).await.is_err() {
             tracing::debug!(%node, %job, "timed out reading the end of stderr");
         }
         tail.into()
     }
 
-    /// The last lines of a rank's stderr from the copies that members keep.
+    /// The last lines of a rank's stderr from the coordinators: from evacuated logs, or else from a
+    /// replica.
     async fn copied_lines(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
-        share: (NodeId, u8),
-        want: &LogWant,
+        node_and_group: (NodeId, u8),
+        request: &LogWant,
     ) -> Option<Vec<u8>> {
         let (_, state) = self.raft.state();
-        let (allocation, kept) = self.attempts.find(job, task, attempt)?;
-        let record = state.jobs.get(job)?;
-        let shares = share_locations(record, allocation, &kept.shares, (job, task, attempt));
-        let at = kept.shares.iter().position(|one| *one == share)?;
-        let first_rank = shares.get(at)?.first_rank;
+        let (allocation, journal_record) = self.attempts.find(job, task, attempt)?;
+        let job_record = state.jobs.get(job)?;
+        let locations =
+            share_locations(job_record, allocation, &journal_record.shares, (job, task, attempt));
+        let position = journal_record.shares.iter().position(|other| *other == node_and_group)?;
+        let first_rank = locations.get(position)?.first_rank;
         let mut tail = Vec::new();
-        if let Some(mut logs) = EvacuatedLogs::open(self, share.0, first_rank, want).await {
-            while let Some(what) = logs.next().await.ok()? {
-                if let What::Log(log) = what {
+        let (node, _) = node_and_group;
+        if let Some(mut logs) = EvacuatedLogs::open(self, node, first_rank, request).await {
+            while let Some(message) = logs.next().await.ok()? {
+                if let What::Log(log) = message {
                     keep_end(&mut tail, &log.data);
                 }
             }
             return Some(tail);
         }
-        // What was written before the ranks has no replicas.
-        let source = want.sources.first().filter(|_| !want.prepare)?;
+        // The prepare log has no replicas.
+        let source = request.sources.first().filter(|_| !request.prepare)?;
         let rank = first_rank.saturating_add(source.local_rank);
-        let mut copies = ReplicaReader::new(job, task, attempt);
-        let (_, text) = copies.read_end(self, rank, LogStream::Stderr, 0).await?;
+        let mut replicas = ReplicaReader::new(job, task, attempt);
+        let (_, text) = replicas.read_end(self, rank, LogStream::Stderr, 0).await?;
         let text = &text[last_lines_at(&text, FAILURE_TAIL_LINES)..];
         keep_end(&mut tail, text);
         Some(tail)
     }
 }
 
-/// Adds data, and keeps the end of all.
+/// Appends `data` to `tail`, and keeps only the last [`FAILURE_TAIL_BYTES_MAX`] bytes.
 fn keep_end(tail: &mut Vec<u8>, data: &[u8]) {
     tail.extend_from_slice(&data[data.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..]);
     tail.drain(..tail.len().saturating_sub(FAILURE_TAIL_BYTES_MAX));

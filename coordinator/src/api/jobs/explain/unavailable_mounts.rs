@@ -1,4 +1,4 @@
-//! Volumes of attempts that cannot be used now, as nodes tell of them.
+//! Finds the volumes of an attempt that its nodes report as unavailable.
 
 use crate::api::Api;
 use yard_common::limits::STUCK_TOLD_MAX;
@@ -6,28 +6,35 @@ use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
 
 impl Api {
-    /// Those of the present attempt of a task, as its nodes have told a member that leads.
+    /// The unavailable volumes of a task's current attempt. Only the leader has the nodes' reports.
     pub(crate) fn mounts_away(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let shares = state.allocations.get(id).map(|allocation| &allocation.shares);
-        let told = shares.into_iter().flatten().filter_map(|share| self.sessions.facts(share.node));
-        let mut found: Vec<MountFacts> = Vec::new();
-        for one in told.flat_map(|facts| unhealthy_mounts(facts.mounts, id.0)) {
-            // Groups of one gang may share a node.
-            if found.len() < STUCK_TOLD_MAX && !found.contains(&one) {
-                found.push(one);
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let reports = assignments
+            .into_iter()
+            .flatten()
+            .filter_map(|assignment| self.sessions.facts(assignment.node));
+        let mut unavailable: Vec<MountFacts> = Vec::new();
+        for mount in reports.flat_map(|report| unhealthy_mounts(report.mounts, id.0)) {
+            // Several groups of one gang may be on the same node, which yields duplicates.
+            if unavailable.len() < STUCK_TOLD_MAX && !unavailable.contains(&mount) {
+                unavailable.push(mount);
             }
         }
-        found
+        unavailable
     }
 }
 
-/// Those that an allocation has and that are not well, with its own use of them alone.
-fn unhealthy_mounts(mounts: Vec<MountFacts>, allocation: u64) -> impl Iterator<Item = MountFacts> {
-    let own = move |one: &MountUse| one.allocation_id == allocation;
+/// The mounts that have a problem and that an allocation uses, without the uses of other
+/// allocations.
+fn unhealthy_mounts(
+    mounts: Vec<MountFacts>,
+    allocation_id: u64,
+) -> impl Iterator<Item = MountFacts> {
+    let is_of_allocation = move |usage: &MountUse| usage.allocation_id == allocation_id;
     let mounts = mounts.into_iter().filter(|mount| !mount.problem.is_empty());
     let mounts = mounts.map(move |mut mount| {
-        mount.uses.retain(own);
+        mount.uses.retain(is_of_allocation);
         mount
     });
     mounts.filter(|mount| !mount.uses.is_empty())
@@ -39,19 +46,19 @@ mod tests {
 
     #[test]
     fn a_job_is_told_of_its_own_volumes_that_are_away() {
-        let of = |allocation_id| MountUse { allocation_id, ..MountUse::default() };
+        let used_by = |allocation_id| MountUse { allocation_id, ..MountUse::default() };
         let mount = |source: &str, problem: &str, uses| MountFacts {
             source: source.into(),
             problem: problem.into(),
             uses,
             ..MountFacts::default()
         };
-        let all = vec![
-            mount("a", "does not answer", vec![of(7), of(8)]),
-            mount("b", "", vec![of(7)]),
-            mount("c", "does not answer", vec![of(8)]),
+        let mounts = vec![
+            mount("a", "does not answer", vec![used_by(7), used_by(8)]),
+            mount("b", "", vec![used_by(7)]),
+            mount("c", "does not answer", vec![used_by(8)]),
         ];
-        let found: Vec<MountFacts> = unhealthy_mounts(all, 7).collect();
-        assert_eq!(found, [mount("a", "does not answer", vec![of(7)])]);
+        let unhealthy: Vec<MountFacts> = unhealthy_mounts(mounts, 7).collect();
+        assert_eq!(unhealthy, [mount("a", "does not answer", vec![used_by(7)])]);
     }
 }

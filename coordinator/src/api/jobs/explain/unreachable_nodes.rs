@@ -1,4 +1,5 @@
-//! Nodes of an attempt that are not heard, and what its task waits for until it goes elsewhere.
+//! Describes the unreachable nodes of an attempt, and what must happen before its task can restart
+//! elsewhere.
 
 use std::collections::BTreeSet;
 use yard_common::id::NodeId;
@@ -8,34 +9,35 @@ use yard_core::lease::LossWait;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
-/// Those of the present attempt of a task; none: all are heard.
+/// The unreachable nodes of a task's current attempt. `None` if all are reachable.
 pub(crate) fn unreachable_nodes_of(
     state: &State,
     status: &TaskStatus,
     now_ms: u64,
 ) -> Option<v1::UnheardNodes> {
     let allocation = state.allocations.get(status.phase.allocation()?)?;
-    let awaited = allocation.shares.iter().filter(|share| !share.is_over());
-    let nodes: BTreeSet<NodeId> = awaited.map(|share| share.node).collect();
+    let active = allocation.shares.iter().filter(|assignment| !assignment.is_over());
+    let nodes: BTreeSet<NodeId> = active.map(|assignment| assignment.node).collect();
     let waits: Vec<(NodeId, LossWait)> =
         nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
-    let all_of = |wait: &LossWait| *wait == LossWait::Confirmation;
-    // What no time ends comes first: somebody has to act.
-    let (_, wait) = waits.iter().find(|(_, wait)| all_of(wait)).or(waits.first())?;
-    let names = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
-    let names: Vec<String> = names.take(STUCK_TOLD_MAX).map(|node| node.name.to_string()).collect();
+    let needs_confirmation = |wait: &LossWait| *wait == LossWait::Confirmation;
+    // Prefer a wait without a timeout, since it needs an operator to act.
+    let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
+    let unreachable = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
+    let names: Vec<String> =
+        unreachable.take(STUCK_TOLD_MAX).map(|node| node.name.to_string()).collect();
     let (waits_for, text) = wait_description(state, wait, now_ms);
     let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
 }
 
-/// What is waited for, and why, for people.
+/// The kind of a wait, and a text for users that explains it.
 fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
-    let span = |ms: u64| {
-        let whole = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
-        whole.map_or(String::new(), |span| span.to_string())
+    let format_duration = |ms: u64| {
+        let whole_seconds = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
+        whole_seconds.map_or(String::new(), |duration| duration.to_string())
     };
-    let mass =
+    let outage_summary =
         || format!("{} of {} nodes are unreachable", state.unheard().count(), state.nodes.len());
     match *wait {
         LossWait::Lease { lease_ms } => {
@@ -43,26 +45,33 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
                 "the job restarts on other nodes after a lease of {} expires and the other nodes \
                  have recorded that on disk; if this takes longer, check their disks, or run \
                  yard node confirm-dead once the node is off",
-                span(lease_ms)
+                format_duration(lease_ms)
             );
             (v1::LossWait::Lease, text)
         }
         LossWait::Maintenance { until_ms } => {
-            let left = span(until_ms.saturating_sub(now_ms));
-            let text = format!("an agent was restarted, and has {left} left to reconnect");
+            let remaining = format_duration(until_ms.saturating_sub(now_ms));
+            let text = format!("an agent was restarted, and has {remaining} left to reconnect");
             (v1::LossWait::Maintenance, text)
         }
         LossWait::Confirmation => {
-            let why = "in a network partition their ranks keep running, so the job is not \
+            let reason = "in a network partition their ranks keep running, so the job is not \
                  restarted until they reconnect or are confirmed dead";
-            (v1::LossWait::Confirmation, format!("{}: {why}", mass()))
+            (v1::LossWait::Confirmation, format!("{}: {reason}", outage_summary()))
         }
-        LossWait::EvictionLimit { every_ms } => {
-            let why = "a network failure is the likelier cause, so one node is marked Lost every";
-            (v1::LossWait::EvictionLimit, format!("{}: {why} {}", mass(), span(every_ms)))
+        LossWait::EvictionLimit { every_ms: interval_ms } => {
+            let reason =
+                "a network failure is the likelier cause, so one node is marked Lost every";
+            (
+                v1::LossWait::EvictionLimit,
+                format!("{}: {reason} {}", outage_summary(), format_duration(interval_ms)),
+            )
         }
         LossWait::Tolerance => {
-            let text = format!("the job is tolerant, and waits for at most {}", span(TOLERANCE_MS));
+            let text = format!(
+                "the job is tolerant, and waits for at most {}",
+                format_duration(TOLERANCE_MS)
+            );
             (v1::LossWait::Tolerance, text)
         }
     }

@@ -1,4 +1,5 @@
-//! Files of attempts and on volumes: from the agent of a node, else from the coordinators' copies.
+//! Lists and reads the files of attempts and volumes: from a node's agent, or else from the
+//! coordinators' copies. A *place* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
 
 mod output_list;
 mod targets;
@@ -24,65 +25,74 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
 use yard_proto::v1;
 
-/// How long the next part of an answer may take, where all of it is there already.
+/// How long an agent may take to send the next message of a response.
 pub(crate) const PART: Duration = Duration::from_secs(30);
-/// The same where a volume may have to be mounted first.
+/// The same for file requests, for which the agent may have to mount a volume first.
 const FIRST: Duration = Duration::from_secs(90);
+
+/// Where the coordinators would keep a copy of an attempt's files.
+struct StoredCopy {
+    path: StoredPath,
+    /// Whether the attempt's node is lost or removed, so that only the copy can be read.
+    is_node_gone: bool,
+}
 
 impl Api {
     /// Lists a directory.
     pub(crate) async fn list_job_files(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListFilesRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         self.list_place(&view, request.place.unwrap_or_default(), request.page).await
     }
 
     /// Reads a file.
     pub(crate) async fn read_job_file(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ReadFileRequest,
     ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let place = request.place.clone().unwrap_or_default();
         let job = place.volume.is_empty().then_some(JobId(place.job_id));
-        let answers = self.read_place(&view, request).await?;
-        Ok(self.while_role_held(who, job, view.role_for_files(&place)?, answers))
+        let pieces = self.read_place(&view, request).await?;
+        Ok(self.while_role_held(caller, job, view.role_for_files(&place)?, pieces))
     }
 
-    /// Lists a directory for the user of a view.
+    /// Lists a directory on behalf of the view's user.
     pub(crate) async fn list_place(
         &self,
         view: &View,
         place: v1::FilePlace,
         page: Option<v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let after = page::after_name(page.as_ref());
+        let after_name = page::after_name(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
-        let paged = |entries| page_of(entries, after, rows_max);
+        let to_page = |entries| page_of(entries, after_name, rows_max);
         let list = if is_code(&place) {
-            paged(self.list_stored(&StoredPath::code(view, &place)?).await?)
+            to_page(self.list_stored(&StoredPath::code(view, &place)?).await?)
         } else {
             let target = self.file_target(view, &place).await?;
             let (assignment, volume) = target.fields();
-            let want = FileListWant {
+            let request = FileListWant {
                 assignment,
                 volume,
                 root: place.root,
                 path: place.path.clone(),
-                after_name: after.to_string(),
+                after_name: after_name.to_string(),
                 entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
             };
             match self.copy_of(view, &target, &place) {
-                Some((copy, true)) => paged(self.list_stored(&copy).await?),
-                copy => match (self.list_on_node(view, &target, want).await, copy) {
-                    (Err(refusal), Some((copy, _))) if may_have_copy(&refusal) => {
-                        paged(self.list_stored(&copy).await.map_err(|_| refusal)?)
+                Some(StoredCopy { path, is_node_gone: true }) => {
+                    to_page(self.list_stored(&path).await?)
+                }
+                copy => match (self.list_on_node(view, &target, request).await, copy) {
+                    (Err(refusal), Some(StoredCopy { path, .. })) if may_have_copy(&refusal) => {
+                        to_page(self.list_stored(&path).await.map_err(|_| refusal)?)
                     }
-                    (listed, _) => listed?,
+                    (result, _) => result?,
                 },
             }
         };
@@ -96,10 +106,11 @@ impl Api {
         &self,
         view: &View,
         target: &FileTarget,
-        want: FileListWant,
+        request: FileListWant,
     ) -> Result<FileList, Refusal> {
-        let mut answer = self.ask_target(view, target, member_data::What::Files(want)).await?;
-        match part_of(&mut answer, Some(FIRST)).await {
+        let mut agent_stream =
+            self.ask_target(view, target, member_data::What::Files(request)).await?;
+        match part_of(&mut agent_stream, Some(FIRST)).await {
             Ok(Some(What::Files(list))) => Ok(list),
             Ok(Some(What::Error(error))) => Err(agent_error(&error)),
             Ok(Some(_) | None) => Err(unexpected_reply()),
@@ -107,7 +118,7 @@ impl Api {
         }
     }
 
-    /// Reads a file for the user of a view.
+    /// Reads a file on behalf of the view's user.
     pub(crate) async fn read_place(
         &self,
         view: &View,
@@ -120,7 +131,9 @@ impl Api {
         }
         let target = self.file_target(view, &place).await?;
         let copy = match self.copy_of(view, &target, &place) {
-            Some((copy, true)) => return self.read_stored(&copy, offset, len).await,
+            Some(StoredCopy { path, is_node_gone: true }) => {
+                return self.read_stored(&path, offset, len).await;
+            }
             copy => copy.filter(|_| !follow),
         };
         if follow {
@@ -129,9 +142,9 @@ impl Api {
         let (assignment, volume) = target.fields();
         let root = place.root;
         let path = place.path;
-        let want = FileWant { assignment, volume, follow, root, path, offset, len };
-        let asked = self.ask_target(view, &target, member_data::What::File(want)).await;
-        let piece = |what| match what {
+        let file_request = FileWant { assignment, volume, follow, root, path, offset, len };
+        let opened = self.ask_target(view, &target, member_data::What::File(file_request)).await;
+        let extract_piece = |message| match message {
             What::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
                 data: file.data,
@@ -139,32 +152,34 @@ impl Api {
             }),
             _ => None,
         };
-        // What is followed may stand still for days.
-        let pieces = asked.map(|answer| response_stream(answer, (!follow).then_some(FIRST), piece));
-        let Some((copy, _)) = copy else { return pieces };
+        // A followed file may not grow for days, so following has no timeout.
+        let pieces = opened.map(|agent_stream| {
+            response_stream(agent_stream, (!follow).then_some(FIRST), extract_piece)
+        });
+        let Some(StoredCopy { path: copy, .. }) = copy else { return pieces };
         let mut pieces = match pieces {
             Ok(pieces) => pieces,
             Err(refusal) => return self.read_stored(&copy, offset, len).await.map_err(|_| refusal),
         };
-        let first = pieces.next().await;
-        if matches!(&first, Some(Err(status)) if status.code() == Code::NotFound)
+        let first_piece = pieces.next().await;
+        if matches!(&first_piece, Some(Err(status)) if status.code() == Code::NotFound)
             && let Ok(copied) = self.read_stored(&copy, offset, len).await
         {
             return Ok(copied);
         }
-        Ok(Box::pin(stream::iter(first).chain(pieces)))
+        Ok(Box::pin(stream::iter(first_piece).chain(pieces)))
     }
 
-    /// The coordinators' copy of a place, if they can have one, and whether its node is gone.
+    /// The coordinators' copy of a place, if they can have one.
     fn copy_of(
         &self,
         view: &View,
         target: &FileTarget,
         place: &v1::FilePlace,
-    ) -> Option<(StoredPath, bool)> {
+    ) -> Option<StoredCopy> {
         let (node, assignment) = target.attempt()?;
-        let copy = StoredPath::of_attempt(view, (node, &target.node_name), assignment, place)?;
-        Some((copy, is_away(self, node)))
+        let path = StoredPath::of_attempt(view, (node, &target.node_name), assignment, place)?;
+        Some(StoredCopy { path, is_node_gone: is_away(self, node) })
     }
 }
 
@@ -172,46 +187,49 @@ fn is_code(place: &v1::FilePlace) -> bool {
     place.volume.is_empty() && place.root() == v1::FileRoot::Code
 }
 
-/// Whether a copy may have what the node did not deliver: the node is restarting, or its own files
-/// have expired.
+/// Whether a copy is worth trying after this error of a node: the node may be restarting, or its
+/// own files may have expired.
 fn may_have_copy(refusal: &Refusal) -> bool {
     refusal.is_unavailable() || refusal.is_not_found()
 }
 
-/// One page of sorted entries.
-fn page_of(mut entries: Vec<v1::FileEntry>, after: &str, rows_max: usize) -> FileList {
-    entries.retain(|entry| entry.name.as_str() > after);
-    let more = entries.len() > rows_max;
+/// The page of the sorted `entries` that follows `after_name`.
+fn page_of(mut entries: Vec<v1::FileEntry>, after_name: &str, rows_max: usize) -> FileList {
+    entries.retain(|entry| entry.name.as_str() > after_name);
+    let has_more = entries.len() > rows_max;
     entries.truncate(rows_max);
-    FileList { entries, more }
+    FileList { entries, more: has_more }
 }
 
-/// The next part of an answer. An agent that says nothing for longer than this is given up.
-async fn part_of(answer: &mut Answer, patience: Option<Duration>) -> Result<Option<What>, Status> {
-    let Some(patience) = patience else { return answer.next().await };
-    let next = timeout(patience, answer.next()).await;
-    next.unwrap_or_else(|_| {
+/// The next message from an agent, or an error if none arrives within `idle_timeout`.
+async fn part_of(
+    agent_stream: &mut Answer,
+    idle_timeout: Option<Duration>,
+) -> Result<Option<What>, Status> {
+    let Some(idle_timeout) = idle_timeout else { return agent_stream.next().await };
+    let result = timeout(idle_timeout, agent_stream.next()).await;
+    result.unwrap_or_else(|_| {
         Err(Status::deadline_exceeded("timed out waiting for data from the node"))
     })
 }
 
-/// The parts of an answer as clients are told them, until the first that is none of it. Without
-/// patience for each of them they may take as long as they like.
+/// Converts an agent's messages to responses with `extract`. The stream ends with an error if the
+/// agent reports one, sends an unexpected message, or exceeds `idle_timeout` between messages.
 pub(crate) fn response_stream<T: Send + 'static>(
-    answer: Answer,
-    patience: Option<Duration>,
-    told: impl Fn(What) -> Option<T> + Send + 'static,
+    agent_stream: Answer,
+    idle_timeout: Option<Duration>,
+    extract: impl Fn(What) -> Option<T> + Send + 'static,
 ) -> Answers<T> {
-    Box::pin(stream::unfold(Some((answer, told)), move |reading| async move {
-        let (mut answer, told) = reading?;
-        let part = match part_of(&mut answer, patience).await {
+    Box::pin(stream::unfold(Some((agent_stream, extract)), move |stream_state| async move {
+        let (mut agent_stream, extract) = stream_state?;
+        let response = match part_of(&mut agent_stream, idle_timeout).await {
             Ok(Some(What::Error(error))) => Err(agent_error(&error)),
-            Ok(Some(what)) => told(what).ok_or_else(unexpected_reply),
+            Ok(Some(message)) => extract(message).ok_or_else(unexpected_reply),
             Ok(None) => return None,
             Err(status) => Err(stream_error(&status)),
         };
-        match part {
-            Ok(part) => Some((Ok(part), Some((answer, told)))),
+        match response {
+            Ok(response) => Some((Ok(response), Some((agent_stream, extract)))),
             Err(refusal) => Some((Err(Status::from(refusal)), None)),
         }
     }))

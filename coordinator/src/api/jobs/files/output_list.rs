@@ -22,21 +22,23 @@ use yard_proto::internal::{
 };
 use yard_proto::v1;
 
-/// How long a node may take to look: people wait.
+/// How long a node may take to measure its outputs. Short, since a user is waiting.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Nodes that are asked at the same time.
+/// The maximum number of concurrent requests to nodes.
 const AT_ONCE: usize = 32;
 /// Why nothing is known about the files of a removed node.
 const REMOVED: &str = "the node was removed; files without a copy on a coordinator have expired, \
                        or were lost with the node";
 
 impl Api {
+    /// Lists the outputs of one attempt. With `warnings_only`, lists the problems of all attempts
+    /// instead.
     pub(crate) async fn list_job_outputs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListOutputsRequest,
     ) -> Result<v1::ListOutputsResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let mut response = if request.warnings_only {
@@ -46,76 +48,95 @@ impl Api {
             let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
             self.list_attempt(&view, &location).await
         };
-        // Files cannot be downloaded once the cluster has forgotten their job.
-        let last_ms = job.ended.map_or(u64::MAX, |at| at.wall_ms.saturating_add(ENDED_LIFE_MS));
+        // Files cannot be downloaded once their job has left the state, so no expiry is later than
+        // that.
+        let job_expires_wall_ms =
+            job.ended.map_or(u64::MAX, |ended| ended.wall_ms.saturating_add(ENDED_LIFE_MS));
         let indices = TaskIndices::of(&job.plan);
         for row in response.outputs.iter_mut().chain(&mut response.undeclared) {
-            row.node_until_wall_ms = row.node_until_wall_ms.map(|until| until.min(last_ms));
-            row.copies_until_wall_ms = row.copies_until_wall_ms.map(|until| until.min(last_ms));
+            row.node_until_wall_ms =
+                row.node_until_wall_ms.map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
+            row.copies_until_wall_ms = row
+                .copies_until_wall_ms
+                .map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
             row.task = indices.shown_one(row.task);
         }
         Ok(response)
     }
 
-    async fn list_attempt(&self, view: &View, at: &AttemptLocation) -> v1::ListOutputsResponse {
-        let found = stream::iter(by_node(at)).map(|(node, assignment)| async move {
-            let want = OutputSizesWant { assignment: Some(assignment), warnings_only: false };
-            let name = at.names.of(&view.state, node);
-            let (rows, copies) =
-                tokio::join!(self.rows_on(node, &name, want), self.copies_of(node, &assignment));
+    async fn list_attempt(
+        &self,
+        view: &View,
+        location: &AttemptLocation,
+    ) -> v1::ListOutputsResponse {
+        let queries = stream::iter(by_node(location)).map(|(node, assignment)| async move {
+            let sizes_request =
+                OutputSizesWant { assignment: Some(assignment), warnings_only: false };
+            let name = location.names.of(&view.state, node);
+            let (rows, copies) = tokio::join!(
+                self.rows_on(node, &name, sizes_request),
+                self.copies_of(node, &assignment)
+            );
             (name, assignment, rows, copies)
         });
-        let found: Vec<_> = found.buffered(AT_ONCE).collect().await;
+        let results: Vec<_> = queries.buffered(AT_ONCE).collect().await;
         let mut response = v1::ListOutputsResponse::default();
-        for (node, assignment, mut rows, mut copies) in found {
+        for (node_name, assignment, mut rows, mut copies) in results {
             copies.retain(|copy| rows.undeclared.iter().all(|row| row.name != copy.name));
-            add_copies(&mut rows.outputs, &node, copies);
+            add_copies(&mut rows.outputs, &node_name, copies);
             for row in &mut rows.outputs {
-                (row.task, row.attempt) = (assignment.task_index, assignment.attempt);
+                row.task = assignment.task_index;
+                row.attempt = assignment.attempt;
             }
             append(&mut response, rows);
         }
         response
     }
 
-    /// Asks each node of a job once, about all attempts that ran there.
+    /// Lists a job's undeclared files, and its outputs that are empty or have a note. Queries each
+    /// node once, for all attempts that ran there.
     async fn list_warnings(&self, view: &View, id: JobId, job: &Job) -> v1::ListOutputsResponse {
-        let known = self.attempts.of(id);
+        let journal_entries = self.attempts.of(id);
         let mut nodes: BTreeMap<NodeId, String> = BTreeMap::new();
-        for (_, kept) in &known {
-            for (node, _) in &kept.shares {
-                nodes.entry(*node).or_insert_with(|| kept.names.of(&view.state, *node));
+        for (_, record) in &journal_entries {
+            for (node, _) in &record.shares {
+                nodes.entry(*node).or_insert_with(|| record.names.of(&view.state, *node));
             }
         }
         let assignment = Some(AssignmentRef { job_id: id.0, ..AssignmentRef::default() });
-        let want = OutputSizesWant { assignment, warnings_only: true };
-        let found = stream::iter(nodes)
-            .map(|(node, name)| async move { self.rows_on(node, &name, want).await });
-        let found: Vec<_> = found.buffered(AT_ONCE).collect().await;
+        let sizes_request = OutputSizesWant { assignment, warnings_only: true };
+        let queries = stream::iter(nodes)
+            .map(|(node, name)| async move { self.rows_on(node, &name, sizes_request).await });
+        let results: Vec<_> = queries.buffered(AT_ONCE).collect().await;
         let mut response = v1::ListOutputsResponse::default();
-        for rows in found {
+        for rows in results {
             append(&mut response, rows);
         }
         let key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
-        let mut empty_on: BTreeMap<_, usize> = BTreeMap::new();
+        let mut empty_node_counts: BTreeMap<_, usize> = BTreeMap::new();
         for row in response.outputs.iter().filter(|row| row.files == 0) {
-            *empty_on.entry(key(row)).or_default() += 1;
+            *empty_node_counts.entry(key(row)).or_default() += 1;
         }
-        // An output counts in the last attempt of its task, and is empty if it is on all nodes.
+        // Only a task's last attempt counts, and an output is empty only if it is empty on all
+        // nodes. A row without a name reports a node that did not respond, and always stays.
         response.outputs.retain(|row| {
             let attempt = AttemptNumber(row.attempt);
-            let is_last = job.tasks.get(row.task).is_some_and(|task| task.attempt == attempt);
-            let is_empty = || {
-                let shares = self.attempts.find(id, row.task, attempt).map(|(_, kept)| kept.shares);
-                let nodes: BTreeSet<_> = shares.iter().flatten().map(|(node, _)| *node).collect();
-                empty_on.get(&key(row)) == Some(&nodes.len())
+            let is_last_attempt =
+                job.tasks.get(row.task).is_some_and(|task| task.attempt == attempt);
+            let is_empty_everywhere = || {
+                let assignments =
+                    self.attempts.find(id, row.task, attempt).map(|(_, record)| record.shares);
+                let nodes: BTreeSet<_> =
+                    assignments.iter().flatten().map(|(node, _)| *node).collect();
+                empty_node_counts.get(&key(row)) == Some(&nodes.len())
             };
-            row.name.is_empty() || is_last && (!row.note.is_empty() || is_empty())
+            row.name.is_empty()
+                || is_last_attempt && (!row.note.is_empty() || is_empty_everywhere())
         });
         // A trial that was stopped early is not expected to have saved anything.
         response.outputs.retain(|row| {
             row.name.is_empty()
-                || job.trial(row.task).is_none_or(|it| it.status == TrialStatus::Completed)
+                || job.trial(row.task).is_none_or(|trial| trial.status == TrialStatus::Completed)
         });
         for rows in [&mut response.outputs, &mut response.undeclared] {
             rows.sort_by_key(|row| (row.task, row.attempt));
@@ -129,85 +150,96 @@ impl Api {
         &self,
         node: NodeId,
         name: &str,
-        want: OutputSizesWant,
+        sizes_request: OutputSizesWant,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
         let is_managed = may_be_evacuated(&state, node);
         if !is_away(self, node) {
-            let mut rows = rows_of(name, self.sizes_on(node, want).await);
+            let mut rows = rows_of(name, self.sizes_on(node, sizes_request).await);
             rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_managed);
             return rows;
         }
         if is_managed {
-            let request = request(node, &want.assignment.unwrap_or_default(), "");
-            let answers = self.copies_everywhere(&request).await.into_iter();
-            let listings = answers.filter_map(|answer| answer.listing);
-            let rows = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
-            if let Some(sizes) = listings.max_by_key(rows) {
+            let request = request(node, &sizes_request.assignment.unwrap_or_default(), "");
+            let responses = self.copies_everywhere(&request).await.into_iter();
+            let listings = responses.filter_map(|response| response.listing);
+            let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
+            if let Some(sizes) = listings.max_by_key(row_count) {
                 return evacuated_rows(name, sizes, self.env.wall_ms());
             }
         }
-        let why = if is_removed(&state, node) { REMOVED } else { "the node is unreachable" };
-        rows_of(name, Err(Refusal::unavailable(why)))
+        let reason = if is_removed(&state, node) { REMOVED } else { "the node is unreachable" };
+        rows_of(name, Err(Refusal::unavailable(reason)))
     }
 
-    async fn sizes_on(&self, node: NodeId, want: OutputSizesWant) -> Result<OutputSizes, Refusal> {
-        match self.ask_once(node, member_data::What::OutputSizes(want), PATIENCE).await? {
+    async fn sizes_on(
+        &self,
+        node: NodeId,
+        sizes_request: OutputSizesWant,
+    ) -> Result<OutputSizes, Refusal> {
+        match self.ask_once(node, member_data::What::OutputSizes(sizes_request), PATIENCE).await? {
             What::OutputSizes(sizes) => Ok(sizes),
             What::Error(error) => Err(agent_error(&error)),
             _ => Err(unexpected_reply()),
         }
     }
 
-    /// The copies that members have of what an attempt left on a node: one for each that has it.
+    /// The copies of an assignment's outputs, with one entry for each coordinator that stores one.
     async fn copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
-        let answers = self.copies_everywhere(&request(node, assignment, "")).await;
-        answers.into_iter().flat_map(|answer| answer.copies).collect()
+        let responses = self.copies_everywhere(&request(node, assignment, "")).await;
+        responses.into_iter().flat_map(|response| response.copies).collect()
     }
 }
 
-/// The rows for one node's answer. A node that did not answer has one row without a name.
+/// Converts one node's response to rows. A node that did not respond gets one row without a name.
 fn rows_of(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsResponse {
-    let empty = v1::JobOutput { node: node.into(), ..v1::JobOutput::default() };
+    let template = v1::JobOutput { node: node.into(), ..v1::JobOutput::default() };
     let sizes = match sizes {
         Ok(sizes) => sizes,
         Err(refusal) => {
-            let outputs = vec![v1::JobOutput { problem: refusal.message().into(), ..empty }];
+            let outputs = vec![v1::JobOutput { problem: refusal.message().into(), ..template }];
             return v1::ListOutputsResponse { outputs, ..v1::ListOutputsResponse::default() };
         }
     };
-    let row = |one: OutputSize| v1::JobOutput {
-        name: one.name,
-        size_bytes: one.size_bytes,
-        files: one.files,
-        node_until_wall_ms: [one.until_wall_ms, sizes.until_wall_ms].into_iter().find(|ms| *ms > 0),
-        task: one.task_index,
-        attempt: one.attempt,
-        note: one.note,
-        copy_problem: one.copy_problem,
-        largest: one.largest,
-        ..empty.clone()
+    let to_row = |output: OutputSize| v1::JobOutput {
+        name: output.name,
+        size_bytes: output.size_bytes,
+        files: output.files,
+        node_until_wall_ms: [output.until_wall_ms, sizes.until_wall_ms]
+            .into_iter()
+            .find(|wall_ms| *wall_ms > 0),
+        task: output.task_index,
+        attempt: output.attempt,
+        note: output.note,
+        copy_problem: output.copy_problem,
+        largest: output.largest,
+        ..template.clone()
     };
     v1::ListOutputsResponse {
-        outputs: sizes.outputs.into_iter().map(row).collect(),
-        undeclared: sizes.undeclared.into_iter().map(row).collect(),
+        outputs: sizes.outputs.into_iter().map(to_row).collect(),
+        undeclared: sizes.undeclared.into_iter().map(to_row).collect(),
         busy_nodes: sizes.is_held.then(|| node.into()).into_iter().collect(),
     }
 }
 
-/// The rows for the listing that a node evacuated. `copy_problem` marks what it could not copy.
-fn evacuated_rows(node: &str, sizes: OutputSizes, wall_ms: u64) -> v1::ListOutputsResponse {
+/// The rows for the listing that a node evacuated. `copy_problem` marks the files that the node
+/// could not copy.
+fn evacuated_rows(node: &str, sizes: OutputSizes, now_wall_ms: u64) -> v1::ListOutputsResponse {
     let mut rows = rows_of(node, Ok(sizes));
     for row in &mut rows.outputs {
-        (row.evacuated, row.node_until_wall_ms) = (true, None);
+        row.evacuated = true;
+        row.node_until_wall_ms = None;
     }
-    // These keep `node_until_wall_ms`, which all clients print as their expiry date.
+    // Undeclared files keep `node_until_wall_ms`, which all clients print as their expiry date.
     for row in &mut rows.undeclared {
         row.evacuated = true;
         if !row.copy_problem.is_empty() {
-            (row.files, row.note) = (0, format!("lost with the node: {}", row.copy_problem));
-        } else if row.node_until_wall_ms.is_some_and(|until| until < wall_ms) {
-            (row.files, row.size_bytes, row.largest) = (0, 0, Vec::new());
+            row.files = 0;
+            row.note = format!("lost with the node: {}", row.copy_problem);
+        } else if row.node_until_wall_ms.is_some_and(|until_wall_ms| until_wall_ms < now_wall_ms) {
+            row.files = 0;
+            row.size_bytes = 0;
+            row.largest = Vec::new();
         }
     }
     rows
@@ -215,8 +247,8 @@ fn evacuated_rows(node: &str, sizes: OutputSizes, wall_ms: u64) -> v1::ListOutpu
 
 /// Adds the coordinators' copies to the rows of one node.
 fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>) {
-    let unanswered = rows.iter().find(|row| row.name.is_empty());
-    let problem = unanswered.map(|row| row.problem.clone()).unwrap_or_default();
+    let node_error_row = rows.iter().find(|row| row.name.is_empty());
+    let problem = node_error_row.map(|row| row.problem.clone()).unwrap_or_default();
     for OutputCopy { name, size_bytes, files, until_wall_ms } in copies {
         let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
             let node = node.into();
@@ -238,18 +270,19 @@ fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>
     rows.sort_by(|a, b| a.name.cmp(&b.name));
 }
 
-fn append(all: &mut v1::ListOutputsResponse, more: v1::ListOutputsResponse) {
-    all.outputs.extend(more.outputs);
-    all.undeclared.extend(more.undeclared);
-    all.busy_nodes.extend(more.busy_nodes);
+fn append(response: &mut v1::ListOutputsResponse, rows: v1::ListOutputsResponse) {
+    response.outputs.extend(rows.outputs);
+    response.undeclared.extend(rows.undeclared);
+    response.busy_nodes.extend(rows.busy_nodes);
 }
 
-/// The nodes of an attempt, each once: what several shares leave on one lies in one place.
+/// One assignment for each node of an attempt. That is enough, since all assignments on a node
+/// share their outputs.
 fn by_node(location: &AttemptLocation) -> Vec<(NodeId, AssignmentRef)> {
     let mut nodes: Vec<(NodeId, AssignmentRef)> = Vec::new();
-    for share in &location.shares {
-        if !nodes.iter().any(|(node, _)| *node == share.node) {
-            nodes.push((share.node, share.assignment));
+    for assignment_location in &location.shares {
+        if !nodes.iter().any(|(node, _)| *node == assignment_location.node) {
+            nodes.push((assignment_location.node, assignment_location.assignment));
         }
     }
     nodes

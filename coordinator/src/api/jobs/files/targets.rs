@@ -1,4 +1,5 @@
-//! Whom to ask for files: the node of an attempt, or one that can mount a volume.
+//! Authorizes a file request and chooses its node: the node of an attempt, or one that can mount a
+//! volume.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -22,26 +23,28 @@ use yard_core::state::{SecretName, State};
 use yard_proto::internal::{AssignmentRef, MemberData, VolumeVisit, member_data};
 use yard_proto::v1;
 
-/// Nodes that are asked for a volume one after the other.
+/// The maximum number of nodes that are tried, in turn, for a volume.
 const TRIES: usize = 3;
 
-/// Where files are.
+/// The files that a request refers to, and the nodes that can serve them.
 pub(crate) struct FileTarget {
-    /// Those that can be asked, the best first.
+    /// The nodes that can serve the request, best first.
     nodes: Vec<NodeId>,
     pub(crate) of: FileLocation,
     /// For an attempt, the name of its node.
     pub(crate) node_name: String,
 }
 
+/// Whether the files belong to an attempt or to a volume.
 pub(crate) enum FileLocation {
-    /// An attempt, on its one node.
+    /// The files of an attempt on one node.
     Attempt(JobId, AssignmentRef),
+    /// A volume, which the node mounts temporarily if needed.
     Volume(VolumeVisit),
 }
 
 impl FileTarget {
-    /// The attempt and its node.
+    /// The node and the assignment, if the files belong to an attempt.
     pub(crate) fn attempt(&self) -> Option<(NodeId, &AssignmentRef)> {
         match &self.of {
             FileLocation::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
@@ -49,7 +52,8 @@ impl FileTarget {
         }
     }
 
-    /// Refuses what an agent of the version before would take for another question.
+    /// Refuses a node whose agent lacks the `FILES` capability. Such an older agent would
+    /// misinterpret a request to follow or write files.
     pub(crate) fn check_agent(&self, state: &State) -> Result<(), Refusal> {
         let node = self.nodes.first().and_then(|node| state.nodes.get(*node));
         let Some(node) = node.filter(|node| !node.facts.can(capability::FILES)) else {
@@ -63,7 +67,7 @@ impl FileTarget {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotInThisVersion, message))
     }
 
-    /// The job, if they are of one.
+    /// The job, if the files belong to an attempt.
     pub(crate) fn job(&self) -> Option<JobId> {
         match self.of {
             FileLocation::Attempt(job, _) => Some(job),
@@ -71,17 +75,18 @@ impl FileTarget {
         }
     }
 
-    /// The two fields by which a node knows it.
+    /// The `assignment` and `volume` fields of a request to the agent. Exactly one is set.
     pub(crate) fn fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
         match &self.of {
             FileLocation::Attempt(_, assignment) => (Some(*assignment), None),
-            FileLocation::Volume(visit) => (None, Some(visit.clone())),
+            FileLocation::Volume(mount) => (None, Some(mount.clone())),
         }
     }
 }
 
 impl View {
-    /// The role that the user needs for the files of a place, and the workspace to have it in.
+    /// The role that the user needs to access the files at `place`, and the workspace in which it
+    /// is needed.
     pub(super) fn role_for_files(
         &self,
         place: &v1::FilePlace,
@@ -91,13 +96,15 @@ impl View {
             return Ok((Role::User, self.workspace(name)?));
         }
         let (_, job) = self.job(place.job_id)?;
-        Ok((if job.owner == self.user { Role::User } else { Role::Operator }, job.workspace))
+        let role = if job.owner == self.user { Role::User } else { Role::Operator };
+        Ok((role, job.workspace))
     }
 }
 
 impl Api {
-    /// Whom to ask for a place. Files are more than logs: those of a job are for who may change it,
-    /// those of a volume for who may use it in jobs.
+    /// Authorizes access to `place`, and finds its nodes. Files are more sensitive than logs: a
+    /// job's files need the right to change the job, and a volume's need the right to use it in
+    /// jobs.
     pub(crate) async fn file_target(
         &self,
         view: &View,
@@ -122,10 +129,14 @@ impl Api {
         }
         let task = position(job, place.task, place.task_index)?;
         let location = self.location(view, id, job, task, AttemptNumber(place.attempt))?;
-        let share = share_on(view, &location, &place.node)?;
-        let of = FileLocation::Attempt(id, share.assignment);
-        let node = share.node;
-        Ok(FileTarget { nodes: vec![node], of, node_name: location.names.of(&view.state, node) })
+        let assignment_location = share_on(view, &location, &place.node)?;
+        let file_location = FileLocation::Attempt(id, assignment_location.assignment);
+        let node = assignment_location.node;
+        Ok(FileTarget {
+            nodes: vec![node],
+            of: file_location,
+            node_name: location.names.of(&view.state, node),
+        })
     }
 
     async fn volume_target(
@@ -155,50 +166,50 @@ impl Api {
         let user = state.principals.get(view.user);
         let unix_login = user.and_then(|user| user.unix.as_deref()).unwrap_or_default().into();
         let spec = minicbor::to_vec(&spec).expect("writing to memory does not fail").into();
-        let visit = VolumeVisit { spec, credentials, unix_login };
-        Ok(FileTarget { nodes, of: FileLocation::Volume(visit), node_name: String::new() })
+        let mount = VolumeVisit { spec, credentials, unix_login };
+        Ok(FileTarget { nodes, of: FileLocation::Volume(mount), node_name: String::new() })
     }
 
-    /// Asks for files. A volume is on many nodes: of those that are not in touch, the next.
+    /// Sends a request to the target's first reachable node. Only a volume has more than one.
     pub(crate) async fn ask_target(
         &self,
         view: &View,
         target: &FileTarget,
-        question: member_data::What,
+        request: member_data::What,
     ) -> Result<Answer, Refusal> {
         if target.attempt().is_some_and(|(node, _)| is_removed(&view.state, node)) {
             let message =
                 format!("node {} was removed, together with these files", target.node_name);
             return Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message));
         }
-        let mut last = Refusal::unavailable("no node is available for this request");
+        let mut last_error = Refusal::unavailable("no node is available for this request");
         for node in target.nodes.iter().take(TRIES) {
-            let nothing = Box::pin(stream::pending());
-            match ask_on(self, *node, Some(view.user), question.clone(), nothing).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => last = error.into(),
+            let no_inputs = Box::pin(stream::pending());
+            match ask_on(self, *node, Some(view.user), request.clone(), no_inputs).await {
+                Ok(agent_stream) => return Ok(agent_stream),
+                Err(error) => last_error = error.into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    /// Asks the first one, and lets more follow.
+    /// Sends a request to the target's first node, followed by the messages of `inputs`.
     pub(crate) async fn ask_target_on(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         target: &FileTarget,
-        question: member_data::What,
-        more: Answers<MemberData>,
+        request: member_data::What,
+        inputs: Answers<MemberData>,
     ) -> Result<Answer, Refusal> {
         let node = target.nodes.first().copied();
         let node =
             node.ok_or_else(|| Refusal::unavailable("no node is available for this request"))?;
-        Ok(ask_on(self, node, who.user().ok(), question, more).await?)
+        Ok(ask_on(self, node, caller.user().ok(), request, inputs).await?)
     }
 }
 
-/// Nodes that can be asked for a volume, and what it is to them. The one that serves it has the
-/// files itself, and needs no client.
+/// The nodes that can serve a volume's files, and the mount spec for the first of them. A file
+/// server is chosen for its own volume, since it has the files locally and needs no NFS client.
 fn hosts_of(
     state: &State,
     workspace: WorkspaceId,
@@ -206,16 +217,16 @@ fn hosts_of(
     spec: MountSpec,
 ) -> Result<(Vec<NodeId>, MountSpec), Refusal> {
     let server = server_of(&spec).map(|(name, _)| name.to_string());
-    let wanted = Some(place.node.as_str()).filter(|name| !name.is_empty());
-    let wanted = wanted.or(server.as_deref());
+    let required_node = Some(place.node.as_str()).filter(|name| !name.is_empty());
+    let required_node = required_node.or(server.as_deref());
     let mut nodes = nodes_for(state, workspace, &place.volume, &spec);
-    if let Some(name) = wanted {
+    if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
-        let has_it = server.as_deref() == Some(name) && can_show(state, node);
-        nodes = Vec::from_iter((has_it || nodes.contains(&node)).then_some(node));
+        let is_usable_server = server.as_deref() == Some(name) && can_show(state, node);
+        nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first) = nodes.first().copied() else {
-        let message = match wanted {
+        let message = match required_node {
             Some(name) if server.as_deref() == Some(name) => {
                 format!("{name}, which serves the volume, is not up: yard node show {name}")
             }
@@ -234,35 +245,37 @@ fn hosts_of(
     Ok((nodes, on_node(state, spec, first)))
 }
 
-/// Whether a node is up and shows directories to people.
+/// Whether a node is up, and its agent can serve file requests.
 fn can_show(state: &State, id: NodeId) -> bool {
     let node = state.nodes.get(id);
     node.is_some_and(|node| node.state == NodeState::Up && node.facts.can(capability::FILES))
 }
 
-/// Nodes that can mount a volume: those with jobs that use it first, as it is mounted there, then
-/// always the same ones, where it may still be.
+/// The nodes that can mount a volume. Nodes whose jobs use it come first, since it is mounted
+/// there. The others follow in a stable hash order, so that repeated requests can reuse a temporary
+/// mount.
 fn nodes_for(state: &State, workspace: WorkspaceId, name: &str, spec: &MountSpec) -> Vec<NodeId> {
-    let needed = capability::of_mount(&spec.kind);
-    // In the canonical text of a job, a volume stands so.
-    let text = format!("\"name\":\"{name}\"");
-    let uses = state.allocations.iter().filter(|(_, allocation)| {
+    let required_capability = capability::of_mount(&spec.kind);
+    // How a canonical job spec refers to the volume.
+    let spec_fragment = format!("\"name\":\"{name}\"");
+    let using_allocations = state.allocations.iter().filter(|(_, allocation)| {
         let job = state.jobs.get(allocation.job).filter(|job| job.workspace == workspace);
         job.is_some_and(|job| {
             let mut needs = job.plan.shape.place.needs.iter().flatten();
-            needs.any(|one| *one == needed) && job.spec.contains(&text)
+            needs.any(|needed| *needed == required_capability) && job.spec.contains(&spec_fragment)
         })
     });
-    let uses = uses.flat_map(|(_, allocation)| allocation.shares.iter().map(|share| share.node));
-    let mounted: BTreeSet<NodeId> = uses.collect();
-    let rank = |id: &NodeId| {
-        let mixed = crc32fast::hash(format!("{name}/{id}").as_bytes());
-        (!mounted.contains(id), mixed)
+    let assignments = using_allocations.flat_map(|(_, allocation)| &allocation.shares);
+    let mounted: BTreeSet<NodeId> = assignments.map(|assignment| assignment.node).collect();
+    let sort_key = |id: &NodeId| {
+        let hash = crc32fast::hash(format!("{name}/{id}").as_bytes());
+        (!mounted.contains(id), hash)
     };
-    let can = state.nodes.iter();
-    let can = can.filter(|(_, node)| node.state == NodeState::Up && node.facts.can(&needed));
-    let can = can.map(|(id, _)| id).filter(|id| can_show(state, *id));
-    let mut nodes: Vec<NodeId> = can.collect();
-    nodes.sort_by_key(rank);
+    let candidates = state.nodes.iter();
+    let candidates = candidates
+        .filter(|(_, node)| node.state == NodeState::Up && node.facts.can(&required_capability));
+    let candidates = candidates.map(|(id, _)| id).filter(|id| can_show(state, *id));
+    let mut nodes: Vec<NodeId> = candidates.collect();
+    nodes.sort_by_key(sort_key);
     nodes
 }

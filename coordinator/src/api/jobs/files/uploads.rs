@@ -1,5 +1,5 @@
-//! Files from a user for an attempt that runs, or for a volume. What the client sends goes to the
-//! agent as it is, and its answers back.
+//! Uploads a user's files to a running attempt or to a volume. Messages are relayed unchanged
+//! between the client and the agent.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -18,52 +18,56 @@ use yard_proto::v1;
 use yard_proto::v1::write_files_request::What as Input;
 
 impl Api {
-    /// Whoever writes files for a job acts as its owner: it is written down as any other visit.
+    /// Writing a job's files acts as the job's owner, so it is authorized and audited like an exec
+    /// session.
     pub(crate) async fn write_job_files(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
     ) -> Result<Answers<v1::WriteFilesResponse>, Refusal> {
         let Some(Input::Directory(place)) = first_message(&mut inputs).await?.what else {
             return Err(Refusal::invalid("directory", "must be the first message"));
         };
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let target = self.file_target(&view, &place).await?;
         target.check_agent(&view.state)?;
         let job = target.job();
-        let needed = view.role_for_files(&place)?;
+        let required_role = view.role_for_files(&place)?;
         if let Some((id, (_, assignment))) = job.zip(target.attempt()) {
             view.authorise_session(id)?;
-            self.audit_session(who, id, assignment.task_index, Interaction::Exec).await?;
+            self.audit_session(caller, id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.fields();
-        let want = FileWriteWant { assignment, root: place.root, path: place.path, volume };
-        let more = inputs.scan((), |(), input| ready(upload_messages(input)));
-        let more: Answers<MemberData> = match job {
-            // Whoever does not read the answers is not seen by the look at them.
+        let write_request =
+            FileWriteWant { assignment, root: place.root, path: place.path, volume };
+        let agent_inputs = inputs.scan((), |(), input| ready(upload_messages(input)));
+        let agent_inputs: Answers<MemberData> = match job {
+            // Authorization is rechecked when the client reads a response, but a client might only
+            // send. So the inputs need their own check.
             Some(id) => {
-                let unwelcome = self.clone().until_session_revoked(who.clone(), id);
-                Box::pin(more.take_until(Box::pin(unwelcome)))
+                let revoked_session = self.clone().until_session_revoked(caller.clone(), id);
+                Box::pin(agent_inputs.take_until(Box::pin(revoked_session)))
             }
             None => {
-                let revoked = self.clone().until_role_lost(who.clone(), needed);
-                Box::pin(more.take_until(Box::pin(revoked)))
+                let revoked = self.clone().until_role_lost(caller.clone(), required_role);
+                Box::pin(agent_inputs.take_until(Box::pin(revoked)))
             }
         };
-        let question = member_data::What::WriteFiles(want);
-        let answer = self.ask_target_on(who, &target, question, more).await?;
-        let parts = response_stream(answer, None, |what| match what {
+        let request = member_data::What::WriteFiles(write_request);
+        let agent_stream = self.ask_target_on(caller, &target, request, agent_inputs).await?;
+        let responses = response_stream(agent_stream, None, |message| match message {
             What::FileWritten(written) => Some(written),
             _ => None,
         });
         Ok(match job {
-            Some(id) => self.while_session_allowed(who, id, parts),
-            None => self.while_role_held(who, None, needed, parts),
+            Some(id) => self.while_session_allowed(caller, id, responses),
+            None => self.while_role_held(caller, None, required_role, responses),
         })
     }
 }
 
-/// What follows a question, as long as the client sends what can be taken.
+/// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
+/// chunk.
 fn upload_messages(
     input: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<MemberData, Status>> {
@@ -72,6 +76,6 @@ fn upload_messages(
         Some(Input::Data(data)) => data.len(),
         _ => 0,
     };
-    let what = Some(member_data::What::FileInput(input));
-    (len <= LOG_READ_BYTES_MAX).then_some(Ok(MemberData { what }))
+    let payload = Some(member_data::What::FileInput(input));
+    (len <= LOG_READ_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
 }

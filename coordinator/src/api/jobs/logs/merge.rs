@@ -1,7 +1,7 @@
-//! Output of several machines as one, in the order in which it was written.
+//! Merges the log streams of several nodes, in the order in which the logs were written.
 //!
-//! **Invariant.** A machine that says nothing holds the others up for a moment only, and then no
-//! more until it speaks again.
+//! **Invariant.** An idle stream delays the others only once, for a short timeout. It is then not
+//! waited for until it sends again.
 
 use crate::sessions::Answers;
 use futures_util::{StreamExt, stream};
@@ -12,56 +12,74 @@ use tokio::time::timeout;
 use tonic::Status;
 use yard_proto::v1::{LogsResponse, logs_response};
 
-/// How long a machine is waited for that may have something older: it has, or says that it is done.
+/// How long to wait for a node that may still send an older chunk. Without `follow`, a node
+/// promptly sends either a chunk or the end of its stream.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The same while its output is followed: it may be silent for hours.
+/// The same with `follow`, where a node may send nothing for hours.
 const PATIENCE_FOLLOWING: Duration = Duration::from_millis(100);
 
-/// What comes from one machine.
+/// The log stream of one node.
 struct NodeStream {
     answers: Answers<LogsResponse>,
+    /// The next message, which has been received but not emitted yet.
     head: Option<Result<LogsResponse, Status>>,
-    /// When its last piece was written.
+    /// When the latest chunk was written. The merge sorts by this.
     wall_ms: u64,
-    /// It is not waited for.
+    /// The stream has timed out, and is not waited for until it sends again.
     quiet: bool,
     over: bool,
 }
 
-/// All parts as one.
-pub(crate) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answers<LogsResponse> {
-    let patience = if follow { PATIENCE_FOLLOWING } else { PATIENCE };
-    let part = |answers| NodeStream { answers, head: None, wall_ms: 0, quiet: false, over: false };
-    let parts: Vec<NodeStream> = parts.into_iter().map(part).collect();
-    Box::pin(stream::unfold(parts, move |mut parts| async move {
-        if timeout(patience, heads(&mut parts, true)).await.is_err() {
-            let silent = parts.iter_mut().filter(|part| part.head.is_none());
-            silent.for_each(|part| part.quiet = true);
-            heads(&mut parts, false).await;
+/// Which streams [`fill_heads`] waits for.
+#[derive(Clone, Copy, PartialEq)]
+enum WaitFor {
+    /// All that are not idle, and at least one.
+    AllActive,
+    /// Any one.
+    Any,
+}
+
+/// Merges `streams` by the time at which their chunks were written.
+pub(crate) fn in_order(streams: Vec<Answers<LogsResponse>>, follow: bool) -> Answers<LogsResponse> {
+    let merge_timeout = if follow { PATIENCE_FOLLOWING } else { PATIENCE };
+    let new_stream = |responses| NodeStream {
+        answers: responses,
+        head: None,
+        wall_ms: 0,
+        quiet: false,
+        over: false,
+    };
+    let nodes: Vec<NodeStream> = streams.into_iter().map(new_stream).collect();
+    Box::pin(stream::unfold(nodes, move |mut nodes| async move {
+        if timeout(merge_timeout, heads(&mut nodes, WaitFor::AllActive)).await.is_err() {
+            let timed_out = nodes.iter_mut().filter(|node| node.head.is_none());
+            timed_out.for_each(|node| node.quiet = true);
+            heads(&mut nodes, WaitFor::Any).await;
         }
-        let first = parts.iter_mut().filter(|part| part.head.is_some());
-        let first = first.min_by_key(|part| part.wall_ms)?;
-        Some((first.head.take()?, parts))
+        let ready = nodes.iter_mut().filter(|node| node.head.is_some());
+        let oldest = ready.min_by_key(|node| node.wall_ms)?;
+        Some((oldest.head.take()?, nodes))
     }))
 }
 
-/// Waits for the next piece of every part that is waited for, or of any.
-async fn heads(parts: &mut [NodeStream], all: bool) {
+/// Polls the streams until those that `wait_for` selects have a head, or until all have finished.
+async fn heads(nodes: &mut [NodeStream], wait_for: WaitFor) {
     poll_fn(|cx| {
-        let mut has_one = false;
-        let mut lacks_one = false;
-        for part in parts.iter_mut() {
-            if part.head.is_none() && !part.over {
-                match part.answers.poll_next_unpin(cx) {
-                    Poll::Ready(Some(head)) => part.take(head),
-                    Poll::Ready(None) => part.over = true,
-                    Poll::Pending => lacks_one |= !part.quiet,
+        let mut has_head = false;
+        let mut has_pending_active = false;
+        for node in nodes.iter_mut() {
+            if node.head.is_none() && !node.over {
+                match node.answers.poll_next_unpin(cx) {
+                    Poll::Ready(Some(head)) => node.take(head),
+                    Poll::Ready(None) => node.over = true,
+                    Poll::Pending => has_pending_active |= !node.quiet,
                 }
             }
-            has_one |= part.head.is_some();
+            has_head |= node.head.is_some();
         }
-        let is_over = parts.iter().all(|part| part.over);
-        if is_over || (has_one && !(all && lacks_one)) { Poll::Ready(()) } else { Poll::Pending }
+        let are_all_finished = nodes.iter().all(|node| node.over);
+        let must_wait = wait_for == WaitFor::AllActive && has_pending_active;
+        if are_all_finished || (has_head && !must_wait) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
@@ -69,10 +87,11 @@ async fn heads(parts: &mut [NodeStream], all: bool) {
 impl NodeStream {
     fn take(&mut self, head: Result<LogsResponse, Status>) {
         if let Ok(LogsResponse { what: Some(logs_response::What::Chunk(chunk)) }) = &head {
-            // Whatever has no time follows what came before it.
+            // A chunk without a time keeps the time of the previous one.
             self.wall_ms = self.wall_ms.max(chunk.written_wall_ms);
         }
-        (self.head, self.quiet) = (Some(head), false);
+        self.head = Some(head);
+        self.quiet = false;
     }
 }
 
@@ -95,26 +114,29 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_piece_comes_first_and_silence_holds_nothing_up() {
-        let whole = |rank, times: &[u64]| {
-            let pieces: Vec<_> = times.iter().map(|ms| piece(rank, *ms)).collect();
-            Box::pin(stream::iter(pieces)) as Answers<LogsResponse>
+        let finished_stream = |rank, times: &[u64]| {
+            let chunks: Vec<_> = times.iter().map(|wall_ms| piece(rank, *wall_ms)).collect();
+            Box::pin(stream::iter(chunks)) as Answers<LogsResponse>
         };
-        let mut logs = in_order(vec![whole(0, &[10, 30, 0]), whole(1, &[20, 40])], false);
+        let follow = false;
+        let mut logs =
+            in_order(vec![finished_stream(0, &[10, 30, 0]), finished_stream(1, &[20, 40])], follow);
         for expected in [(0, 10), (1, 20), (0, 30), (0, 0), (1, 40)] {
             assert_eq!(next(&mut logs).await, Some(expected));
         }
         assert_eq!(next(&mut logs).await, None);
 
-        let (say, said) = tokio::sync::mpsc::channel(8);
-        let slow = Box::pin(tokio_stream::wrappers::ReceiverStream::new(said));
-        let mut logs = in_order(vec![slow, whole(1, &[20, 40, 50])], true);
-        let begun = tokio::time::Instant::now();
+        let (sender, receiver) = tokio::sync::mpsc::channel(8);
+        let slow = Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver));
+        let follow = true;
+        let mut logs = in_order(vec![slow, finished_stream(1, &[20, 40, 50])], follow);
+        let started_at = tokio::time::Instant::now();
         assert_eq!(next(&mut logs).await, Some((1, 20)));
         assert_eq!(next(&mut logs).await, Some((1, 40)));
-        assert_eq!(begun.elapsed(), PATIENCE_FOLLOWING, "it was waited for once");
-        say.send(piece(0, 45)).await.unwrap();
+        assert_eq!(started_at.elapsed(), PATIENCE_FOLLOWING, "the idle stream delays only once");
+        sender.send(piece(0, 45)).await.unwrap();
         assert_eq!(next(&mut logs).await, Some((0, 45)));
-        drop(say);
+        drop(sender);
         assert_eq!(next(&mut logs).await, Some((1, 50)));
         assert_eq!(next(&mut logs).await, None);
     }

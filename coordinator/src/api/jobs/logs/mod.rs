@@ -1,4 +1,4 @@
-//! Logs of an attempt: the streams of all ranks as one, from the agents that have them.
+//! Reads the logs of an attempt from its nodes, and merges those of all ranks into one stream.
 
 mod merge;
 mod node_logs;
@@ -20,43 +20,49 @@ use yard_proto::internal::{LogSource, LogWant};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
 impl Api {
-    /// Reads logs, and goes on until the attempt has ended if that is asked for.
+    /// Streams the logs of an attempt. With `follow`, continues until the attempt has finished.
     pub(crate) async fn read_logs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::LogsRequest,
     ) -> Result<Answers<LogsResponse>, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = position(job, request.task, request.task_index)?;
         let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
-        let wants = node_requests(&location, &request)?;
+        let requests = node_requests(&location, &request)?;
         let head = v1::LogHead { attempt: location.attempt.0, ranks: location.ranks() };
-        // One question for each machine, all at once.
-        let alone = wants.len() == 1;
-        let user = who.user().ok();
-        let share = |(share, want): (&ShareLocation, LogWant)| {
-            NodeLogs::new(self, user, (share.node, share.first_rank), want, alone)
+        // One request for each assignment; they run concurrently.
+        let is_only_node = requests.len() == 1;
+        let user = caller.user().ok();
+        let new_reader = |(assignment, node_request): (&ShareLocation, LogWant)| {
+            NodeLogs::new(
+                self,
+                user,
+                (assignment.node, assignment.first_rank),
+                node_request,
+                is_only_node,
+            )
         };
-        let mut shares: Vec<NodeLogs> = wants.into_iter().map(share).collect();
-        for share in &mut shares {
-            share.switch_to_replicas().await;
+        let mut readers: Vec<NodeLogs> = requests.into_iter().map(new_reader).collect();
+        for reader in &mut readers {
+            reader.switch_to_replicas().await;
         }
-        if !shares.iter().any(NodeLogs::has_copies) {
-            first_answer(&mut shares).await?;
+        if !readers.iter().any(NodeLogs::has_copies) {
+            first_answer(&mut readers).await?;
         }
         let head = LogsResponse { what: Some(logs_response::What::Head(head)) };
-        let merged = in_order(shares.into_iter().map(NodeLogs::stream).collect(), request.follow);
+        let merged = in_order(readers.into_iter().map(NodeLogs::stream).collect(), request.follow);
         let stop = self.stop.clone();
-        let ends = async move { stop.cancelled().await };
-        let rest = merged.take_until(Box::pin(ends));
-        let logs = Box::pin(stream::iter([Ok(head)]).chain(rest));
-        Ok(self.while_admitted(who, Some(id), logs))
+        let shutdown = async move { stop.cancelled().await };
+        let body = merged.take_until(Box::pin(shutdown));
+        let logs = Box::pin(stream::iter([Ok(head)]).chain(body));
+        Ok(self.while_admitted(caller, Some(id), logs))
     }
 }
 
-/// What is asked of each machine.
+/// The request to the agent for each assignment that has a selected rank.
 fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,
@@ -65,10 +71,12 @@ fn node_requests<'a>(
     if let Some(rank) = ranks.iter().find(|rank| **rank >= location.ranks()) {
         return Err(Refusal::no_such("rank", rank));
     }
-    let count = match (request.prepare, ranks.is_empty()) {
-        (true, _) => location.shares.len(),
-        (false, true) => location.ranks() as usize,
-        (false, false) => ranks.len(),
+    let count = if request.prepare {
+        location.shares.len()
+    } else if ranks.is_empty() {
+        location.ranks() as usize
+    } else {
+        ranks.len()
     };
     if count > LOG_RANKS_MAX {
         let problem = format!(
@@ -82,43 +90,46 @@ fn node_requests<'a>(
         .iter()
         .map(|position| ((position.rank, position.stream), position.offset))
         .collect();
-    let mut found: Vec<(&ShareLocation, LogWant)> = Vec::new();
-    for share in &location.shares {
+    let mut requests: Vec<(&ShareLocation, LogWant)> = Vec::new();
+    for assignment in &location.shares {
         let mut sources = Vec::new();
-        // Before the ranks there is one of each machine, which its first rank stands for.
-        let of_share = share.first_rank..share.first_rank.saturating_add(share.ranks);
-        let is_named = ranks.is_empty() || of_share.clone().any(|rank| ranks.contains(&rank));
-        let prepare = request.prepare && is_named;
-        let local_ranks = if request.prepare { 0..u32::from(prepare) } else { 0..share.ranks };
+        // An assignment has one prepare log, which is addressed as its first rank.
+        let assignment_ranks =
+            assignment.first_rank..assignment.first_rank.saturating_add(assignment.ranks);
+        let is_selected =
+            ranks.is_empty() || assignment_ranks.clone().any(|rank| ranks.contains(&rank));
+        let reads_prepare_log = request.prepare && is_selected;
+        let local_ranks =
+            if request.prepare { 0..u32::from(reads_prepare_log) } else { 0..assignment.ranks };
         for local_rank in local_ranks {
-            let rank = share.first_rank + local_rank;
-            if !prepare && !ranks.is_empty() && !ranks.contains(&rank) {
+            let rank = assignment.first_rank + local_rank;
+            if !reads_prepare_log && !ranks.is_empty() && !ranks.contains(&rank) {
                 continue;
             }
             for stream in streams(request.stream()) {
-                let known = offsets.get(&(rank, *stream as i32)).copied();
+                let resume_offset = offsets.get(&(rank, *stream as i32)).copied();
                 sources.push(LogSource {
                     local_rank,
                     stream: *stream as i32,
-                    offset: known.unwrap_or(request.offset),
+                    offset: resume_offset.unwrap_or(request.offset),
                 });
             }
         }
         if !sources.is_empty() {
-            let want = LogWant {
-                assignment: Some(share.assignment),
+            let node_request = LogWant {
+                assignment: Some(assignment.assignment),
                 sources,
                 tail_lines: request.tail_lines,
                 follow: request.follow,
                 since_wall_ms: request.since_wall_ms,
                 times: request.times,
-                prepare,
+                prepare: reads_prepare_log,
             };
-            found.push((share, want));
+            requests.push((assignment, node_request));
         }
     }
-    // Several machines are put in order by the times of their pieces.
-    let are_several = found.len() > 1;
-    found.iter_mut().for_each(|(_, want)| want.times |= are_several);
-    Ok(found)
+    // Merging the logs of several nodes needs the time of each chunk.
+    let needs_merge = requests.len() > 1;
+    requests.iter_mut().for_each(|(_, node_request)| node_request.times |= needs_merge);
+    Ok(requests)
 }

@@ -1,9 +1,9 @@
-//! Logs of the ranks on one node, as a part of an attempt's logs.
+//! Reads the logs of the ranks on one node, as a part of an attempt's logs.
 //!
-//! **Invariant.** A machine that does not answer spoils nothing for the others: of its streams it
-//! is told that they are not complete, and why. Who follows them gets them again as soon as the
-//! machine is back, from where they broke. Of a machine that is gone, the copies are told that
-//! members keep: the full logs if it evacuated them, or else the replicas.
+//! **Invariant.** An unreachable node does not affect the logs of the others: its streams are
+//! reported as incomplete, with the reason. With `follow`, they resume at their offsets as soon as
+//! the node is back. For a lost or removed node, the coordinators' copies are served: the full logs
+//! if the node evacuated them, or else the replicas.
 
 use crate::api::Api;
 use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
@@ -25,45 +25,51 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{LogWant, member_data};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
-/// Streams of a machine of which a copy is looked for until one is found.
+/// The maximum number of a node's streams that are probed to find out whether replicas exist.
 const COPIES_TRIED_MAX: usize = 16;
-/// Of bytes between those that were copied.
+/// The reason for the gap in the middle of an unreachable node's replica.
 const NOT_COPIED: &str =
     "the node is unreachable, and the replica has only the beginning and the end of the log";
-/// Of whatever follows a copy.
+/// The reason for a possible gap at the end of an unreachable node's replica.
 const MACHINE_GONE: &str =
     "the node is unreachable; this is a replica, which may lack the last seconds of the log";
-/// The same three for a node that was removed: between replicated bytes, after them, and instead.
+/// The reason for the gap in the middle of a removed node's replica.
 const REMOVED_NOT_COPIED: &str =
     "the node was removed, and the replica has only the beginning and the end of the log";
+/// The reason for a possible gap at the end of a removed node's replica.
 const REMOVED_REPLICA: &str = "the node was removed, and no coordinator has its full log; this is \
                                a replica, which may lack the last seconds of the log";
+/// The reason why a removed node has no logs at all.
 const REMOVED_NO_COPY: &str = "the node was removed, and no coordinator that is up has a copy: \
                                the log has expired, or the node was lost before it was copied";
-/// How often it is looked whether a machine that says nothing is gone.
+/// How often to check whether a node that sends nothing is lost or removed.
 const LOOK: Duration = Duration::from_secs(1);
-/// Pause before a machine whose output is followed is asked again.
+/// With `follow`, the delay before a request to an unreachable node is retried.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// The output of one machine's ranks.
+/// Reads the logs of one node's ranks: from its agent, or from the coordinators' copies.
 pub(crate) struct NodeLogs {
     api: Api,
-    /// Who reads it.
+    /// The user who reads the logs.
     user: Option<PrincipalId>,
     node: NodeId,
     first_rank: u32,
-    /// What is still wanted, from where on.
+    /// The request to the agent. It is kept up to date: the unfinished streams, at their current
+    /// offsets.
     want: LogWant,
-    /// Whether no other machine has a part of the attempt.
+    /// Whether the client reads no other node. Errors then fail the whole call.
     alone: bool,
+    /// Sends `request`, and resolves to the agent's response stream.
     asked: MaybeDone<BoxFuture<'static, Result<Answer, AskError>>>,
     answer: Option<Answer>,
-    /// Where copies come from, if the machine is gone.
+    /// The reader of the replicas, if the node is lost or removed and they exist.
     copies: Option<ReplicaReader>,
-    /// The full logs, if the machine is gone and has evacuated them.
+    /// The full logs, if the node is lost or removed and has evacuated them.
     evacuated: Option<EvacuatedLogs>,
-    /// Whether it was told that the machine does not answer, and it has not said anything since.
+    /// Whether the client was notified of the node's current outage. Reset by the node's next
+    /// message.
     told: bool,
+    /// Messages that are ready for the client.
     out: VecDeque<logs_response::What>,
     over: bool,
 }
@@ -73,17 +79,17 @@ impl NodeLogs {
         api: &Api,
         user: Option<PrincipalId>,
         (node, first_rank): (NodeId, u32),
-        want: LogWant,
-        alone: bool,
+        request: LogWant,
+        is_only_node: bool,
     ) -> NodeLogs {
         NodeLogs {
-            asked: maybe_done(question(api, user, node, &want)),
+            asked: maybe_done(question(api, user, node, &request)),
             api: api.clone(),
             user,
             node,
             first_rank,
-            want,
-            alone,
+            want: request,
+            alone: is_only_node,
             answer: None,
             copies: None,
             evacuated: None,
@@ -93,12 +99,12 @@ impl NodeLogs {
         }
     }
 
-    /// Its part of the logs, until the end.
+    /// The stream of this node's log messages.
     pub(crate) fn stream(self) -> Answers<LogsResponse> {
-        Box::pin(stream::unfold(Some(self), |share| async move {
-            let mut share = share?;
-            match share.next().await {
-                Ok(Some(what)) => Some((Ok(LogsResponse { what: Some(what) }), Some(share))),
+        Box::pin(stream::unfold(Some(self), |reader| async move {
+            let mut reader = reader?;
+            match reader.next().await {
+                Ok(Some(message)) => Some((Ok(LogsResponse { what: Some(message) }), Some(reader))),
                 Ok(None) => None,
                 Err(refusal) => Some((Err(refusal.into()), None)),
             }
@@ -107,15 +113,15 @@ impl NodeLogs {
 
     async fn next(&mut self) -> Result<Option<logs_response::What>, Refusal> {
         loop {
-            if let Some(what) = self.out.pop_front() {
-                return Ok(Some(what));
+            if let Some(message) = self.out.pop_front() {
+                return Ok(Some(message));
             }
             if self.over {
                 return Ok(None);
             }
             if let Some(logs) = &mut self.evacuated {
                 match logs.next().await? {
-                    Some(what) => self.take(what)?,
+                    Some(message) => self.take(message)?,
                     None => self.over = true,
                 }
                 continue;
@@ -124,35 +130,38 @@ impl NodeLogs {
                 self.next_copy().await;
                 continue;
             }
-            let Some(answer) = &mut self.answer else {
+            let Some(agent_stream) = &mut self.answer else {
                 self.open().await?;
                 continue;
             };
-            let next = unless_node_lost(&self.api, self.node, answer.next());
-            match next.await.unwrap_or_else(|| Err(gone(&self.api, self.node))) {
+            let received = unless_node_lost(&self.api, self.node, agent_stream.next());
+            match received.await.unwrap_or_else(|| Err(gone(&self.api, self.node))) {
                 Ok(Some(What::Error(error))) => match agent_error(&error) {
-                    busy if busy.is_unavailable() => self.on_node_unreachable(busy).await?,
-                    why => self.abandon(why)?,
+                    refusal if refusal.is_unavailable() => {
+                        self.on_node_unreachable(refusal).await?
+                    }
+                    refusal => self.abandon(refusal)?,
                 },
-                Ok(Some(what)) => {
+                Ok(Some(message)) => {
                     self.told = false;
-                    self.take(what)?;
+                    self.take(message)?;
                 }
                 Ok(None) => self.over = true,
                 Err(status) => {
-                    let message =
+                    let problem =
                         format!("the stream from the agent was interrupted: {}", status.message());
-                    self.on_node_unreachable(Refusal::unavailable(message)).await?;
+                    self.on_node_unreachable(Refusal::unavailable(problem)).await?;
                 }
             }
         }
     }
 
+    /// Waits for the agent's response stream.
     async fn open(&mut self) -> Result<(), Refusal> {
         Pin::new(&mut self.asked).await;
         match Pin::new(&mut self.asked).take_output() {
-            Some(Ok(answer)) => {
-                self.answer = Some(answer);
+            Some(Ok(agent_stream)) => {
+                self.answer = Some(agent_stream);
                 Ok(())
             }
             Some(Err(error)) => self.on_node_unreachable(error.into()).await,
@@ -160,33 +169,34 @@ impl NodeLogs {
         }
     }
 
-    /// The machine does not answer, or no more.
-    async fn on_node_unreachable(&mut self, why: Refusal) -> Result<(), Refusal> {
+    /// Handles a failed or interrupted request: switches to copies, retries later, or gives up.
+    async fn on_node_unreachable(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         self.answer = None;
         self.switch_to_replicas().await;
         if self.has_copies() {
             return Ok(());
         }
-        // A client comes back by itself, from where it was.
+        // If this is the only node, fail the call: the client retries at its offsets. Otherwise
+        // retry here, but only while following an attempt that is still running.
         if self.alone || !self.want.follow || !self.may_write_more() {
-            return self.abandon(why);
+            return self.abandon(refusal);
         }
         if !std::mem::replace(&mut self.told, true) {
-            self.report_gap(why.message());
+            self.report_gap(refusal.message());
         }
-        let question = question(&self.api, self.user, self.node, &self.want);
-        self.asked = maybe_done(sleep(AGAIN).then(|()| question).boxed());
+        let retry = question(&self.api, self.user, self.node, &self.want);
+        self.asked = maybe_done(sleep(AGAIN).then(|()| retry).boxed());
         Ok(())
     }
 
-    /// Turns to the copies, if the machine is gone and there are some.
+    /// If the node is lost or removed, switches to its evacuated logs, or else to its replicas.
     pub(crate) async fn switch_to_replicas(&mut self) {
         if !is_away(&self.api, self.node) {
             return;
         }
         self.evacuated =
             EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.want).await;
-        // What was written before the ranks has no replicas.
+        // The prepare log has no replicas.
         if self.evacuated.is_none() && !self.want.prepare {
             self.find_replicas().await;
         }
@@ -196,14 +206,16 @@ impl NodeLogs {
     }
 
     fn is_removed(&self) -> bool {
-        is_removed(&self.api.raft.state().1, self.node)
+        let (_, state) = self.api.raft.state();
+        is_removed(&state, self.node)
     }
 
     async fn find_replicas(&mut self) {
-        let of = self.want.assignment.unwrap_or_default();
-        let attempt = AttemptNumber(of.attempt);
-        let mut reader = ReplicaReader::new(JobId(of.job_id), of.task_index, attempt);
-        // One stream that wrote something is enough.
+        let assignment = self.want.assignment.unwrap_or_default();
+        let attempt = AttemptNumber(assignment.attempt);
+        let mut reader =
+            ReplicaReader::new(JobId(assignment.job_id), assignment.task_index, attempt);
+        // A replica of any one stream is enough.
         for source in self.want.sources.iter().take(COPIES_TRIED_MAX) {
             let rank = self.first_rank.saturating_add(source.local_rank);
             let stream = source.stream();
@@ -217,14 +229,16 @@ impl NodeLogs {
         }
     }
 
-    /// Whether it answers without the node.
+    /// Whether the response no longer depends on the node: it comes from copies, or is already
+    /// complete.
     pub(crate) fn has_copies(&self) -> bool {
         self.copies.is_some() || self.evacuated.is_some() || self.over
     }
 
-    /// Tells the next piece of the copies.
+    /// Queues the next chunk of the first unfinished stream from its replica, or the end of that
+    /// stream.
     async fn next_copy(&mut self) {
-        let (not_copied, gone) = if self.is_removed() {
+        let (middle_gap_reason, end_gap_reason) = if self.is_removed() {
             (REMOVED_NOT_COPIED, REMOVED_REPLICA)
         } else {
             (NOT_COPIED, MACHINE_GONE)
@@ -237,13 +251,13 @@ impl NodeLogs {
         let stream = source.stream;
         let offset = source.offset;
         let rank = self.first_rank.saturating_add(source.local_rank);
-        let found = match self.want.tail_lines {
+        let chunk_read = match self.want.tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
             lines => {
-                let end = reader.read_end(&self.api, rank, source.stream(), offset).await;
-                end.map(|(begin, mut bytes)| {
-                    let at = last_lines_at(&bytes, lines);
-                    (begin + at as u64, bytes.split_off(at).into())
+                let tail = reader.read_end(&self.api, rank, source.stream(), offset).await;
+                tail.map(|(start_offset, mut bytes)| {
+                    let skipped_len = last_lines_at(&bytes, lines);
+                    (start_offset + skipped_len as u64, bytes.split_off(skipped_len).into())
                 })
             }
         };
@@ -252,13 +266,14 @@ impl NodeLogs {
             let reason = reason.to_string();
             logs_response::What::Gap(v1::LogGap { rank, stream, offset, len, reason })
         };
-        match found {
-            Some((at, data)) if !data.is_empty() => {
-                if at > offset && !is_tail {
-                    self.out.push_back(gap(offset, at - offset, not_copied));
+        match chunk_read {
+            Some((chunk_offset, data)) if !data.is_empty() => {
+                if chunk_offset > offset && !is_tail {
+                    self.out.push_back(gap(offset, chunk_offset - offset, middle_gap_reason));
                 }
-                source.offset = at + data.len() as u64;
-                let chunk = v1::LogChunk { rank, stream, offset: at, data, written_wall_ms: 0 };
+                source.offset = chunk_offset + data.len() as u64;
+                let chunk =
+                    v1::LogChunk { rank, stream, offset: chunk_offset, data, written_wall_ms: 0 };
                 self.out.push_back(logs_response::What::Chunk(chunk));
                 if !is_tail {
                     return;
@@ -267,35 +282,36 @@ impl NodeLogs {
             Some(_) | None => {}
         }
         let offset = source.offset;
-        let complete = reader.is_complete(&self.api, rank, source.stream(), offset).await;
-        if !complete {
-            self.out.push_back(gap(offset, 0, gone));
+        let is_complete = reader.is_complete(&self.api, rank, source.stream(), offset).await;
+        if !is_complete {
+            self.out.push_back(gap(offset, 0, end_gap_reason));
         }
-        let end = v1::LogEnd { rank, stream, offset, complete };
+        let end = v1::LogEnd { rank, stream, offset, complete: is_complete };
         self.out.push_back(logs_response::What::End(end));
         self.want.sources.remove(0);
     }
 
-    /// Whether the attempt can still write something.
+    /// Whether the attempt still has its allocation, and so can write more logs.
     fn may_write_more(&self) -> bool {
         let assignment = self.want.assignment.unwrap_or_default();
         let (_, state) = self.api.raft.state();
         state.allocations.get(AllocationId(assignment.allocation_id)).is_some()
     }
 
-    /// Nothing more comes from this machine.
-    fn abandon(&mut self, why: Refusal) -> Result<(), Refusal> {
+    /// Gives up on this node. Fails the call if it is the only node, and otherwise ends its
+    /// streams.
+    fn abandon(&mut self, refusal: Refusal) -> Result<(), Refusal> {
         if self.alone {
-            return Err(why);
+            return Err(refusal);
         }
-        self.end_with(why.message());
+        self.end_with(refusal.message());
         Ok(())
     }
 
-    /// Ends all streams as incomplete.
-    fn end_with(&mut self, why: &str) {
+    /// Reports a gap with `reason` for all streams, and ends them.
+    fn end_with(&mut self, reason: &str) {
         self.over = true;
-        self.report_gap(why);
+        self.report_gap(reason);
         let ends = self.want.sources.iter().map(|source| {
             logs_response::What::End(v1::LogEnd {
                 rank: self.first_rank.saturating_add(source.local_rank),
@@ -307,54 +323,54 @@ impl NodeLogs {
         self.out.extend(ends);
     }
 
-    /// Says why nothing comes at present; how much it is that is missing is not known.
-    fn report_gap(&mut self, why: &str) {
+    /// Queues a gap of unknown length (0) for each unfinished stream.
+    fn report_gap(&mut self, reason: &str) {
         let gaps = self.want.sources.iter().map(|source| {
             logs_response::What::Gap(v1::LogGap {
                 rank: self.first_rank.saturating_add(source.local_rank),
                 stream: source.stream,
                 offset: source.offset,
                 len: 0,
-                reason: why.to_string(),
+                reason: reason.to_string(),
             })
         });
         self.out.extend(gaps);
     }
 
-    /// Takes a message of the agent, and remembers how far each stream is.
-    fn take(&mut self, what: What) -> Result<(), Refusal> {
-        let rank = |local: u32| self.first_rank.saturating_add(local);
-        let (place, upto, told) = match what {
+    /// Queues a message of the agent for the client, and updates its stream's offset in `request`.
+    fn take(&mut self, message: What) -> Result<(), Refusal> {
+        let global_rank = |local_rank: u32| self.first_rank.saturating_add(local_rank);
+        let (source_key, next_offset, response) = match message {
             What::Log(log) => {
-                let upto = log.offset.saturating_add(log.data.len() as u64);
-                let told = logs_response::What::Chunk(v1::LogChunk {
-                    rank: rank(log.local_rank),
+                let next_offset = log.offset.saturating_add(log.data.len() as u64);
+                let response = logs_response::What::Chunk(v1::LogChunk {
+                    rank: global_rank(log.local_rank),
                     stream: log.stream,
                     offset: log.offset,
                     data: log.data,
                     written_wall_ms: log.written_wall_ms,
                 });
-                ((log.local_rank, log.stream), Some(upto), told)
+                ((log.local_rank, log.stream), Some(next_offset), response)
             }
             What::LogGap(gap) => {
-                let upto = gap.offset.saturating_add(gap.len);
-                let told = logs_response::What::Gap(v1::LogGap {
-                    rank: rank(gap.local_rank),
+                let next_offset = gap.offset.saturating_add(gap.len);
+                let response = logs_response::What::Gap(v1::LogGap {
+                    rank: global_rank(gap.local_rank),
                     stream: gap.stream,
                     offset: gap.offset,
                     len: gap.len,
                     reason: gap.reason,
                 });
-                ((gap.local_rank, gap.stream), Some(upto), told)
+                ((gap.local_rank, gap.stream), Some(next_offset), response)
             }
             What::LogEnd(end) => {
-                let told = logs_response::What::End(v1::LogEnd {
-                    rank: rank(end.local_rank),
+                let response = logs_response::What::End(v1::LogEnd {
+                    rank: global_rank(end.local_rank),
                     stream: end.stream,
                     offset: end.offset,
                     complete: end.complete,
                 });
-                ((end.local_rank, end.stream), None, told)
+                ((end.local_rank, end.stream), None, response)
             }
             What::Error(_)
             | What::Ticket(_)
@@ -378,44 +394,50 @@ impl NodeLogs {
                 return Err(unexpected_reply());
             }
         };
-        let is =
-            |source: &yard_proto::internal::LogSource| (source.local_rank, source.stream) == place;
-        match upto {
-            Some(upto) => {
-                for source in self.want.sources.iter_mut().filter(|source| is(source)) {
-                    source.offset = upto;
+        let is_same_source = |source: &yard_proto::internal::LogSource| {
+            (source.local_rank, source.stream) == source_key
+        };
+        match next_offset {
+            Some(next_offset) => {
+                for source in self.want.sources.iter_mut().filter(|source| is_same_source(source)) {
+                    source.offset = next_offset;
                 }
             }
-            None => self.want.sources.retain(|source| !is(source)),
+            None => self.want.sources.retain(|source| !is_same_source(source)),
         }
-        self.out.push_back(told);
+        self.out.push_back(response);
         Ok(())
     }
 }
 
+/// Sends a log request to a node. Fails if the node is lost or removed before it responds.
 fn question(
     api: &Api,
     user: Option<PrincipalId>,
     node: NodeId,
-    want: &LogWant,
+    request: &LogWant,
 ) -> BoxFuture<'static, Result<Answer, AskError>> {
     let api = api.clone();
-    let want = want.clone();
+    let request = request.clone();
     async move {
-        let asked = ask(&api, node, user, member_data::What::Log(want));
-        let answer = unless_node_lost(&api, node, asked).await;
-        answer.unwrap_or_else(|| Err(AskError::not_in_touch(&api, node)))
+        let sending = ask(&api, node, user, member_data::What::Log(request));
+        let result = unless_node_lost(&api, node, sending).await;
+        result.unwrap_or_else(|| Err(AskError::not_in_touch(&api, node)))
     }
     .boxed()
 }
 
-/// Waits for something from a machine; none: the machine was given up meanwhile. Its connections
-/// may seem to be open for long.
-async fn unless_node_lost<T>(api: &Api, node: NodeId, wait: impl Future<Output = T>) -> Option<T> {
-    tokio::pin!(wait);
+/// Awaits `future`, or returns `None` once the node is lost or removed. The connection to such a
+/// node may appear to be open for a long time.
+async fn unless_node_lost<T>(
+    api: &Api,
+    node: NodeId,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::pin!(future);
     loop {
         tokio::select! {
-            done = &mut wait => return Some(done),
+            output = &mut future => return Some(output),
             () = sleep(LOOK) => if is_away(api, node) { return None },
         }
     }
@@ -425,33 +447,35 @@ fn gone(api: &Api, node: NodeId) -> Status {
     Status::unavailable(AskError::not_in_touch(api, node).to_string())
 }
 
-/// Waits until the first of these machines answers. The others may take their time.
+/// Waits until any of the nodes responds. The others may respond later.
 ///
 /// # Errors
-/// If none of them does: what the first one said.
-pub(crate) async fn first_answer(shares: &mut [NodeLogs]) -> Result<(), Refusal> {
+/// If all requests fail, returns the error of the first node.
+pub(crate) async fn first_answer(readers: &mut [NodeLogs]) -> Result<(), Refusal> {
     let all_failed = poll_fn(|cx| {
-        let mut waits = false;
-        for share in shares.iter_mut() {
-            let done = Pin::new(&mut share.asked).poll(cx).is_ready();
-            match Pin::new(&mut share.asked).output_mut() {
+        let mut is_any_pending = false;
+        for reader in readers.iter_mut() {
+            let is_done = Pin::new(&mut reader.asked).poll(cx).is_ready();
+            match Pin::new(&mut reader.asked).output_mut() {
                 Some(Ok(_)) => return Poll::Ready(false),
-                Some(Err(_)) | None => waits |= !done,
+                Some(Err(_)) | None => is_any_pending |= !is_done,
             }
         }
-        if waits { Poll::Pending } else { Poll::Ready(true) }
+        if is_any_pending { Poll::Pending } else { Poll::Ready(true) }
     })
     .await;
     if !all_failed {
         return Ok(());
     }
-    let asked = shares.iter_mut().find_map(|share| {
-        Some((Pin::new(&mut share.asked).take_output()?, is_away(&share.api, share.node)))
+    let first_result = readers.iter_mut().find_map(|reader| {
+        Some((Pin::new(&mut reader.asked).take_output()?, is_away(&reader.api, reader.node)))
     });
-    match asked {
-        Some((Err(error @ AskError::NotInTouch { .. }), true)) => Err(Refusal::unavailable(
-            format!("{error}, and no coordinator has a replica of these logs"),
-        )),
+    match first_result {
+        Some((Err(error @ AskError::NotInTouch { .. }), is_node_gone)) if is_node_gone => {
+            Err(Refusal::unavailable(format!(
+                "{error}, and no coordinator has a replica of these logs"
+            )))
+        }
         Some((Err(error), _)) => Err(error.into()),
         Some((Ok(_), _)) | None => {
             Err(Refusal::plain(Code::NotFound, "no rank of the attempt has a log"))

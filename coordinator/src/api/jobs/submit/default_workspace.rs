@@ -1,4 +1,4 @@
-//! The workspace of a job that names none.
+//! Chooses the workspace of a job whose file names none.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -8,34 +8,36 @@ use yard_core::command::Role;
 use yard_present::view::access::{self, DEFAULT_WORKSPACE};
 
 impl Api {
-    /// The workspace that replaces `default` for the caller's new jobs, if there is one.
+    /// The workspace for the caller's new jobs, if the caller cannot submit to `default` and has a
+    /// role in another one.
     pub(super) async fn default_workspace(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
     ) -> Result<Option<String>, Refusal> {
-        let view = self.local_view(who)?;
+        let view = self.local_view(caller)?;
         let default = view.state.workspaces.find(DEFAULT_WORKSPACE);
         if default.is_some_and(|id| view.has(Role::User, id)) {
             return Ok(None);
         }
-        // With stale roles, the job could go to a workspace that the user did not mean.
-        let grants = self.view(who, None).await?.grants();
+        // Use a fresh view: with stale roles, the job could go to a workspace that the user did not
+        // intend.
+        let grants = self.view(caller, None).await?.grants();
         Ok(access::default_workspace(&grants).map(String::from))
     }
 
-    /// The workspace of a job that is being replaced, which cannot change.
+    /// The workspace of a job that is being replaced. A replacement must stay in that workspace.
     pub(super) async fn workspace_of_job(
         &self,
-        who: &ApiCaller,
-        job: u64,
+        caller: &ApiCaller,
+        job_id: u64,
     ) -> Result<Option<String>, Refusal> {
-        let view = self.view(who, None).await?;
-        let workspace = view.job(job).ok().map(|(_, job)| &view.state.workspaces[job.workspace]);
+        let view = self.view(caller, None).await?;
+        let workspace = view.job(job_id).ok().map(|(_, job)| &view.state.workspaces[job.workspace]);
         Ok(workspace.map(|workspace| workspace.name.to_string()))
     }
 }
 
-/// The fix for an unknown workspace, unless the user can submit to all workspaces.
+/// The fix to suggest for an unknown workspace. `None` if the user can submit to all workspaces.
 pub(super) fn fix(view: &View) -> Option<String> {
     (!view.has_everywhere(Role::User)).then(|| access::choose_workspace(&view.grants()))
 }

@@ -1,22 +1,25 @@
-//! The image of a job that is submitted: what is left to the cluster is written into its text, so
-//! that it stays what it was whatever becomes of its pool.
+//! Writes the image defaults into a submitted job's spec, so that later changes to its pool do not
+//! affect the job.
 
 use crate::api::shared::refusal::Refusal;
 use yard_common::image::Reference;
 use yard_common::spec::run::Image;
 use yard_common::spec::{JobFields, JobSpec};
 
-/// The job with the image of its pool, if it names none, and with the place where its ranks start;
-/// none: it stays as it is. `names_workdir`: it has said where they start.
-/// `of_machine`: variables that its client has added, for it did not know of an image.
+/// The spec with its image defaults applied, or `None` if the job runs without an image.
+///
+/// - `pool_image` is used if the job does not set `image`.
+/// - Without `has_explicit_workdir`, ranks start in the image's `WORKDIR` by default.
+/// - `host_env_names` are dropped: the client added these variables, such as `PATH`, for its own
+///   host, since it did not know that the job gets an image.
 pub(crate) fn with_image_defaults(
     spec: &JobSpec,
-    of_pool: Option<&str>,
-    names_workdir: bool,
-    of_machine: &[String],
+    pool_image: Option<&str>,
+    has_explicit_workdir: bool,
+    host_env_names: &[String],
 ) -> Result<Option<JobSpec>, Refusal> {
-    let of_pool = of_pool.and_then(|reference| reference.parse().ok()).map(Image::new);
-    let image = spec.container().cloned().or(of_pool.filter(|_| spec.image.is_none()));
+    let pool_image = pool_image.and_then(|reference| reference.parse().ok()).map(Image::new);
+    let image = spec.container().cloned().or(pool_image.filter(|_| spec.image.is_none()));
     let Some(mut image) = image else { return Ok(None) };
     if let Ok(Reference::File(file)) = image.reference.as_str().parse()
         && !file.path.starts_with('/')
@@ -25,17 +28,23 @@ pub(crate) fn with_image_defaults(
             format!("cannot resolve the relative path {}; write an absolute path", file.path);
         return Err(Refusal::invalid("image", &problem));
     }
-    image.use_workdir = image.use_workdir.or((!names_workdir).then_some(true));
+    image.use_workdir = image.use_workdir.or((!has_explicit_workdir).then_some(true));
     let mut fields = JobFields { image: Some(image), ..(**spec).clone() };
-    fields.env.retain(|name, _| !of_machine.iter().any(|it| it == name.as_str()));
+    fields.env.retain(|name, _| !host_env_names.iter().any(|host_name| host_name == name.as_str()));
     JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
 }
 
-/// Whether a text that the state keeps can have been made of this job.
-pub(crate) fn could_derive_from(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
-    let Ok(kept) = JobSpec::from_json(text) else { return false };
-    let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
-    let made = |names| with_image_defaults(spec, of_pool, names, of_machine).ok().flatten();
-    let is_it = |names| made(names).is_some_and(|made| made == kept);
-    is_it(false) || is_it(true)
+/// Whether `stored_json`, a job's spec in the state, could be the result of [`with_image_defaults`]
+/// for `spec`.
+pub(crate) fn could_derive_from(
+    stored_json: &str,
+    spec: &JobSpec,
+    host_env_names: &[String],
+) -> bool {
+    let Ok(stored) = JobSpec::from_json(stored_json) else { return false };
+    let pool_image = stored.image.as_ref().map(|image| image.reference.as_str());
+    [false, true].into_iter().any(|has_explicit_workdir| {
+        let derived = with_image_defaults(spec, pool_image, has_explicit_workdir, host_env_names);
+        derived.ok().flatten().is_some_and(|derived| derived == stored)
+    })
 }

@@ -1,5 +1,5 @@
-//! Binds inputs such as `train:model` at submission: the job name becomes an id, the new job
-//! waits for that job, and everything that could not work is rejected.
+//! Binds inputs such as `train:model` at submission: resolves the name of the producing job to its
+//! id, adds a dependency on that job, and rejects inputs that could never be provided.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -21,57 +21,65 @@ use yard_core::launch::CodeRef;
 use yard_core::state::{Job, Made};
 use yard_proto::convert;
 
-/// The request that brings a job file.
+/// Whether a job file is submitted as a new job or as a replacement.
 #[derive(Clone, Copy)]
 pub(crate) enum Submission<'a> {
-    /// A new job, with the id of the request.
+    /// A new job, with the request id.
     New(&'a [u8]),
-    /// A replacement for this job.
+    /// A replacement for the job with this id.
     Replace(u64),
 }
 
 impl Api {
-    /// The spec with its inputs bound; `None`: no input names a job.
+    /// The spec with its inputs bound, or `None` if no input refers to a job.
     pub(crate) async fn bind_inputs(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         (spec, code): (&JobSpec, Option<&CodeRef>),
         submission: Submission<'_>,
     ) -> Result<Option<JobSpec>, Refusal> {
-        let is_candidate = |input: &Input| {
+        let may_refer_to_job = |input: &Input| {
             let path = input.path.as_str();
             let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
-            input.job.is_some() || (output_and_path(path).0.contains(':') && !is_mounted)
+            let (first_component, _) = output_and_path(path);
+            input.job.is_some() || (first_component.contains(':') && !is_mounted)
         };
-        if !spec.inputs.values().any(is_candidate) {
+        if !spec.inputs.values().any(may_refer_to_job) {
             return Ok(None);
         }
-        // Not a stale view: there, a name could still mean an older job.
-        let (view, before) = self.submitter(self.view(who, None).await?, submission)?;
+        // Use a fresh view: in a stale one, a name could resolve to an older job.
+        let (view, submitted_id) = self.submitter(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
-        let uploaded = match code {
+        let encoded_manifest = match code {
             Some(code) => self.packs.list((view.user, code.tree)).await?,
             None => None,
         };
-        let uploaded = match uploaded {
-            Some(list) => self.manifest(list).await?,
+        let uploaded = match encoded_manifest {
+            Some(encoded) => self.manifest(encoded).await?,
             None => Default::default(),
         };
         let mut fields: JobFields = (**spec).clone();
-        for (id, input) in fields.inputs.iter_mut().filter(|(_, input)| is_candidate(input)) {
-            let first = output_and_path(input.path.as_str()).0.as_bytes();
-            let is_uploaded = uploaded.entries().iter().any(|entry| entry.path == first);
+        for (id, input) in fields.inputs.iter_mut().filter(|(_, input)| may_refer_to_job(input)) {
+            let (first_component, _) = output_and_path(input.path.as_str());
+            // An uploaded file with a colon in its name is not a reference to a job.
+            let is_uploaded =
+                uploaded.entries().iter().any(|entry| entry.path == first_component.as_bytes());
             if input.job.is_some() || !is_uploaded {
-                let binder =
-                    Binder { view: &view, workspace, before, field: format!("inputs.{id}") };
+                let binder = Binder {
+                    view: &view,
+                    workspace,
+                    before: submitted_id,
+                    field: format!("inputs.{id}"),
+                };
                 binder.bind(input, &mut fields.after)?;
             }
         }
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
 
-    /// The view of the job's owner, and the job's id if it has one: only older jobs can be meant.
-    /// A request that is retried thus names the same jobs as at first, and never its own.
+    /// The view of the job's owner, and the job's id if it already has one. Inputs may refer only
+    /// to jobs with lower ids, so a retried request binds the same jobs as at first, and never its
+    /// own job.
     fn submitter(
         &self,
         view: View,
@@ -82,10 +90,11 @@ impl Api {
                 let (id, owner) = view.job(job).map(|(id, job)| (id, job.owner))?;
                 Ok((self.view_of(view.state, owner), Some(id)))
             }
-            Submission::New(request) => {
-                let request = convert::request_id(request).ok();
-                let known = request.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
-                let id = match known.map(|answer| &answer.made) {
+            Submission::New(request_id) => {
+                let request_id = convert::request_id(request_id).ok();
+                let previous =
+                    request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
+                let id = match previous.map(|response| &response.made) {
                     Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => Some(*id),
                     Some(Made::Other(..)) | None => None,
                 };
@@ -95,15 +104,19 @@ impl Api {
     }
 }
 
+/// Binds one input.
 struct Binder<'a> {
     view: &'a View,
     workspace: WorkspaceId,
+    /// The id of the submitted job, if it already has one. Only older jobs can be producers.
     before: Option<JobId>,
+    /// The input's field name, for errors.
     field: String,
 }
 
 impl Binder<'_> {
-    fn bind(&self, input: &mut Input, after: &mut After) -> Result<(), Refusal> {
+    /// Replaces the job reference in `input` with an id, and adds that job to the dependencies.
+    fn bind(&self, input: &mut Input, dependencies: &mut After) -> Result<(), Refusal> {
         let Some((producer, path)) = input.producer() else {
             if input.optional {
                 return Ok(());
@@ -129,66 +142,74 @@ impl Binder<'_> {
                 self.invalid(&format!("job {id} is not a search; name a task, as in {id}[0]"))
             );
         }
-        self.check(id, job, producer.task, output_and_path(path).0)?;
-        if after.each.contains(&id) {
+        let (output_name, _) = output_and_path(path);
+        self.check(id, job, producer.task, output_name)?;
+        if dependencies.each.contains(&id) {
             let problem = format!("job {id} is in after.each, and an input needs the whole job");
             return Err(self.invalid(&format!("{problem}; move it to after.ok")));
         }
-        let accepts_failure = after.any.contains(&id) || after.failed.contains(&id);
+        let accepts_failure = dependencies.any.contains(&id) || dependencies.failed.contains(&id);
         if !accepts_failure && job.state.is_terminal() && job.state != JobState::Succeeded {
             return Err(self.invalid(&format!(
                 "job {id} did not succeed; to use its output anyway, add after: {{any: [{id}]}}"
             )));
         }
-        if !after.jobs().any(|other| other == id) {
-            after.ok.push(id);
+        if !dependencies.jobs().any(|other_id| other_id == id) {
+            dependencies.ok.push(id);
         }
         let path: AnyPath = path.parse().map_err(|_| self.invalid("the path is not valid"))?;
-        (input.path, input.job) = (path, Some(Producer { job: ProducerJob::Id(id), ..producer }));
+        input.path = path;
+        input.job = Some(Producer { job: ProducerJob::Id(id), ..producer });
         Ok(())
     }
 
-    /// The job that is meant: the newest with a name, and one's own before those of others.
+    /// Resolves the producing job. A name means the owner's newest job with that name, or else the
+    /// newest of any user.
     fn find(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
         let View { state, user, .. } = self.view;
-        let is_older = |id: JobId| self.before.is_none_or(|before| id < before);
-        let older = || state.jobs.iter().filter(|(id, _)| is_older(*id));
-        let found = match &producer.job {
-            ProducerJob::Id(id) => state.jobs.get(*id).filter(|_| is_older(*id)).map(|j| (*id, j)),
-            ProducerJob::Recent(count) => {
-                let own: Vec<_> = older().filter(|(_, job)| job.owner == *user).collect();
-                own.len().checked_sub(*count as usize).and_then(|at| own.get(at).copied())
+        let is_older = |id: JobId| self.before.is_none_or(|submitted_id| id < submitted_id);
+        let older_jobs = || state.jobs.iter().filter(|(id, _)| is_older(*id));
+        let resolved = match &producer.job {
+            ProducerJob::Id(id) => {
+                state.jobs.get(*id).filter(|_| is_older(*id)).map(|job| (*id, job))
             }
-            ProducerJob::Name(name) => older()
+            ProducerJob::Recent(count) => {
+                let own_jobs: Vec<_> = older_jobs().filter(|(_, job)| job.owner == *user).collect();
+                own_jobs
+                    .len()
+                    .checked_sub(*count as usize)
+                    .and_then(|index| own_jobs.get(index).copied())
+            }
+            ProducerJob::Name(name) => older_jobs()
                 .filter(|(_, job)| job.workspace == self.workspace && *job.plan.name == **name)
                 .max_by_key(|(id, job)| (job.owner == *user, *id)),
         };
-        found.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
+        resolved.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
             let problem = format!("there is no job {producer} in this workspace");
             self.invalid(&format!("{problem}; yard ls --all lists the jobs"))
         })
     }
 
-    /// Refuses a name whose newest job looks like a retry of some tasks of the job before it: the
-    /// input would silently lack the other tasks.
+    /// Refuses a name whose newest job appears to rerun only some tasks of the previous job with
+    /// that name: the input would silently lack the other tasks.
     fn check_not_partial(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
-        let namesakes = self.view.state.jobs.iter().filter(|(other_id, other)| {
+        let earlier_with_same_name = self.view.state.jobs.iter().filter(|(other_id, other)| {
             *other_id < id
                 && (other.owner, other.workspace) == (job.owner, job.workspace)
                 && other.plan.name == job.plan.name
         });
         let count = job.tasks.range().len;
         let name = &job.plan.name;
-        match namesakes.last() {
-            Some((earlier, other))
+        match earlier_with_same_name.last() {
+            Some((earlier_id, other))
                 if job.plan.array.is_some()
                     && other.state != JobState::Succeeded
                     && other.tasks.range().len > count =>
             {
-                let all = other.tasks.range().len;
+                let earlier_count = other.tasks.range().len;
                 Err(self.invalid(&format!(
-                    "{name} is job {id}, which has only {count} of the {all} tasks of job \
-                     {earlier}; name the job or jobs that you mean by id"
+                    "{name} is job {id}, which has only {count} of the {earlier_count} tasks of \
+                     job {earlier_id}; name the job or jobs that you mean by id"
                 )))
             }
             Some(_) | None => Ok(()),
@@ -212,7 +233,7 @@ impl Binder<'_> {
             return Err(self.invalid(&format!("{problem}; name one, as in {id}[0]:{name}")));
         }
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
-        match spec.outputs.0.iter().find(|(other, _)| other.as_str() == name) {
+        match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
             Some((_, output)) if output.is_stored() => Ok(()),
             Some(_) => Err(self.invalid(&format!(
                 "job {id} writes {name} to a path of its own, which yard show {id} prints; use \

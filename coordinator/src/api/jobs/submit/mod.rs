@@ -1,4 +1,5 @@
-//! Submission of jobs: from the text of a job file to a command, with every problem told at once.
+//! Job submission: parses and validates a job file, resolves its names, and commits it as a
+//! command. All problems in a file are reported together.
 
 mod default_workspace;
 mod image_defaults;
@@ -42,42 +43,49 @@ use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
 use yard_scheduler::{Explanation, Policy, explain};
 
-/// The name of a job file in messages.
+/// The maximum length of a job file's name in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
+/// The longest UTF-8 encoding of a character.
+const CHAR_BYTES_MAX: usize = 4;
 
-/// A job file that was read.
+/// A job file that has been parsed and validated.
 struct ParsedJob {
     draft: Draft,
     spec: JobSpec,
-    /// The spec in its canonical form.
+    /// The spec as canonical JSON.
     canonical: Box<str>,
-    /// The files that travel with it.
+    /// The uploaded code of the job.
     code: Option<CodeRef>,
-    /// The hash of the one that lists its packages; none: it has none, or this member lacks them.
+    /// The hash of the file that lists the job's Python packages. `None` if there is no such file,
+    /// or this coordinator lacks the code.
     packages: Option<Hash>,
-    /// Whether it says where its ranks start.
+    /// Whether the job file sets `workdir` or `code`, rather than defaulting to the submission
+    /// directory.
     names_workdir: bool,
-    /// Variables that are not for the image of a pool.
+    /// Variables that refer to the submitting host, and are dropped if the job gets its pool's
+    /// image.
     env_of_machine: Vec<String>,
 }
 
 impl ParsedJob {
-    /// Reads the text of a job. `workspace` replaces `default` if the job names no workspace.
+    /// Parses and validates a job file. `workspace` replaces `default` if the job names no
+    /// workspace.
     fn new(
         request: &SubmitRequest,
         features: &Features,
         workspace: Option<&str>,
     ) -> Result<ParsedJob, Refusal> {
-        let file: String = request.file_name.chars().take(FILE_NAME_BYTES_MAX / 4).collect();
-        let file = (!file.is_empty()).then_some(file.as_str());
+        let file_name: String =
+            request.file_name.chars().take(FILE_NAME_BYTES_MAX / CHAR_BYTES_MAX).collect();
+        let file_name = (!file_name.is_empty()).then_some(file_name.as_str());
         let text = request.spec.as_bytes();
         let mut draft = match request.format() {
-            // JSON is a part of YAML.
+            // JSON is a subset of YAML.
             SpecFormat::Unspecified | SpecFormat::Yaml | SpecFormat::Json => {
-                Draft::read(text, file)
+                Draft::read(text, file_name)
             }
             SpecFormat::Script => {
-                let mut draft = Draft::read_script(text, file);
+                let mut draft = Draft::read_script(text, file_name);
                 draft.set_text("command", &request.spec, "script");
                 draft
             }
@@ -87,14 +95,14 @@ impl ParsedJob {
         } else if let Some(workspace) = workspace.filter(|_| !draft.has("workspace")) {
             draft.set_text("workspace", workspace, "your role");
         }
-        let is_named = draft.has("workdir") || draft.has("code");
-        if !is_named && !request.submit_dir.is_empty() {
+        let has_explicit_workdir = draft.has("workdir") || draft.has("code");
+        if !has_explicit_workdir && !request.submit_dir.is_empty() {
             draft.set_text("workdir", &request.submit_dir, "submit_dir");
         }
         let spec = draft.validate(features).map_err(|problems| Refusal::from(&problems))?;
         let each = spec.array.as_ref().and_then(|array| array.each.as_ref());
         if let Some(Each::File(path)) = each {
-            // Whether the server has such a file is nobody's business.
+            // Never open the path here: that would reveal which files the coordinator has.
             let problem = format!(
                 "{path} is a file on the submitting host: the client reads it and sends its \
                  rows, as `yard submit` does; or write the rows here, as a list of mappings"
@@ -113,167 +121,193 @@ impl ParsedJob {
         let canonical = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
         let code = code.map(code_ref).transpose()?;
-        let is_listed = |name: &String| request.env_of_machine.contains(name);
-        let env_of_machine = spec.env.keys().map(ToString::to_string).filter(is_listed).collect();
-        let packages = None;
-        let names_workdir = is_named;
-        Ok(ParsedJob { draft, spec, canonical, code, packages, names_workdir, env_of_machine })
+        let is_host_variable = |name: &String| request.env_of_machine.contains(name);
+        let host_env_names =
+            spec.env.keys().map(ToString::to_string).filter(is_host_variable).collect();
+        Ok(ParsedJob {
+            draft,
+            spec,
+            canonical,
+            code,
+            packages: None,
+            names_workdir: has_explicit_workdir,
+            env_of_machine: host_env_names,
+        })
     }
 }
 
 impl Api {
-    /// Takes a job, or only checks it.
+    /// Submits a job, or with `dry_run` only validates it.
     pub(crate) async fn submit_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: SubmitRequest,
     ) -> Result<SubmitResponse, Refusal> {
-        let long = self.long_file(who, &request).await?;
+        let large_file_permit = self.long_file(caller, &request).await?;
         let format = request.format();
         let dry_run = request.dry_run;
         let request_id = request.request_id.clone();
-        let workspace = self.default_workspace(who).await?;
-        let mut read = self.read_job(request, long.as_ref(), workspace).await?;
-        self.bind(who, &mut read, Submission::New(&request_id)).await?;
-        read.packages = self.packages_of(who, &read).await;
-        let told = match format {
-            // The canonical form: whoever made it has read the text of the user.
+        let workspace = self.default_workspace(caller).await?;
+        let mut parsed = self.read_job(request, large_file_permit.as_ref(), workspace).await?;
+        self.bind(caller, &mut parsed, Submission::New(&request_id)).await?;
+        parsed.packages = self.packages_of(caller, &parsed).await;
+        let parse_warnings = match format {
+            // A client that sends canonical JSON has parsed the user's file, and shown these
+            // warnings.
             SpecFormat::Json => Vec::new(),
             SpecFormat::Unspecified | SpecFormat::Yaml | SpecFormat::Script => {
-                read.draft.warnings()
+                parsed.draft.warnings()
             }
         };
-        let mut answer = if dry_run {
-            self.validate_only(who, read).await?
+        let mut response = if dry_run {
+            self.validate_only(caller, parsed).await?
         } else {
-            let id = convert::request_id(&request_id)?;
-            let taken = self.accept_job(who, &request_id, &read).await;
-            self.or_first_answer(who, id, &read, taken, |_, _| true).await?
+            let parsed_request_id = convert::request_id(&request_id)?;
+            let result = self.accept_job(caller, &request_id, &parsed).await;
+            // For a new job, the same spec is enough to identify a retry.
+            let accepts_any_job = |_: &Job, _: JobId| true;
+            self.or_first_answer(caller, parsed_request_id, &parsed, result, accepts_any_job)
+                .await?
         };
-        let warning = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
+        let to_proto = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
             field,
             message,
             fix,
         };
-        answer.warnings.extend(told.into_iter().map(warning));
-        Ok(answer)
+        response.warnings.extend(parse_warnings.into_iter().map(to_proto));
+        Ok(response)
     }
 
-    /// Binds the inputs that name other jobs.
+    /// Binds the inputs that refer to other jobs, and updates the spec in `parsed`.
     async fn bind(
         &self,
-        who: &ApiCaller,
-        read: &mut ParsedJob,
-        to: Submission<'_>,
+        caller: &ApiCaller,
+        parsed: &mut ParsedJob,
+        submission: Submission<'_>,
     ) -> Result<(), Refusal> {
-        if let Some(spec) = self.bind_inputs(who, (&read.spec, read.code.as_ref()), to).await? {
-            (read.canonical, read.spec) = (spec.to_json().into(), spec);
+        if let Some(spec) =
+            self.bind_inputs(caller, (&parsed.spec, parsed.code.as_ref()), submission).await?
+        {
+            parsed.canonical = spec.to_json().into();
+            parsed.spec = spec;
         }
         Ok(())
     }
 
-    /// Only checks a job.
+    /// Serves a dry run: validates and simulates the submission, and commits nothing.
     async fn validate_only(
         &self,
-        who: &ApiCaller,
-        read: ParsedJob,
+        caller: &ApiCaller,
+        parsed: ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_fresh(who, &read).await?;
-        let answer = answer_to(&view.state, view.user, &submit, &read);
-        let answer = self.simulate_submission(view, submit, answer).await?;
-        let resolved_spec = read.draft.print_resolved(&read.spec);
-        Ok(SubmitResponse { resolved_spec, ..answer })
+        let (view, submit) = self.resolve_fresh(caller, &parsed).await?;
+        let response = answer_to(&view.state, view.user, &submit, &parsed);
+        let response = self.simulate_submission(view, submit, response).await?;
+        let resolved_spec = parsed.draft.print_resolved(&parsed.spec);
+        Ok(SubmitResponse { resolved_spec, ..response })
     }
 
+    /// Commits a new job.
     async fn accept_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
-        read: &ParsedJob,
+        parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_fresh(who, read).await?;
-        self.hold_files(&view.state, view.user, read).await?;
+        let (view, submit) = self.resolve_fresh(caller, parsed).await?;
+        self.hold_files(&view.state, view.user, parsed).await?;
         if view.state.check_room_for(view.user, &submit).is_err() {
-            // Surely too much is told at once. The log would carry its text to all members first.
-            let View { state, user, .. } = self.view(who, None).await?;
-            let checked = state.check_room_for(user, &submit);
-            checked.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
+            // The job seems to exceed a quota. Confirm that on a fresh state and refuse it here,
+            // since apply would reject it only after its spec was replicated to all coordinators.
+            let View { state, user, .. } = self.view(caller, None).await?;
+            let quota_check = state.check_room_for(user, &submit);
+            quota_check.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
         }
-        let answer = answer_to(&view.state, view.user, &submit, read);
+        let response = answer_to(&view.state, view.user, &submit, parsed);
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        let written = self.change(who, request_id, command).await?;
-        let job_id = job_of(&written.reply)?.0;
-        Ok(SubmitResponse { job_id, applied_index: written.index.0, ..answer })
+        let outcome = self.change(caller, request_id, command).await?;
+        let job_id = job_of(&outcome.reply)?.0;
+        Ok(SubmitResponse { job_id, applied_index: outcome.index.0, ..response })
     }
 
-    /// Replaces a job of which nothing has started.
+    /// Replaces a job that has not started any task.
     pub(crate) async fn replace_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ReplaceRequest,
     ) -> Result<SubmitResponse, Refusal> {
-        let new = request.new.unwrap_or_default();
-        let request_id = new.request_id.clone();
-        let long = self.long_file(who, &new).await?;
-        let workspace = self.workspace_of_job(who, request.job_id).await?;
-        let mut read = self.read_job(new, long.as_ref(), workspace).await?;
-        self.bind(who, &mut read, Submission::Replace(request.job_id)).await?;
-        read.packages = self.packages_of(who, &read).await;
-        let id = convert::request_id(&request_id)?;
+        let submission = request.new.unwrap_or_default();
+        let request_id = submission.request_id.clone();
+        let large_file_permit = self.long_file(caller, &submission).await?;
+        let workspace = self.workspace_of_job(caller, request.job_id).await?;
+        let mut parsed = self.read_job(submission, large_file_permit.as_ref(), workspace).await?;
+        self.bind(caller, &mut parsed, Submission::Replace(request.job_id)).await?;
+        parsed.packages = self.packages_of(caller, &parsed).await;
+        let parsed_request_id = convert::request_id(&request_id)?;
         let job_id = request.job_id;
         let revision = request.revision;
-        let replaced = self.put_job(who, &request_id, (job_id, revision), &read).await;
-        let found = |job: &Job, id: JobId| id.0 == job_id && job.revision > revision;
-        self.or_first_answer(who, id, &read, replaced, found).await
+        let result = self.put_job(caller, &request_id, (job_id, revision), &parsed).await;
+        let is_result_of_request = |job: &Job, id: JobId| id.0 == job_id && job.revision > revision;
+        self.or_first_answer(caller, parsed_request_id, &parsed, result, is_result_of_request).await
     }
 
+    /// Commits the replacement of a job, which must still be at `revision`.
     async fn put_job(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request_id: &[u8],
         (job_id, revision): (u64, u32),
-        read: &ParsedJob,
+        parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (job, record) = view.job(job_id)?;
-        let submit = self.resolve(&view, record.owner, read)?;
-        self.hold_files(&view.state, record.owner, read).await?;
-        let answer = answer_to(&view.state, record.owner, &submit, read);
+        let submit = self.resolve(&view, record.owner, parsed)?;
+        self.hold_files(&view.state, record.owner, parsed).await?;
+        let response = answer_to(&view.state, record.owner, &submit, parsed);
         let command = JobCommand::Replace { job, revision, new: Box::new(submit) };
-        let written = self.change(who, request_id, Command::Job(command)).await?;
-        Ok(SubmitResponse { job_id: job.0, applied_index: written.index.0, ..answer })
+        let outcome = self.change(caller, request_id, Command::Job(command)).await?;
+        Ok(SubmitResponse { job_id: job.0, applied_index: outcome.index.0, ..response })
     }
 
-    /// The answer to a request; if it is refused, the one that the same request got before.
+    /// Returns `result`, unless it is a refusal of a retry whose first try succeeded. Then returns
+    /// the response for the job of that first try.
     ///
-    /// A retry compiles to another command than the first try did, where a delay counts from
-    /// another moment or a name stands for something else by now. What tells it from another
-    /// request under the same id is the text of the job, which the state keeps. `found`: whether
-    /// the request can have made the job what it is.
+    /// A retry can compile to a different command, because a delay counts from a later time or a
+    /// name resolves differently. So a retry is distinguished from another request with the same id
+    /// by the job's spec, which the state keeps. `is_result_of_request` checks whether this request
+    /// could have produced the job in the state.
     async fn or_first_answer(
         &self,
-        who: &ApiCaller,
-        request: RequestId,
-        read: &ParsedJob,
-        answer: Result<SubmitResponse, Refusal>,
-        found: impl Fn(&Job, JobId) -> bool,
+        caller: &ApiCaller,
+        request_id: RequestId,
+        parsed: &ParsedJob,
+        result: Result<SubmitResponse, Refusal>,
+        is_result_of_request: impl Fn(&Job, JobId) -> bool,
     ) -> Result<SubmitResponse, Refusal> {
-        let Err(refusal) = answer else { return answer };
+        let Err(refusal) = result else { return result };
         if refusal.is_unavailable() {
-            // Nobody who knows is reached from here. Whoever asks may reach another member.
+            // No current state is available here. The client can retry on another coordinator.
             return Err(refusal);
         }
-        let Ok(view) = self.view(who, None).await else { return Err(refusal) };
-        let known = view.state.dedup.get(Actor::User(view.user), request);
-        let id = match known.map(|answer| &answer.made) {
+        let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
+        let previous = view.state.dedup.get(Actor::User(view.user), request_id);
+        let id = match previous.map(|entry| &entry.made) {
             Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => *id,
             Some(Made::Other(..)) | None => return Err(refusal),
         };
-        let is_it = |text: &str| {
-            *text == *read.canonical
-                || image_defaults::could_derive_from(text, &read.spec, &read.env_of_machine)
+        let is_same_spec = |stored_json: &str| {
+            *stored_json == *parsed.canonical
+                || image_defaults::could_derive_from(
+                    stored_json,
+                    &parsed.spec,
+                    &parsed.env_of_machine,
+                )
         };
-        let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
+        let job = view
+            .state
+            .jobs
+            .get(id)
+            .filter(|job| is_same_spec(&job.spec) && is_result_of_request(job, id));
         let Some(job) = job else { return Err(refusal) };
         Ok(SubmitResponse {
             job_id: id.0,
@@ -284,35 +318,36 @@ impl Api {
         })
     }
 
-    /// The turn of a long job file among those of its user; none for a short one. It is held until
-    /// the job is in the log, which so never holds many that others would wait behind.
+    /// For a large job file, waits for the user's permit to submit one. `None` for a small file.
+    /// The permit is held until the job is committed, so that one user's large entries cannot delay
+    /// others in the log.
     async fn long_file(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: &SubmitRequest,
     ) -> Result<Option<Arc<UserPermit>>, Refusal> {
         let bytes = request.spec.len();
         if bytes <= JOB_FILE_SMALL_BYTES {
             return Ok(None);
         }
-        Ok(Some(Arc::new(self.user_limits.long_file(who.user()?, bytes).await)))
+        Ok(Some(Arc::new(self.user_limits.long_file(caller.user()?, bytes).await)))
     }
 
-    /// Reads the text of a job. A long one takes tens of milliseconds, for which the threads that
-    /// serve the log and the leases must not wait.
+    /// Parses a job file. A large one takes tens of milliseconds, so it is parsed on a blocking
+    /// thread, where it cannot delay Raft or lease renewals.
     async fn read_job(
         &self,
         request: SubmitRequest,
-        long: Option<&Arc<UserPermit>>,
+        large_file_permit: Option<&Arc<UserPermit>>,
         workspace: Option<String>,
     ) -> Result<ParsedJob, Refusal> {
         let features = self.features;
         let parse = move || ParsedJob::new(&request, &features, workspace.as_deref());
-        let Some(long) = long else { return parse() };
-        let turn = Arc::clone(long);
-        let reader = self.user_limits.reader().await;
+        let Some(large_file_permit) = large_file_permit else { return parse() };
+        let user_permit = Arc::clone(large_file_permit);
+        let parser_permit = self.user_limits.reader().await;
         let work = move || -> io::Result<Result<ParsedJob, Refusal>> {
-            let _held = (turn, reader);
+            let _permits = (user_permit, parser_permit);
             Ok(parse())
         };
         run_blocking(&*self.env, work).await.map_err(|error| {
@@ -324,31 +359,31 @@ impl Api {
         })?
     }
 
-    /// The hash of the file that lists the packages of a job. By it the scheduler finds nodes that
-    /// have them.
-    async fn packages_of(&self, who: &ApiCaller, read: &ParsedJob) -> Option<Hash> {
-        let file = &read.spec.python.as_ref()?.file;
-        let code = read.code.as_ref()?;
-        let list = self.packs.list((who.user().ok()?, code.tree)).await.ok()??;
-        let manifest = self.manifest(list).await.ok()?;
+    /// The hash of the file that lists a job's Python packages. The scheduler uses it to prefer
+    /// nodes that have cached them.
+    async fn packages_of(&self, caller: &ApiCaller, parsed: &ParsedJob) -> Option<Hash> {
+        let file = &parsed.spec.python.as_ref()?.file;
+        let code = parsed.code.as_ref()?;
+        let encoded_manifest = self.packs.list((caller.user().ok()?, code.tree)).await.ok()??;
+        let manifest = self.manifest(encoded_manifest).await.ok()?;
         let mut files = manifest.files();
         files.find_map(|(entry, content)| {
             (entry.path == file.as_str().as_bytes()).then_some(content.sha256)
         })
     }
 
-    /// Makes sure that the files of a job are there before it is.
+    /// Ensures that a job's code, if it has any, is replicated before the job is committed.
     async fn hold_files(
         &self,
         state: &State,
         owner: PrincipalId,
-        read: &ParsedJob,
+        parsed: &ParsedJob,
     ) -> Result<(), Refusal> {
-        match &read.code {
-            // Earlier members know of none, and apply refuses the job.
+        match &parsed.code {
+            // Older coordinators cannot store code, and apply rejects the job at this level.
             Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
             Some(code) => self.hold_code(owner, code).await,
-            None if read.spec.code.is_none() => Ok(()),
+            None if parsed.spec.code.is_none() => Ok(()),
             None => {
                 let problem = "the job's code was not uploaded: upgrade yard, which uploads it; or \
                      remove the field";
@@ -357,149 +392,161 @@ impl Api {
         }
     }
 
-    /// Turns names into what they name. Names rarely change: the state as it is here mostly does,
-    /// and a name that it lacks is looked for in one that is not stale.
+    /// Like [`Api::resolve_job`]. Names rarely change, so this tries the local state first, and a
+    /// fresh state only if that fails.
     async fn resolve_fresh(
         &self,
-        who: &ApiCaller,
-        read: &ParsedJob,
+        caller: &ApiCaller,
+        parsed: &ParsedJob,
     ) -> Result<(View, Submit), Refusal> {
-        let view = self.local_view(who)?;
-        if let Ok(submit) = self.resolve(&view, view.user, read) {
+        let view = self.local_view(caller)?;
+        if let Ok(submit) = self.resolve(&view, view.user, parsed) {
             return Ok((view, submit));
         }
-        let view = self.view(who, None).await?;
-        let submit = self.resolve(&view, view.user, read)?;
+        let view = self.view(caller, None).await?;
+        let submit = self.resolve(&view, view.user, parsed)?;
         Ok((view, submit))
     }
 
-    /// Turns names into what they name. `owner`: whose job it is.
+    /// Resolves the names in a job to ids, checks its references, and compiles it for `owner`.
     fn resolve(
         &self,
         view: &View,
         owner: PrincipalId,
-        read: &ParsedJob,
+        parsed: &ParsedJob,
     ) -> Result<Submit, Refusal> {
         let state = &view.state;
-        let spec = &read.spec;
+        let spec = &parsed.spec;
         volumes::check(spec, &self.inline_mounts)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
-        let mut found = ProblemCollector::default();
+        let mut problems = ProblemCollector::default();
         let workspace = spec.workspace.as_str();
         let queue = spec.queue.as_str();
         // A user who can only view `default` did not choose it, and must name another workspace.
-        let role = if read.draft.has("workspace") { Role::Viewer } else { Role::User };
-        let mine = |id: &WorkspaceId| view.has(role, *id);
-        let names = state.workspaces.names().filter(|(_, id)| mine(id)).map(|(name, _)| name);
-        let id = state.workspaces.find(workspace).filter(mine);
-        let workspace = found.name("workspace", workspace, id, names);
+        let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
+        let is_usable = |id: &WorkspaceId| view.has(role, *id);
+        let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
+        let id = state.workspaces.find(workspace).filter(is_usable);
+        let workspace = problems.name("workspace", workspace, id, names);
         if workspace.is_none() {
-            found.replace_fix(default_workspace::fix(view));
+            problems.replace_fix(default_workspace::fix(view));
         }
         let names = state.queues.names().map(|(name, _)| name);
-        let queue: Option<QueueId> = found.name("queue", queue, state.queues.find(queue), names);
+        let queue: Option<QueueId> = problems.name("queue", queue, state.queues.find(queue), names);
+        // `Some(None)`: the job names no pool. `None`: it names one that does not exist.
         let pool: Option<Option<PoolId>> = match &spec.pool {
             None => Some(None),
             Some(pool) => {
                 let names = state.pools.names().map(|(name, _)| name);
-                found.name("pool", pool.as_str(), state.pools.find(pool.as_str()), names).map(Some)
+                problems
+                    .name("pool", pool.as_str(), state.pools.find(pool.as_str()), names)
+                    .map(Some)
             }
         };
         let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
-            found.check()?;
+            problems.check()?;
             return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
         };
-        let of_pool = state.default_image(pool, queue);
-        let completed = image_defaults::with_image_defaults(
+        let pool_image = state.default_image(pool, queue);
+        let spec_with_image = image_defaults::with_image_defaults(
             spec,
-            of_pool,
-            read.names_workdir,
-            &read.env_of_machine,
+            pool_image,
+            parsed.names_workdir,
+            &parsed.env_of_machine,
         )?;
-        let spec = completed.as_ref().unwrap_or(spec);
+        let spec = spec_with_image.as_ref().unwrap_or(spec);
         crate::api::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;
         crate::api::services::portal::check_webhooks(state, spec)?;
         let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
         let volume = |name: &str| launch::volume(state, workspace, name);
-        let sources = Sources { code: read.code.as_ref(), volume: &volume };
+        let sources = Sources { code: parsed.code.as_ref(), volume: &volume };
         let owner = state.principals.get(owner);
         let account = owner.map_or("", |owner| owner.unix.as_deref().unwrap_or(&owner.name));
         let wall_ms = self.env.wall_ms();
-        let packages = read.packages;
+        let packages = parsed.packages;
         let level = state.feature_level;
         let context = Context { pool, wall_ms, rows, sources, account, packages, level };
-        let mut plan = old_agents::avoid(state, queue, compile(spec, &context).at_level(level));
-        if !read.draft.names_isolation() {
-            plan.isolation.class = state.default_isolation(pool, queue);
+        let mut compiled = old_agents::avoid(state, queue, compile(spec, &context).at_level(level));
+        if !parsed.draft.names_isolation() {
+            compiled.isolation.class = state.default_isolation(pool, queue);
         } else if state.membership.is_alone() {
-            check_strict(plan.isolation)?;
+            check_strict(compiled.isolation)?;
         }
         Ok(Submit {
             workspace,
             queue,
             experiment: spec.experiment.as_ref().map(|name| name.as_str().to_string()),
-            plan,
-            spec: completed.map_or_else(|| read.canonical.clone(), |spec| spec.to_json().into()),
+            plan: compiled,
+            spec: spec_with_image
+                .map_or_else(|| parsed.canonical.clone(), |spec| spec.to_json().into()),
         })
     }
 
-    /// Tries a job on a copy of the state: what would be refused is, and what would wait for ever
-    /// is told with numbers.
+    /// Submits a job to a copy of the state, and adds the scheduler's explanation to `response`.
+    /// Fails if apply would reject the job, and adds a warning if the job could never start.
     async fn simulate_submission(
         &self,
         view: View,
         submit: Submit,
-        mut answer: SubmitResponse,
+        mut response: SubmitResponse,
     ) -> Result<SubmitResponse, Refusal> {
-        let request = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
+        let request_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         let state = view.state.clone();
         let user = view.user;
         let now_ms = view.now_ms();
         let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
-        let Some(leader) = state.leader else { return Ok(answer) };
+        let Some(leader) = state.leader else { return Ok(response) };
         let envelope = Envelope {
             actor: Actor::User(user),
             leader,
             stamp: self.now(&state),
-            request: Some(RequestId::from_u128(request)),
+            request: Some(RequestId::from_u128(request_bits)),
         };
         let permit = self.dry_runs.enter().await?;
-        let work = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
+        let simulate = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
             let _permit = permit;
-            let mut trial = Arc::unwrap_or_clone(state);
+            let mut simulated_state = Arc::unwrap_or_clone(state);
             let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-            let reply = trial.apply(trial.applied, &envelope, &command).reply;
+            let reply = simulated_state.apply(simulated_state.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
                 Reply::Job(job) => {
-                    let first = trial.jobs[job].tasks.range().first;
-                    explain(&trial, trial.now_ms(), &policy, job, first).zip(Some(trial))
+                    let first_task = simulated_state.jobs[job].tasks.range().first;
+                    explain(&simulated_state, simulated_state.now_ms(), &policy, job, first_task)
+                        .zip(Some(simulated_state))
                 }
                 _ => None,
             }))
         };
-        let rehearsed = run_blocking(&*self.env, work).await;
-        let rehearsed = rehearsed.map_err(|error| {
+        let result = run_blocking(&*self.env, simulate).await;
+        let result = result.map_err(|error| {
             tracing::error!(%error, "dry run failed");
             Refusal::plain(
                 tonic::Code::Internal,
                 "cannot complete the dry run; see the coordinator's log",
             )
         })?;
-        let Some((found, trial)) = rehearsed? else { return Ok(answer) };
-        let sees = |job| view.sees_job(job);
-        answer.plan = Some(super::explain::message::explanation(&trial, &found, now_ms, &sees));
-        if let Some(warning) = unsatisfiable::dry_run_warning(&trial, &found) {
-            // These hold on whatever machine it comes to run.
-            let kept = [GPUS, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
-            answer.warnings.retain(|one| kept.contains(&one.field.as_str()));
-            answer.warnings.insert(0, warning);
+        let Some((explained, simulated_state)) = result? else { return Ok(response) };
+        let is_visible = |job| view.sees_job(job);
+        response.plan = Some(super::explain::message::explanation(
+            &simulated_state,
+            &explained,
+            now_ms,
+            &is_visible,
+        ));
+        if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explained) {
+            // Keep only the warnings that apply regardless of the nodes on which the job runs.
+            let retained_fields =
+                [GPUS, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
+            response.warnings.retain(|other| retained_fields.contains(&other.field.as_str()));
+            response.warnings.insert(0, warning);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Refuses a strict job that any restart of the only coordinator would end.
+/// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
+/// would kill the job.
 fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
     if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
         return Ok(());
@@ -510,22 +557,24 @@ fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
     Err(Refusal::invalid("isolation", problem))
 }
 
-/// What a job is told before it is taken, and as it is.
+/// The response to a submission or a dry run, with all warnings, but without a job id.
 fn answer_to(
     state: &State,
     owner: PrincipalId,
     submit: &Submit,
-    read: &ParsedJob,
+    parsed: &ParsedJob,
 ) -> SubmitResponse {
-    let mut warnings = warnings_of(state, submit, &read.spec);
+    let mut warnings = warnings_of(state, submit, &parsed.spec);
     warnings.extend(quota_warning::warning(state, owner, submit));
     warnings.extend(unsatisfiable::topology_warning(state, submit));
-    warnings.extend(vm_paths::missing_workdir(state, submit, &read.spec, read.names_workdir));
-    warnings.extend(vm_paths::ephemeral_results(state, submit, &read.spec));
+    warnings.extend(vm_paths::missing_workdir(state, submit, &parsed.spec, parsed.names_workdir));
+    warnings.extend(vm_paths::ephemeral_results(state, submit, &parsed.spec));
     let has_image = submit.plan.has_image();
-    let is_named = read.names_workdir;
-    warnings
-        .extend(super::checkpoint_notes::outside_image_workdir(&read.spec, has_image, is_named));
+    warnings.extend(super::checkpoint_notes::outside_image_workdir(
+        &parsed.spec,
+        has_image,
+        parsed.names_workdir,
+    ));
     SubmitResponse {
         warnings,
         canonical_spec: submit.spec.to_string(),
@@ -536,12 +585,13 @@ fn answer_to(
     }
 }
 
-/// Refuses what is shown in the place of a secret: the job would run with it.
+/// Refuses the placeholder of a hidden value, as copied from another user's job: the job would run
+/// with the placeholder as the value.
 fn check_hidden(spec: &JobSpec) -> Result<(), Refusal> {
-    let is_hidden = |name: &str| {
-        spec.env.iter().any(|(one, value)| one.as_str() == name && value.as_str() == HIDDEN)
+    let is_placeholder = |name: &str| {
+        spec.env.iter().any(|(key, value)| key.as_str() == name && value.as_str() == HIDDEN)
     };
-    let Some(name) = spec.confidential().find(|name| is_hidden(name)) else { return Ok(()) };
+    let Some(name) = spec.confidential().find(|name| is_placeholder(name)) else { return Ok(()) };
     let problem = format!(
         "{HIDDEN} is the placeholder of a hidden value: ask the owner of the original job to \
          submit it, or write your own value"
@@ -549,7 +599,8 @@ fn check_hidden(spec: &JobSpec) -> Result<(), Refusal> {
     Err(Refusal::invalid(&format!("env.{name}"), &problem))
 }
 
-/// Refuses mounts that overlap the default directory of agents. Each agent checks its actual one.
+/// Refuses mounts that overlap the default data directory of agents. Each agent also checks its
+/// actual directory.
 fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
     const AGENT_DIRECTORY: &str = "/var/lib/yard/agent";
     for (index, mount) in spec.mounts.iter().enumerate() {
@@ -566,7 +617,8 @@ fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses relative paths of outputs that have no meaning, or that a node cannot collect.
+/// Refuses a relative `under` path, and an output below the working directory that is on a volume,
+/// where a node cannot collect it.
 fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {
@@ -576,11 +628,13 @@ fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
                  directory, write {name}: {{path: {under}}}"
             ),
             Output::Workdir(path) if workdir.starts_with('/') => {
-                let full = format!("{}/{path}", workdir.trim_end_matches('/'));
-                if !spec.mounts.iter().any(|mount| mount.covers(&full)) {
+                let full_path = format!("{}/{path}", workdir.trim_end_matches('/'));
+                if !spec.mounts.iter().any(|mount| mount.covers(&full_path)) {
                     continue;
                 }
-                format!("{path} is on a volume, where it stays; write {name}: {{path: {full}}}")
+                format!(
+                    "{path} is on a volume, where it stays; write {name}: {{path: {full_path}}}"
+                )
             }
             Output::Default | Output::Under { .. } | Output::Path(_) | Output::Workdir(_) => {
                 continue;
@@ -591,7 +645,7 @@ fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The job that a reply names.
+/// The id of the job that a submission created.
 fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
     match reply {
         Reply::Job(job) => Ok(*job),
@@ -605,10 +659,10 @@ fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
     }
 }
 
-/// The field of GPUs.
+/// The job field of warnings about GPUs.
 const GPUS: &str = "resources.gpus";
 
-/// What is told of a job that is taken all the same.
+/// Warnings about a job's spec. They do not prevent its submission.
 fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let mut warnings: Vec<Warning> = unsatisfiable::warning(state, submit).into_iter().collect();
     warnings.extend(unsatisfiable::elastic_warning(state, submit));
@@ -634,7 +688,7 @@ fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     warnings
 }
 
-/// A warning, if a value of the environment looks like a secret.
+/// A warning if an environment variable seems to contain a secret.
 fn in_env(spec: &JobSpec) -> Option<Warning> {
     let names: Vec<&str> = spec.confidential().collect();
     let message = format!(
@@ -642,9 +696,9 @@ fn in_env(spec: &JobSpec) -> Option<Warning> {
          secret",
         names.join(", ")
     );
-    let first = names.first()?;
+    let first_name = names.first()?;
     let fix = format!(
-        "run yard secret set NAME, and replace the variable with secrets: {{{first}: \
+        "run yard secret set NAME, and replace the variable with secrets: {{{first_name}: \
          {{secret: NAME, as: env}}}}"
     );
     Some(Warning { field: "env".into(), message, fix })

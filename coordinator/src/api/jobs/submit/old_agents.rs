@@ -1,7 +1,8 @@
-//! Keeps jobs in images off agents that do not give them the files of the image's `USER`.
+//! Keeps jobs with an image off older agents, which do not give a job access to the files of the
+//! image's `USER`.
 //!
-//! Only a node can tell whether an image has a `USER`, and most images run without it. So a job
-//! avoids old agents only if the other nodes could run it.
+//! Only a node can determine whether an image sets `USER`, and most images work without that
+//! access. So a job avoids older agents only if the other nodes could run it.
 
 use super::unsatisfiable::short_group;
 use yard_common::id::QueueId;
@@ -10,15 +11,16 @@ use yard_core::feature;
 use yard_core::job::JobPlan;
 use yard_core::state::{Node, State};
 
-/// The plan, restricted to current agents if it has an image and does not depend on old ones.
-pub(super) fn avoid(state: &State, queue: QueueId, plan: JobPlan) -> JobPlan {
-    let is_old = |node: &Node| node.facts.can(IMAGE) && !node.facts.can(IMAGE_USER);
-    let applies = plan.has_image() && state.feature_level >= feature::OPERATIONS;
-    if !applies || !state.nodes.iter().any(|(_, node)| is_old(node)) {
-        return plan;
+/// Restricts a job with an image to nodes with the `IMAGE_USER` capability, if those could run it.
+pub(super) fn avoid(state: &State, queue: QueueId, compiled: JobPlan) -> JobPlan {
+    let has_old_agent = |node: &Node| node.facts.can(IMAGE) && !node.facts.can(IMAGE_USER);
+    let can_restrict = compiled.has_image() && state.feature_level >= feature::OPERATIONS;
+    if !can_restrict || !state.nodes.iter().any(|(_, node)| has_old_agent(node)) {
+        return compiled;
     }
-    let mut restricted = plan.clone();
+    let mut restricted = compiled.clone();
     restricted.require(IMAGE_USER);
-    let fits = short_group(state, &state.queues[queue], &restricted.shape).is_none();
-    if fits { restricted } else { plan }
+    let fits_without_old_agents =
+        short_group(state, &state.queues[queue], &restricted.shape).is_none();
+    if fits_without_old_agents { restricted } else { compiled }
 }

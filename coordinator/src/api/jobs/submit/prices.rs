@@ -1,4 +1,4 @@
-//! The hourly prices of the VMs that a job may start. [`yard_present`] words them.
+//! The hourly prices of the VMs that a job may cause to be ordered. [`yard_present`] formats them.
 
 use yard_common::id::QueueId;
 use yard_convert::ToProto;
@@ -8,9 +8,9 @@ use yard_proto::v1;
 use yard_scheduler::{CandidateShape, candidate_shapes};
 
 /// An entry for each shape that a managed pool may order for the job.
-pub(super) fn of_job(state: &State, plan: &JobPlan, queue: QueueId) -> Vec<v1::VmPrice> {
+pub(super) fn of_job(state: &State, compiled: &JobPlan, queue: QueueId) -> Vec<v1::VmPrice> {
     let Some(queue) = state.queues.get(queue) else { return Vec::new() };
-    let price = |CandidateShape { pool, choice, has_fallback, machines_max }| v1::VmPrice {
+    let to_price = |CandidateShape { pool, choice, has_fallback, machines_max }| v1::VmPrice {
         pool: state.pools[pool].name.to_string(),
         shape: choice.name.to_string(),
         capacity: state.capacity_of(pool).to_proto().into(),
@@ -19,5 +19,5 @@ pub(super) fn of_job(state: &State, plan: &JobPlan, queue: QueueId) -> Vec<v1::V
         fallback_price_micros: choice.fallback_price_micros.filter(|_| has_fallback),
         vms_max: machines_max,
     };
-    candidate_shapes(state, plan, &queue.set.pools).into_iter().map(price).collect()
+    candidate_shapes(state, compiled, &queue.set.pools).into_iter().map(to_price).collect()
 }

@@ -7,43 +7,44 @@ use yard_core::state::{Holding, Payers, State};
 use yard_present::view::constraint;
 use yard_proto::v1;
 
-/// The field of the warning.
+/// The `field` value of the warning.
 pub(super) const FIELD: &str = "quota";
 
-/// The warning, if the smallest size of each of the job's shapes exceeds a whole quota.
+/// A warning if each of the job's alternative shapes exceeds a quota on its own, even at its
+/// smallest size.
 pub(super) fn warning(state: &State, owner: PrincipalId, submit: &Submit) -> Option<v1::Warning> {
     let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
-    let unused = state.holdings.emptied();
-    let excess = |shape: &Shape| unused.excess(&payers, &minimum(shape));
-    let first = excess(&submit.plan.shape)?;
-    if submit.plan.any_of.iter().any(|shape| excess(shape).is_none()) {
+    let quotas_without_usage = state.holdings.emptied();
+    let excess_of = |shape: &Shape| quotas_without_usage.excess(&payers, &minimum(shape));
+    let excess_of_first_choice = excess_of(&submit.plan.shape)?;
+    if submit.plan.any_of.iter().any(|shape| excess_of(shape).is_none()) {
         return None;
     }
     let (message, fix) = constraint::exceeds_whole_quota(&v1::LimitPassed {
-        scope: Some(yard_convert::limit_scope(state, first.scope)),
-        what: first.what.into(),
-        limit: first.limit,
+        scope: Some(yard_convert::limit_scope(state, excess_of_first_choice.scope)),
+        what: excess_of_first_choice.what.into(),
+        limit: excess_of_first_choice.limit,
         held: 0,
-        asked: first.asked,
+        asked: excess_of_first_choice.asked,
     });
     Some(v1::Warning { field: FIELD.into(), message, fix })
 }
 
-/// The least that one task holds. Default amounts depend on the node, and count as 0.
+/// The minimum resources of one task. Default amounts depend on the node, and count as 0.
 fn minimum(shape: &Shape) -> Holding {
-    let exact = |amount: RequestedAmount| match amount {
+    let explicit_or_zero = |amount: RequestedAmount| match amount {
         RequestedAmount::Exactly(amount) => amount,
         RequestedAmount::Auto => 0,
     };
     let mut total = Holding { tasks: 1, ..Holding::default() };
     for group in &shape.groups {
-        let add = |sum: &mut u64, per_node: u64| {
+        let add_for_all_nodes = |sum: &mut u64, per_node: u64| {
             *sum = sum.saturating_add(per_node.saturating_mul(group.nodes_min.into()));
         };
-        add(&mut total.gpu_parts, group.gpus.parts());
-        add(&mut total.amounts.cpu_milli, exact(group.cpus));
-        add(&mut total.amounts.memory_bytes, exact(group.memory));
-        add(&mut total.amounts.disk_bytes, group.disk.0);
+        add_for_all_nodes(&mut total.gpu_parts, group.gpus.parts());
+        add_for_all_nodes(&mut total.amounts.cpu_milli, explicit_or_zero(group.cpus));
+        add_for_all_nodes(&mut total.amounts.memory_bytes, explicit_or_zero(group.memory));
+        add_for_all_nodes(&mut total.amounts.disk_bytes, group.disk.0);
     }
     total
 }

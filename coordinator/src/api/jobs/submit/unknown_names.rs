@@ -1,4 +1,4 @@
-//! Names in a job file that the cluster does not have.
+//! Reports the workspace, queue and pool names in a job file that do not exist.
 
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
@@ -8,25 +8,28 @@ use yard_common::spec::problem::shown;
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
-/// Names of one kind that are looked at for the nearest one.
+/// The maximum number of existing names that are compared to suggest a similar one.
 const NEAREST_NAMES_MAX: usize = 1_000;
 
-/// Problems that come together: a job file gets all of them at once.
+/// Collects unknown names, so that all of them are reported in one error.
 #[derive(Default)]
-pub(crate) struct ProblemCollector(Vec<v1::Problem>);
+pub(crate) struct ProblemCollector {
+    problems: Vec<v1::Problem>,
+}
 
 impl ProblemCollector {
-    /// What a name stands for; else the problem is kept.
+    /// Returns `resolved`, the result of looking up `name`. If it is `None`, records a problem that
+    /// suggests the most similar of `existing_names`.
     pub(crate) fn name<'a, T>(
         &mut self,
         field: &str,
         name: &str,
-        found: Option<T>,
-        known: impl Iterator<Item = &'a str>,
+        resolved: Option<T>,
+        existing_names: impl Iterator<Item = &'a str>,
     ) -> Option<T> {
-        if found.is_none() {
-            let nearest = nearest(name, known.take(NEAREST_NAMES_MAX));
-            self.0.push(v1::Problem {
+        if resolved.is_none() {
+            let nearest = nearest(name, existing_names.take(NEAREST_NAMES_MAX));
+            self.problems.push(v1::Problem {
                 code: ErrorCode::NotFound.to_string(),
                 field: field.into(),
                 value: shown(name),
@@ -36,22 +39,22 @@ impl ProblemCollector {
                 ..v1::Problem::default()
             });
         }
-        found
+        resolved
     }
 
     /// Replaces the fix of the last problem, if a better one is given.
     pub(crate) fn replace_fix(&mut self, fix: Option<String>) {
-        if let Some((problem, fix)) = self.0.last_mut().zip(fix) {
+        if let Some((problem, fix)) = self.problems.last_mut().zip(fix) {
             problem.fix = fix;
         }
     }
 
-    /// Refuses if there is anything.
+    /// Fails with all recorded problems, if there are any.
     pub(crate) fn check(self) -> Result<(), Refusal> {
-        let Some(first) = self.0.first() else { return Ok(()) };
+        let Some(first) = self.problems.first() else { return Ok(()) };
         let message = format!("cannot submit the job: unknown {} {}", first.field, first.value);
         let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
-        let problems = Some(v1::ProblemList { problems: self.0, left_out: 0 });
+        let problems = Some(v1::ProblemList { problems: self.problems, left_out: 0 });
         Err(Refused { problems, ..refused }.into())
     }
 }

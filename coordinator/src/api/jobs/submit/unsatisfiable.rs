@@ -1,5 +1,5 @@
 //! Detects jobs that neither the current nodes nor those of managed pools could ever run.
-//! [`yard_present`] words the warnings.
+//! [`yard_present`] has the text of most warnings.
 
 use crate::api::jobs::explain::{message, pool_waits::pool_waits};
 use std::collections::BTreeMap;
@@ -21,49 +21,54 @@ use yard_scheduler::{
     Constraint, Explanation, GroupNumbers, Incapable, PoolWait, WaitCause, could_provide,
 };
 
-/// The scheduler's warning about a job that a dry run has added to `state`.
-pub(super) fn dry_run_warning(state: &State, found: &Explanation) -> Option<Warning> {
-    let job = found.task.job;
-    if found.reason() != Some(PendingReason::Unsatisfiable) {
+/// A warning if the scheduler found a job unsatisfiable in a dry run. `state` includes that job.
+pub(super) fn dry_run_warning(state: &State, explained: &Explanation) -> Option<Warning> {
+    let job = explained.task.job;
+    if explained.reason() != Some(PendingReason::Unsatisfiable) {
         return None;
     }
-    if let Some(Constraint::Machines(waits)) = found.constraints.first() {
+    if let Some(Constraint::Machines(waits)) = explained.constraints.first() {
         return pool_wait::warning(&pool_waits(state, waits));
     }
     if state.jobs[job].plan.shape.place.spot == Some(true) {
-        // `warning` has named the cause.
+        // `capacity_warning` already reports this cause.
         return None;
     }
-    let missing = found.constraints.iter().find_map(|one| match one {
-        Constraint::Incapable(all) => Some(message::incapable_text(state, all)),
-        _ => None,
-    });
-    let explanation = message::explanation(state, found, state.now_ms(), &|_| false);
-    Some(from_explanation(&explanation, missing))
+    let missing_capabilities =
+        explained.constraints.iter().find_map(|constraint| match constraint {
+            Constraint::Incapable(incapable_sets) => {
+                Some(message::incapable_text(state, incapable_sets))
+            }
+            _ => None,
+        });
+    let explanation = message::explanation(state, explained, state.now_ms(), &|_| false);
+    Some(from_explanation(&explanation, missing_capabilities))
 }
 
-/// A warning if only pools that an exhausted budget closes to the job could run it.
+/// A warning if the only pools that could run the job have exhausted their budget.
 fn budget_warning(state: &State, queue: &Queue, submit: &Submit) -> Option<Warning> {
     if state.spending.budgets.is_empty() {
         return None;
     }
     let shape = &submit.plan.shape;
-    let exhausted = |pool: PoolId| state.exhausted_budget(pool, Some(submit.workspace));
+    let exhausted_budget = |pool: PoolId| state.exhausted_budget(pool, Some(submit.workspace));
     let pools = state.pools.iter().map(|(id, _)| id);
-    let (closed, open): (Vec<PoolId>, Vec<PoolId>) = pools
+    let (over_budget, within_budget): (Vec<PoolId>, Vec<PoolId>) = pools
         .filter(|pool| fit::may_use_pool(shape, &queue.set.pools, *pool))
-        .partition(|pool| exhausted(*pool).is_some());
-    let suitable = closed.into_iter().find(|pool| could_provide(state, shape, &[*pool]).is_ok())?;
+        .partition(|pool| exhausted_budget(*pool).is_some());
+    let suitable =
+        over_budget.into_iter().find(|pool| could_provide(state, shape, &[*pool]).is_ok())?;
     let mut restricted = queue.clone();
-    restricted.set.pools = open;
-    // A queue without pools may use all of them.
+    restricted.set.pools = within_budget;
+    // An empty list would allow all pools, so it must not be passed on.
     let has_other_nodes = !restricted.set.pools.is_empty()
         && (short_group(state, &restricted, shape).is_none()
             || could_provide(state, shape, &restricted.set.pools).is_ok());
     if has_other_nodes {
         return None;
     }
-    let wait = PoolWait { pool: suitable, cause: WaitCause::OverBudget(exhausted(suitable)?) };
+    let wait =
+        PoolWait { pool: suitable, cause: WaitCause::OverBudget(exhausted_budget(suitable)?) };
     pool_wait::warning(&pool_waits(state, &[wait]))
 }
 
@@ -74,8 +79,9 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
         return Some(warning);
     }
     let shape = &submit.plan.shape;
-    let (group, ever) = short_group(state, queue, shape)?;
-    if submit.plan.any_of.iter().any(|other| short_group(state, queue, other).is_none()) {
+    let (group, fitting_nodes) = short_group(state, queue, shape)?;
+    if submit.plan.any_of.iter().any(|alternative| short_group(state, queue, alternative).is_none())
+    {
         return None;
     }
     let waits = could_provide(state, shape, &queue.set.pools).err()?;
@@ -87,19 +93,21 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
         let fix = "leave out spot, or ask an operator to run yard pool create --spot";
         return Some(Warning { field: "spot".into(), message: message.into(), fix: fix.into() });
     }
-    let all = || state.nodes.iter().map(|(_, node)| node);
-    let present = || all().filter(|node| node.state != NodeState::Removed);
-    let allowed = || present().filter(|node| matches(state.allows(shape, &queue.set.pools, node)));
-    let largest = allowed().map(|node| node.facts.amounts).reduce(|a, b| Amounts {
+    let all_nodes = || state.nodes.iter().map(|(_, node)| node);
+    let current_nodes = || all_nodes().filter(|node| node.state != NodeState::Removed);
+    let allowed_nodes =
+        || current_nodes().filter(|node| matches(state.allows(shape, &queue.set.pools, node)));
+    let largest_amounts = allowed_nodes().map(|node| node.facts.amounts).reduce(|a, b| Amounts {
         cpu_milli: a.cpu_milli.max(b.cpu_milli),
         memory_bytes: a.memory_bytes.max(b.memory_bytes),
         disk_bytes: a.disk_bytes.max(b.disk_bytes),
     });
     // Default amounts depend on the pool.
-    let pool: Option<PoolId> = allowed().map(|node| node.pool).next().or(shape.pool);
+    let pool: Option<PoolId> = allowed_nodes().map(|node| node.pool).next().or(shape.pool);
     let pool = pool.and_then(|pool| state.pools.get(pool));
     let mut amounts = pool.map_or(Amounts::ZERO, |pool| pool.amounts_of(group));
-    // Defaults that follow from another request are not the cause, so the warning omits them.
+    // Default amounts that follow from another requested resource are not the cause, so the warning
+    // omits them.
     if group.memory == RequestedAmount::Auto {
         amounts.memory_bytes = 0;
     }
@@ -111,22 +119,24 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
         wanted: group.nodes_min,
         amounts,
         gpus: group.gpus.count,
-        nodes: count(present()),
-        ever,
+        nodes: count(current_nodes()),
+        ever: fitting_nodes,
         free: 0,
         unfit: BTreeMap::new(),
         most_free: None,
         most_free_gpus: 0,
         together: None,
-        with_gpus: count(present().filter(|node| !node.facts.devices.is_empty())),
+        with_gpus: count(current_nodes().filter(|node| !node.facts.devices.is_empty())),
     };
     let incapable = incapable_node(state, queue, shape, group);
-    let missing = incapable.as_ref().map(|one| message::missing_capability(state, one));
+    let missing =
+        incapable.as_ref().map(|incapable_set| message::missing_capability(state, incapable_set));
     let numbers = message::group_numbers(&numbers);
-    Some(too_few_nodes(&numbers, largest.as_ref().map(Into::into), missing.as_ref()))
+    Some(too_few_nodes(&numbers, largest_amounts.as_ref().map(Into::into), missing.as_ref()))
 }
 
-/// Warnings about choices of a job with `any_of` that can never run, or that request no resources.
+/// Warnings about the alternatives of a job with `any_of` that can never run, or that request no
+/// resources.
 pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let Some(queue) = state.queues.get(submit.queue).filter(|_| !spec.any_of.is_empty()) else {
         return Vec::new();
@@ -134,7 +144,7 @@ pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpe
     let warning = |message, fix: &str| Warning { field: "any_of".into(), message, fix: fix.into() };
     let shapes = submit.plan.alternatives().enumerate();
     let impossible = shapes.filter_map(|(position, shape)| {
-        let (group, ever) = short_group(state, queue, shape)?;
+        let (group, fitting_nodes) = short_group(state, queue, shape)?;
         could_provide(state, shape, &queue.set.pools).err()?;
         let choice = match position {
             0 => "the first choice".into(),
@@ -142,25 +152,32 @@ pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpe
         };
         let nodes = text::count(group.nodes_min.into(), "node");
         let message =
-            format!("{choice} cannot run: it needs {nodes}, and {ever} could ever fit it");
+            format!("{choice} cannot run: it needs {nodes}, and {fitting_nodes} could ever fit it");
         Some(warning(message, "check its GPU model and amounts with yard node ls"))
     });
-    let none = Resources::defaults();
-    let empty = spec.any_of.iter().zip(1..).filter(|(entry, _)| entry.resources == none);
-    let empty = empty.filter(|_| spec.resources != none).map(|(_, position)| {
-        let message = format!("entry {position} of any_of has no resources, and inherits none");
-        warning(message, "write resources in each entry")
-    });
-    impossible.chain(empty).collect()
+    let default_resources = Resources::defaults();
+    let without_resources =
+        spec.any_of.iter().zip(1..).filter(|(entry, _)| entry.resources == default_resources);
+    let without_resources =
+        without_resources.filter(|_| spec.resources != default_resources).map(|(_, position)| {
+            let message = format!("entry {position} of any_of has no resources, and inherits none");
+            warning(message, "write resources in each entry")
+        });
+    impossible.chain(without_resources).collect()
 }
 
-/// A warning for an elastic job that only managed pools can run: they do not grow for it.
+/// A warning for an elastic job that only managed pools can run, since they order only its minimum
+/// size.
 pub(super) fn elastic_warning(state: &State, submit: &Submit) -> Option<Warning> {
     let shape = &submit.plan.shape;
     let queue = state.queues.get(submit.queue)?;
-    shape.groups.iter().find(|group| group.nodes_max > group.nodes_min)?;
-    short_group(state, queue, shape)?;
-    could_provide(state, shape, &queue.set.pools).ok()?;
+    let is_elastic = shape.groups.iter().any(|group| group.nodes_max > group.nodes_min);
+    let needs_managed_pool = is_elastic
+        && short_group(state, queue, shape).is_some()
+        && could_provide(state, shape, &queue.set.pools).is_ok();
+    if !needs_managed_pool {
+        return None;
+    }
     let message = format!(
         "a managed pool orders VMs only for the job's minimum of {}; the job grows only onto \
          nodes that are idle",
@@ -171,7 +188,7 @@ pub(super) fn elastic_warning(state: &State, submit: &Submit) -> Option<Warning>
 }
 
 /// The first group of a shape that too few nodes could ever run, and the number of those nodes.
-/// Stops counting at enough, so that it is cheap for jobs that fit.
+/// Counting stops at the group's minimum, so this is cheap for jobs that fit.
 pub(crate) fn short_group<'a>(
     state: &State,
     queue: &Queue,
@@ -184,8 +201,9 @@ pub(crate) fn short_group<'a>(
             fit::ever(&Demand::of(shape, group, pool), None, node)
         };
         let matching = state.nodes.iter().filter(|(_, node)| matches(fits(node)));
-        let found = count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
-        (found < group.nodes_min).then_some((group, found))
+        let fitting_nodes =
+            count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
+        (fitting_nodes < group.nodes_min).then_some((group, fitting_nodes))
     })
 }
 
@@ -204,16 +222,17 @@ fn incapable_node(state: &State, queue: &Queue, shape: &Shape, group: &Group) ->
         let is_incapable = state.allows(shape, &queue.set.pools, node) == Err(Unfit::Incapable);
         let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
         fit::ever(&Demand::of(shape, group, pool), None, node).ok()?;
-        let mut needs = shape.place.needs.iter().flatten();
-        let (name, why) = needs.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
-        Some(Incapable { name: name.clone(), why, nodes: vec![id], is_everywhere: false })
+        let mut required_capabilities = shape.place.needs.iter().flatten();
+        let (name, cause) =
+            required_capabilities.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
+        Some(Incapable { name: name.clone(), why: cause, nodes: vec![id], is_everywhere: false })
     })
 }
 
-/// Why `place.within` cannot be met, or `place.prefer` would have no effect.
+/// A warning if `place.within` cannot be met, or `place.prefer` would have no effect.
 pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning> {
     let shape = &submit.plan.shape;
-    let largest_domain = |label: &str| {
+    let largest_domain_size = |label: &str| {
         let mut sizes: BTreeMap<&str, u32> = BTreeMap::new();
         for value in state.nodes.iter().filter_map(|(_, node)| fit::label_of(node, label)) {
             *sizes.entry(value).or_default() += 1;
@@ -221,17 +240,19 @@ pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning
         sizes.into_values().max().unwrap_or(0)
     };
     let fix = || "see the topology levels with yard scheduler show".into();
-    let within = shape.place.within.as_ref().and_then(|label| {
-        let wanted = shape.groups.iter().map(|group| group.nodes_min).max()?;
-        let message = match largest_domain(label) {
+    let within_warning = shape.place.within.as_ref().and_then(|label| {
+        let required = shape.groups.iter().map(|group| group.nodes_min).max()?;
+        let message = match largest_domain_size(label) {
             0 => format!("no node has the label {label}"),
-            most if most >= wanted => return None,
-            most => format!("the job needs {wanted} nodes, but the largest {label} has {most}"),
+            largest if largest >= required => return None,
+            largest => {
+                format!("the job needs {required} nodes, but the largest {label} has {largest}")
+            }
         };
         Some(Warning { field: "place.within".into(), message, fix: fix() })
     });
-    within.or_else(|| {
-        let label = shape.place.prefer.as_ref().filter(|label| largest_domain(label) == 0)?;
+    within_warning.or_else(|| {
+        let label = shape.place.prefer.as_ref().filter(|label| largest_domain_size(label) == 0)?;
         let message = format!("no node has the label {label}, so the preference has no effect");
         Some(Warning { field: "place.prefer".into(), message, fix: fix() })
     })

@@ -9,22 +9,22 @@ use yard_core::provision::ManagedPool;
 use yard_core::state::{Pool, State};
 use yard_proto::v1::Warning;
 
-/// The driver whose machines are processes of one host, and see its files.
+/// The provider driver whose machines are processes on one host, and share its file system.
 const LOCAL: &str = "local";
 
-/// A warning if VMs will lack the working directory. `is_named`: the user chose it, so the VM
-/// image or the pool's setup may provide it, unless it is in a home directory.
+/// A warning if VMs will lack the working directory. If the user chose it (`is_explicit`), the VM
+/// image or the pool's setup is assumed to provide it, unless it is in a home directory.
 pub(super) fn missing_workdir(
     state: &State,
     submit: &Submit,
     spec: &JobSpec,
-    is_named: bool,
+    is_explicit: bool,
 ) -> Option<Warning> {
     let workdir = spec.workdir.as_ref()?.as_str();
     let is_below = |directory: &str| Path::new(workdir).starts_with(directory);
     let is_provided = !is_below("/")
         || ["/", "/tmp"].contains(&workdir)
-        || is_named && !is_below("/home") && !is_below("/root")
+        || is_explicit && !is_below("/home") && !is_below("/root")
         || submit.plan.has_image()
         || spec.mounts.iter().any(|mount| mount.covers(workdir));
     if is_provided {
@@ -49,8 +49,10 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
         Output::Default | Output::Workdir(_) => None,
     });
     let logs = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
-    let checkpoints = spec.checkpoint.iter().map(|it| ("checkpoint.dir".into(), it.dir.as_str()));
-    let results = spec.batch.iter().map(|it| ("batch.output".into(), it.output.as_str()));
+    let checkpoints =
+        spec.checkpoint.iter().map(|checkpoint| ("checkpoint.dir".into(), checkpoint.dir.as_str()));
+    let batch_outputs =
+        spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
     let warning = |(field, path): (String, &str)| {
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
@@ -66,31 +68,34 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
         );
         Some(Warning { field, message, fix })
     };
-    outputs.chain(logs).chain(checkpoints).chain(results).filter_map(warning).collect()
+    outputs.chain(logs).chain(checkpoints).chain(batch_outputs).filter_map(warning).collect()
 }
 
 /// A pool of VMs in which the job may run, and which neither mounts nor requires `path`.
 fn pool_without<'a>(state: &'a State, submit: &Submit, path: &str) -> Option<&'a Pool> {
-    let allowed = &state.queues.get(submit.queue)?.set.pools;
+    let queue_pools = &state.queues.get(submit.queue)?.set.pools;
     state.managed_pools.iter().find_map(|(id, _)| {
         let mut shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
-        let may_run = (allowed.is_empty() || allowed.contains(id))
-            && shapes.any(|shape| shape.pool.is_none_or(|named| named == *id));
+        let may_run = (queue_pools.is_empty() || queue_pools.contains(id))
+            && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *id));
         state.pools.get(*id).filter(|_| may_run && is_on_vm_disk(state, *id, path))
     })
 }
 
-/// Whether a pool consists of VMs, and neither mounts nor requires `path`.
+/// Whether `path` is on a VM's own disk in a pool: the pool has VMs, and neither mounts nor
+/// requires it.
 pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
     let Some((pool, managed)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
         return false;
     };
     let volumes = pool.set.mounts.iter().flatten().map(|mount| &mount.path);
-    let mut shared = volumes.chain(pool.set.needs.iter().flatten());
-    !is_local(state, managed) && !shared.any(|directory| Path::new(path).starts_with(&**directory))
+    let mut shared_paths = volumes.chain(pool.set.needs.iter().flatten());
+    !is_local(state, managed)
+        && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
 }
 
-/// Until an instance has connected, only the name of the service indicates its driver.
+/// Whether a pool uses the local driver. Until an instance of its provider has connected, only the
+/// service's name indicates the driver.
 fn is_local(state: &State, pool: &ManagedPool) -> bool {
     let provider = pool.settings.provider;
     match state.services.get(&provider).and_then(|service| service.active.as_ref()) {

@@ -29,8 +29,8 @@ fn cluster() -> State {
     let mut state = State::default();
     apply(&mut state, Actor::Leader, &Command::Cluster(Cluster::LeaderStarted));
     let cluster = ClusterId::from_u128(7);
-    let initialise = Cluster::Initialise { cluster, admin: "ada".into(), unix: Some("ada".into()) };
-    apply(&mut state, Actor::Leader, &Command::Cluster(initialise));
+    let command = Cluster::Initialise { cluster, admin: "ada".into(), unix: Some("ada".into()) };
+    apply(&mut state, Actor::Leader, &Command::Cluster(command));
     state
 }
 
@@ -38,8 +38,8 @@ fn join_node_with_one_gpu(state: &mut State) {
     let token = TokenId::from_u128(1);
     let secret_sha256 = [7; 32];
     let scope = Scope::Join(PoolId(0));
-    let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-    apply(state, ADMIN, &Command::Access(add));
+    let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+    apply(state, ADMIN, &Command::Access(add_token));
     let inventory = Inventory {
         boot: BootId::from_u128(1),
         amounts: Amounts { cpu_milli: 8_000, memory_bytes: 32 * GIB, disk_bytes: 100 * GIB },
@@ -86,10 +86,11 @@ fn an_explanation_has_names_and_numbers() {
     join_node_with_one_gpu(&mut state);
     let id = submit(&mut state, "name: big\nresources: { gpus: 8 }\ncommand: train\n");
     let policy = Policy::default();
-    let planned = plan(&mut Cache::default(), &state, NOW_MS, &policy, Budget::UNLIMITED);
-    assert!(planned.plan.placements.is_empty());
-    let found = explain(&state, NOW_MS, &policy, id, 0).unwrap();
-    let message = explanation(&state, &found, NOW_MS, &|_| true);
+    let round = plan(&mut Cache::default(), &state, NOW_MS, &policy, Budget::UNLIMITED);
+    assert!(round.plan.placements.is_empty());
+    let task_index = 0;
+    let explained = explain(&state, NOW_MS, &policy, id, task_index).unwrap();
+    let message = explanation(&state, &explained, NOW_MS, &|_| true);
     assert_eq!(message.outlook(), v1::Outlook::Waits);
     assert_eq!(message.reason(), PendingReason::Unsatisfiable.into());
     let groups = message.constraints.iter().find_map(|constraint| match &constraint.what {
@@ -97,14 +98,15 @@ fn an_explanation_has_names_and_numbers() {
         _ => None,
     });
     let [group] = &groups.unwrap()[..] else { panic!("{message:?}") };
-    assert_eq!((group.wanted, group.nodes, group.ever, group.gpu_parts), (1, 1, 0, 80_000));
+    assert_eq!((group.wanted, group.nodes, group.ever), (1, 1, 0));
+    assert_eq!(group.gpu_parts, 8 * u64::from(GPU_PARTS));
     assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
     assert!(message.constraints.iter().all(|constraint| !constraint.text.is_empty()));
-    let place = message.constraints.iter().find_map(|constraint| match &constraint.what {
-        Some(v1::constraint::What::Position(place)) => Some(place),
+    let position = message.constraints.iter().find_map(|constraint| match &constraint.what {
+        Some(v1::constraint::What::Position(position)) => Some(position),
         _ => None,
     });
-    assert_eq!(place.unwrap().queue, "default");
+    assert_eq!(position.unwrap().queue, "default");
 }
 
 #[test]
@@ -118,17 +120,21 @@ fn jobs_that_the_caller_may_not_see_are_counted() {
         Constraint::Dependency(vec![JobId(7)]),
     ];
     let task = TaskId { job: id, index: 0 };
-    let found = explain(&state, NOW_MS, &Policy::default(), id, 0).unwrap();
-    let found = Explanation { task, constraints, ..found };
-    let message = explanation(&state, &found, NOW_MS, &|job| job == id);
-    let [held, claimed, waits] = &message.constraints[..] else { panic!("{message:?}") };
-    let Some(What::HeldBy(holders)) = &held.what else { panic!("{held:?}") };
-    let ids: Vec<u64> = holders.holders.iter().map(|holder| holder.job_id).collect();
+    let explained = explain(&state, NOW_MS, &Policy::default(), id, task.index).unwrap();
+    let explained = Explanation { task, constraints, ..explained };
+    let message = explanation(&state, &explained, NOW_MS, &|job| job == id);
+    let [held_by, claimed, dependency] = &message.constraints[..] else { panic!("{message:?}") };
+    let Some(What::HeldBy(holders)) = &held_by.what else { panic!("{held_by:?}") };
+    let visible_ids: Vec<u64> = holders.holders.iter().map(|holder| holder.job_id).collect();
     let hidden = holders.hidden.unwrap();
-    assert_eq!((ids, hidden.jobs, hidden.nodes, hidden.gpu_parts), (vec![id.0], 2, 3, 15));
+    assert_eq!(visible_ids, vec![id.0]);
+    assert_eq!((hidden.jobs, hidden.nodes, hidden.gpu_parts), (2, 3, 15));
     let Some(What::Claimed(claims)) = &claimed.what else { panic!("{claimed:?}") };
     assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
-    let Some(What::Dependency(jobs)) = &waits.what else { panic!("{waits:?}") };
+    let Some(What::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
     assert_eq!((jobs.job_ids.len(), jobs.hidden), (0, 1));
-    assert!(message.constraints.iter().all(|told| !told.text.contains('7')), "{message:?}");
+    assert!(
+        message.constraints.iter().all(|constraint| !constraint.text.contains('7')),
+        "{message:?}"
+    );
 }
