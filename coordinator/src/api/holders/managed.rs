@@ -1,4 +1,4 @@
-//! Managed pools: their settings, and their full status.
+//! Configures managed pools, and reports their detailed status.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -15,105 +15,125 @@ use yard_core::provision::{BudgetScope, GangFailures, ProvisionCommand, ServiceK
 use yard_core::state::State;
 use yard_proto::v1;
 
+/// The maximum length of a client-supplied name that an error message repeats.
+const ECHOED_NAME_CHARS_MAX: usize = 100;
+
 impl Api {
     /// Creates a managed pool, or replaces the settings of one.
     pub(super) async fn provision_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ConfigurePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         // Below this level no provider can exist, so "no such provider" would mislead.
-        let have = view.state.feature_level;
-        if have < PROVISIONING {
-            return Err(Rejection::FeatureLevelTooLow { needed: PROVISIONING, have }.into());
+        let level = view.state.feature_level;
+        if level < PROVISIONING {
+            return Err(Rejection::FeatureLevelTooLow { needed: PROVISIONING, have: level }.into());
         }
         let settings = request.provisioning.as_ref().ok_or_else(|| {
             Refusal::invalid("provisioning", "required; send the complete settings")
         })?;
         let provider = provider_named(&view.state, &settings.provider)?;
-        let create = request.create.as_ref().map(|it| self.pool_change(&view, Some(it)));
-        let mut new = yard_convert::provisioning(provider, settings)?;
-        // A client that does not know the limit must not remove it.
+        let create = request
+            .create
+            .as_ref()
+            .map(|pool_settings| self.pool_change(&view, Some(pool_settings)));
+        let mut new_settings = yard_convert::provisioning(provider, settings)?;
+        // An older client does not send this limit, and must not reset it.
         if settings.keep_limit.is_none() {
-            let old = view
+            let current = view
                 .state
                 .pools
                 .find(&request.pool)
                 .and_then(|id| view.state.managed_pools.get(&id));
-            new.keep_ms_max = old.and_then(|old| old.settings.keep_ms_max);
+            new_settings.keep_ms_max = current.and_then(|current| current.settings.keep_ms_max);
         }
         let command = ProvisionCommand::Configure {
             create: create.transpose()?.map(Box::new),
-            settings: Box::new(new),
+            settings: Box::new(new_settings),
             pool: request.pool,
             initial: request.initial,
-            remeasure: (request.remeasure && have >= BUDGETS).then_some(true),
+            remeasure: (request.remeasure && level >= BUDGETS).then_some(true),
         };
-        self.changed(who, &request.request_id, Command::Provision(command)).await
+        self.changed(caller, &request.request_id, Command::Provision(command)).await
     }
 
-    /// A managed pool with the fields that lists omit; none for any other pool.
+    /// The status of a managed pool, including the fields that lists omit. `None` for any other
+    /// pool.
     pub(super) async fn managed_pool(&self, view: &View, id: PoolId) -> Option<v1::ManagedPool> {
         let state = &view.state;
         let pool = view.state.managed_pools.get(&id)?;
         let machines = state.machines_of(id).map(|(_, machine)| machine);
-        let stuck = machines.filter(|it| it.unsaved.is_some() || it.retrying.is_some());
-        let stuck = stuck.take(STUCK_MACHINES_MAX).map(|it| view.machine(it)).collect();
-        let unknown = state.services.get(&pool.settings.provider).into_iter();
-        let unknown = unknown.flat_map(|service| &service.unknown_machines);
-        let with_job = |gang: &GangFailures| v1::FailedOrders {
+        let stuck =
+            machines.filter(|machine| machine.unsaved.is_some() || machine.retrying.is_some());
+        let stuck = stuck.take(STUCK_MACHINES_MAX).map(|machine| view.machine(machine)).collect();
+        let provider = state.services.get(&pool.settings.provider).into_iter();
+        let unknown_vms = provider.flat_map(|service| &service.unknown_machines);
+        let to_failed_orders = |gang: &GangFailures| v1::FailedOrders {
             job_id: view.sees_job(gang.job).then_some(gang.job.0),
             ..yard_convert::failed_orders(gang, view.now_ms())
         };
+        // Console output is only shown with a single machine, and only to operators.
+        let with_logs = false;
         let details = v1::ManagedPool {
-            errors: pool.errors.iter().map(|it| yard_convert::machine_error(it, false)).collect(),
+            errors: pool
+                .errors
+                .iter()
+                .map(|error| yard_convert::machine_error(error, with_logs))
+                .collect(),
             stuck,
-            failed_gangs: state.waiting_failed_gangs(id).map(with_job).collect(),
+            failed_gangs: state.waiting_failed_gangs(id).map(to_failed_orders).collect(),
             budgets: yard_convert::budgets(state, view.stamp(), |scope| {
                 scope == BudgetScope::Pool(id)
             }),
-            unknown_vms: unknown.map(ToString::to_string).collect(),
+            unknown_vms: unknown_vms.map(ToString::to_string).collect(),
             ..yard_convert::managed_pool(state, id, view.now_ms())?
         };
         let min = pool.settings.min;
         let max = pool.settings.max;
         let target = if min == max { Some(max) } else { self.pool_target(view, id).await };
-        Some(v1::ManagedPool { target: target.map(|it| it.clamp(min, max)), ..details })
+        Some(v1::ManagedPool { target: target.map(|count| count.clamp(min, max)), ..details })
     }
 
-    /// The machines that stay, and those that the autoscaler would order now. None if too many dry
-    /// runs are in progress: the rest of the status is still useful.
+    /// The pool's target size: the machines that count toward its minimum, plus those that the
+    /// autoscaler would order now. `None` if too many dry runs are in progress, since the rest of
+    /// the status is still useful.
     async fn pool_target(&self, view: &View, id: PoolId) -> Option<u32> {
         let state = view.state.clone();
         let now_ms = view.now_ms();
         let permit = self.dry_runs.enter().await.ok()?;
-        let work = move || -> std::io::Result<u32> {
+        let compute_target = move || -> std::io::Result<u32> {
             let _permit = permit;
-            let staying = state.machines_of(id).filter(|(_, it)| it.counts_toward_min()).count();
+            let existing =
+                state.machines_of(id).filter(|(_, machine)| machine.counts_toward_min()).count();
             let requests = yard_autoscaler::decide(&state, now_ms).requests;
-            let due = requests.iter().filter(|it| it.pool == id).map(|it| it.count);
-            Ok(due.fold(u32::try_from(staying).unwrap_or(u32::MAX), u32::saturating_add))
+            let to_order =
+                requests.iter().filter(|request| request.pool == id).map(|request| request.count);
+            Ok(to_order.fold(u32::try_from(existing).unwrap_or(u32::MAX), u32::saturating_add))
         };
-        run_blocking(&*self.env, work).await.ok()
+        run_blocking(&*self.env, compute_target).await.ok()
     }
 }
 
-/// The provider service with a name. The error lists the providers that exist.
+/// The id of the provider service called `name`. The error lists the providers that exist.
 fn provider_named(state: &State, name: &str) -> Result<PrincipalId, Refusal> {
-    let providers = state.services.iter().filter(|(_, it)| it.kind == ServiceKind::Provider);
+    let providers =
+        state.services.iter().filter(|(_, service)| service.kind == ServiceKind::Provider);
     let providers = providers.filter_map(|(id, _)| Some((*id, &*state.principals.get(*id)?.name)));
     let providers: Vec<(PrincipalId, &str)> = providers.collect();
-    if let Some((id, _)) = providers.iter().find(|(_, known)| *known == name) {
+    if let Some((id, _)) = providers.iter().find(|(_, other_name)| *other_name == name) {
         return Ok(*id);
     }
-    let known = match providers.iter().map(|(_, name)| *name).collect::<Vec<_>>().join(", ") {
-        names if names.is_empty() => "the cluster has none".into(),
-        names => format!("the cluster has {names}"),
+    let names = providers.iter().map(|(_, name)| *name).collect::<Vec<_>>().join(", ");
+    let known_providers = if names.is_empty() {
+        "the cluster has none".into()
+    } else {
+        format!("the cluster has {names}")
     };
-    let name: String = name.chars().take(100).collect();
+    let name: String = name.chars().take(ECHOED_NAME_CHARS_MAX).collect();
     let message = format!(
-        "there is no provider {name:?}; {known}; an admin adds one with \
+        "there is no provider {name:?}; {known_providers}; an admin adds one with \
          `yard service add NAME --kind provider`"
     );
     Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))

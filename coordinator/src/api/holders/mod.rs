@@ -1,5 +1,5 @@
-//! The calls about what holds jobs and nodes: queues, pools, workspaces; limits, settings,
-//! experiments.
+//! The cluster's configuration: queues, pools, workspaces, quotas, settings and experiments. The
+//! gRPC service for these is called `HolderService`.
 
 mod managed;
 mod pool_setup;
@@ -59,24 +59,24 @@ fn count_of(counts: &BTreeMap<PoolId, SetupCounts>, id: PoolId) -> SetupCounts {
 impl Api {
     async fn queues(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListQueuesRequest,
     ) -> Result<v1::ListQueuesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_number::<u32>(request.page.as_ref())?;
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let queues = view.state.queues.iter();
-        let behind = queues.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, queue)| (id, yard_convert::queue(&view.state, id, queue)));
+        let remaining = queues.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = remaining.map(|(id, queue)| (id, yard_convert::queue(&view.state, id, queue)));
         let (queues, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListQueuesResponse { queues, page: Some(view.page_info(next_key)) })
     }
 
     async fn queue(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetQueueRequest,
     ) -> Result<v1::GetQueueResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let queue = view.state.queues.get(id);
         let queue = queue.map(|queue| yard_convert::queue(&view.state, id, queue));
@@ -85,67 +85,70 @@ impl Api {
 
     async fn add_queue(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let change = match &request.settings {
             Some(settings) => yard_convert::queue_change(&view.state, settings)?,
             None => Default::default(),
         };
         let command = Command::Holder(Holder::AddQueue(request.queue, change));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn change_queue(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let settings = request.settings.as_ref();
         let settings = settings
             .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
         let change = yard_convert::queue_change(&view.state, settings)?;
         let command = Command::Holder(Holder::SetQueue(id, change));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn order_capacity(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetQueueCapacityOrderRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let capacity_order = Some(CapacityOrder::from_number("order", request.order)?);
         let change = QueueChange { capacity_order, ..view.state.queues[id].set.clone() };
-        self.changed(who, &request.request_id, Command::Holder(Holder::SetQueue(id, change))).await
+        self.changed(caller, &request.request_id, Command::Holder(Holder::SetQueue(id, change)))
+            .await
     }
 
     async fn drop_queue(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let command = Command::Holder(Holder::RemoveQueue(id));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
+    /// One page of pools. Only the leader has the nodes' reports for the image status.
     pub(crate) fn pool_page(
         &self,
         view: &View,
         request: &v1::ListPoolsRequest,
     ) -> Result<v1::ListPoolsResponse, Refusal> {
-        let after = page::after_number::<u32>(request.page.as_ref())?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
         let pools = view.state.pools.iter();
-        let behind = pools.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
+        let remaining = pools.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
         let counts = yard_convert::setup_counts(&view.state);
-        let rows = behind.map(|(id, pool)| {
-            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), false);
+        let with_script = false;
+        let rows = remaining.map(|(id, pool)| {
+            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), with_script);
             let managed = yard_convert::managed_pool(&view.state, id, view.now_ms());
             let image_status = self.pool_image_status(&view.state, id);
             (id, v1::Pool { setup, managed, image_status, ..view.pool(id, pool) })
@@ -154,25 +157,27 @@ impl Api {
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
     }
 
+    /// The details of one pool. Only the leader has the nodes' reports for the image status.
     pub(crate) async fn pool_details(
         &self,
         view: &View,
         request: &v1::GetPoolRequest,
     ) -> Result<v1::GetPoolResponse, Refusal> {
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
-        // Nothing in it is a secret, and somebody may have put one there all the same.
-        let whole = view.has_everywhere(Role::Operator);
+        // A setup script should contain no secret, but might. So only operators see its text.
+        let with_script = view.has_everywhere(Role::Operator);
         let managed = self.managed_pool(view, id).await;
         let counts = yard_convert::setup_counts(&view.state);
         let pool = view.state.pools.get(id).map(|pool| {
-            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), whole);
+            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), with_script);
             let image_status = self.pool_image_status(&view.state, id);
             v1::Pool { setup, managed, image_status, ..view.pool(id, pool) }
         });
         Ok(v1::GetPoolResponse { pool, applied_index: view.applied_index() })
     }
 
-    /// The settings of a pool. A lease that members do not wait out would never be answered.
+    /// Converts and checks a pool's settings. Refuses a lease that is longer than the coordinators
+    /// grant, since the pool's nodes could never renew it.
     fn pool_change(
         &self,
         view: &View,
@@ -194,51 +199,52 @@ impl Api {
 
     async fn add_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreatePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let change = self.pool_change(&view, request.settings.as_ref())?;
         let command = Command::Holder(Holder::AddPool(request.pool, change));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn change_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetPoolRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let settings = request.settings.as_ref();
         let settings = settings
             .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
         let change = self.pool_change(&view, Some(settings))?;
         let command = Command::Holder(Holder::SetPool(id, change));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn drop_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemovePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let command = Command::Holder(Holder::RemovePool(id));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn workspaces(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListWorkspacesRequest,
     ) -> Result<v1::ListWorkspacesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_number::<u32>(request.page.as_ref())?;
-        let seen = view.state.workspaces.iter().filter(|(id, _)| view.sees(*id));
-        let behind = seen.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, found)| (id, yard_convert::workspace(&view.state, id, found)));
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
+        let visible = view.state.workspaces.iter().filter(|(id, _)| view.sees(*id));
+        let remaining = visible.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
+        let rows = remaining
+            .map(|(id, workspace)| (id, yard_convert::workspace(&view.state, id, workspace)));
         let (workspaces, next_key) = page_of(rows, request.page.as_ref());
         let page = Some(view.page_info(next_key));
         Ok(v1::ListWorkspacesResponse { workspaces, page })
@@ -246,49 +252,50 @@ impl Api {
 
     async fn workspace(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetWorkspaceRequest,
     ) -> Result<v1::GetWorkspaceResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = view.workspace(&request.workspace)?;
         let workspace = view.state.workspaces.get(id);
-        let workspace = workspace.map(|found| yard_convert::workspace(&view.state, id, found));
+        let workspace =
+            workspace.map(|workspace| yard_convert::workspace(&view.state, id, workspace));
         Ok(v1::GetWorkspaceResponse { workspace, applied_index: view.applied_index() })
     }
 
     async fn add_workspace(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateWorkspaceRequest,
     ) -> Result<v1::Changed, Refusal> {
         let command = Command::Holder(Holder::AddWorkspace(request.workspace));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn drop_workspace(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveWorkspaceRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = view.workspace(&request.workspace)?;
         let command = Command::Holder(Holder::RemoveWorkspace(id));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn limits(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListLimitsRequest,
     ) -> Result<v1::ListLimitsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        // The key is the place in the order of scopes, as of the page's index.
-        let from = page::after_number::<usize>(request.page.as_ref())?;
-        let from = from.map_or(0, |after| after.saturating_add(1));
-        let limits = view.state.holdings.limits().enumerate().skip(from);
-        let rows = limits.map(|(at, (scope, limit))| {
+        let view = self.view(caller, request.page.as_ref()).await?;
+        // The page key is a position in the order of quota scopes, as of the page's log index.
+        let after_position = page::after_number::<usize>(request.page.as_ref())?;
+        let first_position = after_position.map_or(0, |position| position.saturating_add(1));
+        let limits = view.state.holdings.limits().enumerate().skip(first_position);
+        let rows = limits.map(|(position, (scope, limit))| {
             let scope = Some(yard_convert::limit_scope(&view.state, *scope));
-            (at, v1::Limit { scope, limit: Some(limit.to_proto()) })
+            (position, v1::Limit { scope, limit: Some(limit.to_proto()) })
         });
         let (limits, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListLimitsResponse { limits, page: Some(view.page_info(next_key)) })
@@ -296,24 +303,24 @@ impl Api {
 
     async fn change_limit(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetLimitRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let scope = yard_convert::limit_scope_of(&view.state, request.scope.as_ref())?;
         let limit = request.limit.as_ref().map(HolderLimit::from_proto);
         let command = Command::Holder(Holder::SetLimit(scope, limit));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn settings(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListSettingsRequest,
     ) -> Result<v1::ListSettingsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_name(request.page.as_ref());
-        let settings = view.state.settings.iter().filter(|(name, _)| &***name > after);
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_name = page::after_name(request.page.as_ref());
+        let settings = view.state.settings.iter().filter(|(name, _)| &***name > after_name);
         let rows = settings.map(|(name, value)| {
             (name, v1::Setting { name: name.to_string(), value: value.to_string() })
         });
@@ -323,30 +330,31 @@ impl Api {
 
     async fn change_setting(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetSettingRequest,
     ) -> Result<v1::Changed, Refusal> {
         let command = Command::Holder(Holder::SetSetting(request.name, request.value));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
     async fn experiments(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListExperimentsRequest,
     ) -> Result<v1::ListExperimentsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_number::<u32>(request.page.as_ref())?;
-        let only = match request.workspace.as_str() {
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_id = page::after_number::<u32>(request.page.as_ref())?;
+        let workspace_filter = match request.workspace.as_str() {
             "" => None,
             name => Some(view.workspace(name)?),
         };
-        let seen = view.state.experiments.iter().filter(|(id, found)| {
-            after.is_none_or(|after| id.0 > after)
-                && view.sees(found.workspace)
-                && only.is_none_or(|only| only == found.workspace)
+        let visible = view.state.experiments.iter().filter(|(id, experiment)| {
+            after_id.is_none_or(|after_id| id.0 > after_id)
+                && view.sees(experiment.workspace)
+                && workspace_filter.is_none_or(|workspace| workspace == experiment.workspace)
         });
-        let rows = seen.map(|(id, found)| (id, yard_convert::experiment(&view.state, id, found)));
+        let rows = visible
+            .map(|(id, experiment)| (id, yard_convert::experiment(&view.state, id, experiment)));
         let (experiments, next_key) = page_of(rows, request.page.as_ref());
         let page = Some(view.page_info(next_key));
         Ok(v1::ListExperimentsResponse { experiments, page })

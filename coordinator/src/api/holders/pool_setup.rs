@@ -1,4 +1,4 @@
-//! The setup of a pool: set by an admin, and what it wrote on a machine, from the machine's agent.
+//! A pool's setup script: sets it, and reads its log from a node's agent.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -12,32 +12,33 @@ use yard_proto::internal::{SetupLogWant, member_data};
 use yard_proto::v1;
 
 impl Api {
-    /// Sets or removes what machines of a pool do before they take work.
+    /// Sets or removes the script that a pool's nodes run before they accept jobs.
     pub(crate) async fn set_pool_setup(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetPoolSetupRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let command = Command::Holder(Holder::SetSetup(id, request.setup.map(Setup::from_proto)));
-        self.changed(who, &request.request_id, command).await
+        self.changed(caller, &request.request_id, command).await
     }
 
-    /// What the last run on a node wrote, or the one before it.
+    /// Streams the log of the script's latest run on a node, or of the previous run if requested.
     pub(crate) async fn setup_log(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetupLogRequest,
     ) -> Result<Answers<v1::SetupLogResponse>, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, &request.node)?;
-        let want = SetupLogWant { back: u32::from(request.previous) };
-        let answer = ask(self, node, who.user().ok(), member_data::What::SetupLog(want)).await?;
-        let parts = response_stream(answer, Some(PART), |what| match what {
+        let log_request = SetupLogWant { back: u32::from(request.previous) };
+        let agent_stream =
+            ask(self, node, caller.user().ok(), member_data::What::SetupLog(log_request)).await?;
+        let responses = response_stream(agent_stream, Some(PART), |message| match message {
             What::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
             _ => None,
         });
-        Ok(self.while_admitted(who, None, parts))
+        Ok(self.while_admitted(caller, None, responses))
     }
 }

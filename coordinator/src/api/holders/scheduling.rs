@@ -1,4 +1,4 @@
-//! The calls about queue policies, fair share and reservations.
+//! Queue policies, scheduler settings, fair share and reservations.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -19,78 +19,85 @@ use yard_core::state::State;
 use yard_present::text;
 use yard_proto::v1;
 
+/// How far in the past a reservation may start. Allows for a slow client clock, and for a retry.
+const RESERVATION_START_SLACK_MS: u64 = 60_000;
+
 impl Api {
+    /// Updates the policy fields that the request sets, and keeps the others.
     pub(super) async fn change_policy(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetQueuePolicyRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
-        let set = &view.state.queues[id].set;
-        let new = request.policy.unwrap_or_default();
-        let old = set.policy();
+        let settings = &view.state.queues[id].set;
+        let requested = request.policy.unwrap_or_default();
+        let current = settings.policy();
         let policy = Some(QueuePolicy {
-            backfill: match v1::Backfill::try_from(new.backfill) {
-                Ok(v1::Backfill::Unspecified) => old.backfill,
+            backfill: match v1::Backfill::try_from(requested.backfill) {
+                Ok(v1::Backfill::Unspecified) => current.backfill,
                 Ok(v1::Backfill::Easy) => Backfill::Easy,
                 Ok(v1::Backfill::ShortestFirst) => Backfill::ShortestFirst,
                 Ok(v1::Backfill::Off) => Backfill::Off,
                 Err(unknown) => return Err(Refusal::invalid("backfill", &unknown.to_string())),
             },
-            backfill_depth: new.backfill_depth.unwrap_or(old.backfill_depth),
-            fair_share: new.fair_share.unwrap_or(old.fair_share),
-            aging_ms: new.aging_ms.or(old.aging_ms),
-            preempts: new.preemption.unwrap_or(old.preempts),
-            min_run_ms: new.min_run_ms.unwrap_or(old.min_run_ms),
+            backfill_depth: requested.backfill_depth.unwrap_or(current.backfill_depth),
+            fair_share: requested.fair_share.unwrap_or(current.fair_share),
+            aging_ms: requested.aging_ms.or(current.aging_ms),
+            preempts: requested.preemption.unwrap_or(current.preempts),
+            min_run_ms: requested.min_run_ms.unwrap_or(current.min_run_ms),
             idle_gpus: IdleGpus {
-                below_percent: new.idle_gpu_below_percent.unwrap_or(old.idle_gpus.below_percent),
-                warn_ms: new.idle_gpu_warn_ms.unwrap_or(old.idle_gpus.warn_ms),
-                stop_ms: new.idle_gpu_stop_ms.unwrap_or(old.idle_gpus.stop_ms),
+                below_percent: requested
+                    .idle_gpu_below_percent
+                    .unwrap_or(current.idle_gpus.below_percent),
+                warn_ms: requested.idle_gpu_warn_ms.unwrap_or(current.idle_gpus.warn_ms),
+                stop_ms: requested.idle_gpu_stop_ms.unwrap_or(current.idle_gpus.stop_ms),
             },
         });
-        let change = Holder::SetQueue(id, QueueChange { policy, ..set.clone() });
-        self.changed(who, &request.request_id, Command::Holder(change)).await
+        let change = Holder::SetQueue(id, QueueChange { policy, ..settings.clone() });
+        self.changed(caller, &request.request_id, Command::Holder(change)).await
     }
 
     pub(super) async fn scheduling(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         _: v1::GetSchedulingRequest,
     ) -> Result<v1::GetSchedulingResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let state = &view.state;
         let sharing = &view.state.sharing;
-        let level = |label: &str| {
-            let values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
-            let domains = values().collect::<BTreeSet<_>>().len() as u32;
-            v1::TopologyLevel { label: label.into(), domains, nodes: values().count() as u32 }
+        let topology_level = |label: &str| {
+            let label_values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
+            let domains = label_values().collect::<BTreeSet<_>>().len() as u32;
+            v1::TopologyLevel { label: label.into(), domains, nodes: label_values().count() as u32 }
         };
-        let workspaces = state.workspaces.iter().map(|(id, _)| (id, None));
-        let users = sharing.accounts.iter().map(|(key, _)| *key);
-        let mut users = users.filter(|(workspace, user)| user.is_some() && view.sees(*workspace));
-        let mut keys: BTreeSet<AccountKey> = users.by_ref().take(SHARE_USERS_MAX).collect();
-        keys.extend(workspaces.filter(|(workspace, _)| view.sees(*workspace)));
+        let workspace_keys = state.workspaces.iter().map(|(id, _)| (id, None));
+        let account_keys = sharing.accounts.iter().map(|(key, _)| *key);
+        let mut user_keys =
+            account_keys.filter(|(workspace, user)| user.is_some() && view.sees(*workspace));
+        let mut keys: BTreeSet<AccountKey> = user_keys.by_ref().take(SHARE_USERS_MAX).collect();
+        keys.extend(workspace_keys.filter(|(workspace, _)| view.sees(*workspace)));
         Ok(v1::GetSchedulingResponse {
             half_life_ms: sharing.settings.half_life_ms,
-            topology: sharing.settings.topology.iter().map(|label| level(label)).collect(),
+            topology: sharing.settings.topology.iter().map(|label| topology_level(label)).collect(),
             shares: keys.into_iter().map(|key| share(&view, key)).collect(),
             reservations: sharing
                 .reservations
                 .iter()
-                .map(|(_, it)| reservation(&view, it))
+                .map(|(_, record)| reservation(&view, record))
                 .collect(),
             warnings: if view.has_everywhere(Role::Viewer) { warnings(state) } else { Vec::new() },
-            more: users.next().is_some(),
+            more: user_keys.next().is_some(),
         })
     }
 
     pub(super) async fn configure_scheduler(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetSchedulerRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let mut settings = self.view(who, None).await?.state.sharing.settings.clone();
+        let mut settings = self.view(caller, None).await?.state.sharing.settings.clone();
         settings.half_life_ms = request.half_life_ms.unwrap_or(settings.half_life_ms);
         if request.set_topology {
             settings.topology = request.topology.iter().map(|label| label.trim().into()).collect();
@@ -108,82 +115,73 @@ impl Api {
                 ));
             }
         }
-        self.changed(
-            who,
-            &request.request_id,
-            Command::Sharing(SharingCommand::Configure(settings)),
-        )
-        .await
+        let command = Command::Sharing(SharingCommand::Configure(settings));
+        self.changed(caller, &request.request_id, command).await
     }
 
+    /// Updates a workspace's fair-share weight and guaranteed resources.
     pub(super) async fn change_share(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetShareRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let old = view.state.sharing.entitlement(workspace);
-        let new = Entitlement {
-            weight: request.weight.unwrap_or(old.weight),
-            gpu_parts: request.guaranteed_gpu_parts.unwrap_or(old.gpu_parts),
-            cpu_milli: request.guaranteed_cpu_milli.unwrap_or(old.cpu_milli),
+        let current = view.state.sharing.entitlement(workspace);
+        let entitlement = Entitlement {
+            weight: request.weight.unwrap_or(current.weight),
+            gpu_parts: request.guaranteed_gpu_parts.unwrap_or(current.gpu_parts),
+            cpu_milli: request.guaranteed_cpu_milli.unwrap_or(current.cpu_milli),
         };
-        self.changed(
-            who,
-            &request.request_id,
-            Command::Sharing(SharingCommand::Entitle(workspace, new)),
-        )
-        .await
+        let command = Command::Sharing(SharingCommand::Entitle(workspace, entitlement));
+        self.changed(caller, &request.request_id, command).await
     }
 
     pub(super) async fn reserve(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CreateReservationRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
-        let label = |text: &String| {
+        let view = self.view(caller, None).await?;
+        let parse_label = |text: &String| {
             let parts = text.split_once('=').filter(|_| text.len() <= 2 * LABEL_BYTES_MAX);
-            let bad = || Refusal::invalid("labels", &format!("\"{text:.80}\" is no KEY=VALUE"));
-            parts.map(|(key, value)| (key.trim().into(), value.trim().into())).ok_or_else(bad)
+            let malformed =
+                || Refusal::invalid("labels", &format!("\"{text:.80}\" is no KEY=VALUE"));
+            parts.map(|(key, value)| (key.trim().into(), value.trim().into())).ok_or_else(malformed)
         };
-        // A minute allows for a slow clock, and for a retry.
-        if (1..self.env.wall_ms().saturating_sub(60_000)).contains(&request.from_wall_ms) {
-            let at = text::moment(request.from_wall_ms);
-            return Err(Refusal::invalid("from", &format!("{at} has passed; choose a later time")));
+        let earliest_start_wall_ms = self.env.wall_ms().saturating_sub(RESERVATION_START_SLACK_MS);
+        // A start of 0 means now.
+        if (1..earliest_start_wall_ms).contains(&request.from_wall_ms) {
+            let start = text::moment(request.from_wall_ms);
+            return Err(Refusal::invalid(
+                "from",
+                &format!("{start} has passed; choose a later time"),
+            ));
         }
-        let new = NewReservation {
+        let new_reservation = NewReservation {
             name: request.name.into(),
             workspace: view.workspace(&request.workspace)?,
             pool: reserved_pool(&view.state, &request.pool)?,
-            labels: request.labels.iter().map(label).collect::<Result<_, _>>()?,
+            labels: request.labels.iter().map(parse_label).collect::<Result<_, _>>()?,
             nodes: request.nodes,
             from_wall_ms: request.from_wall_ms,
             for_ms: request.for_ms,
         };
-        self.changed(
-            who,
-            &request.request_id,
-            Command::Sharing(SharingCommand::Reserve(new.into())),
-        )
-        .await
+        let command = Command::Sharing(SharingCommand::Reserve(new_reservation.into()));
+        self.changed(caller, &request.request_id, command).await
     }
 
     pub(super) async fn unreserve(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveReservationRequest,
     ) -> Result<v1::Changed, Refusal> {
-        self.changed(
-            who,
-            &request.request_id,
-            Command::Sharing(SharingCommand::Unreserve(request.name.into())),
-        )
-        .await
+        let command = Command::Sharing(SharingCommand::Unreserve(request.name.into()));
+        self.changed(caller, &request.request_id, command).await
     }
 }
 
+/// The pool for a new reservation: the named one, or else the only pool that has nodes.
 fn reserved_pool(state: &State, name: &str) -> Result<PoolId, Refusal> {
     if !name.is_empty() {
         return Ok(yard_convert::pool_id(state, name)?);
@@ -196,24 +194,26 @@ fn reserved_pool(state: &State, name: &str) -> Result<PoolId, Refusal> {
     }
 }
 
+/// The fair-share row of a user, or of a whole workspace. Only a workspace has an entitlement.
 fn share(view: &View, key @ (workspace, user): AccountKey) -> v1::FairShare {
     let state = &view.state;
     let sharing = &view.state.sharing;
     let account = sharing.account(key);
-    let own = user.is_none().then(|| sharing.entitlement(workspace));
+    let entitlement = user.is_none().then(|| sharing.entitlement(workspace));
     let user = user.and_then(|id| state.principals.get(id));
-    let milli = |cost: u64| cost / (GPU_COST / 1_000);
+    let to_milli_gpus = |cost: u64| cost / (GPU_COST / 1_000);
     v1::FairShare {
         workspace: state.workspaces[workspace].name.to_string(),
         user: user.map(|user| user.name.to_string()).unwrap_or_default(),
-        weight: own.map_or(0, |own| own.weight),
-        guaranteed_gpu_parts: own.map_or(0, |own| own.gpu_parts),
-        guaranteed_cpu_milli: own.map_or(0, |own| own.cpu_milli),
-        running_milli: milli(account.running),
-        average_milli: milli(account.average(view.now_ms(), sharing.settings.half_life_ms)),
+        weight: entitlement.map_or(0, |entitlement| entitlement.weight),
+        guaranteed_gpu_parts: entitlement.map_or(0, |entitlement| entitlement.gpu_parts),
+        guaranteed_cpu_milli: entitlement.map_or(0, |entitlement| entitlement.cpu_milli),
+        running_milli: to_milli_gpus(account.running),
+        average_milli: to_milli_gpus(account.average(view.now_ms(), sharing.settings.half_life_ms)),
     }
 }
 
+/// A reservation as the caller may see it: without the names of other workspaces or their jobs.
 fn reservation(
     view: &View,
     Reservation { request, window, nodes }: &Reservation,
@@ -222,11 +222,11 @@ fn reservation(
     let nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
     let conflicts = nodes().flat_map(|node| state.conflicts(*window, node));
     let jobs = conflicts.map(|id| state.allocations[id].job).filter(|job| view.sees_job(*job));
-    let visible =
+    let name_if_visible =
         |name: &str| if view.sees(request.workspace) { name.into() } else { String::new() };
     v1::Reservation {
-        name: visible(&request.name),
-        workspace: visible(&state.workspaces[request.workspace].name),
+        name: name_if_visible(&request.name),
+        workspace: name_if_visible(&state.workspaces[request.workspace].name),
         pool: state.pools[request.pool].name.to_string(),
         from_wall_ms: request.from_wall_ms,
         until_wall_ms: request.from_wall_ms + request.for_ms,
@@ -237,38 +237,47 @@ fn reservation(
     }
 }
 
-/// Weights and guarantees that cannot have their effect.
+/// Warnings about weights and guarantees that cannot take effect.
 fn warnings(state: &State) -> Vec<String> {
-    let all = || state.sharing.entitlements.iter().map(|(_, one)| one);
-    let sum = |of: fn(&Entitlement) -> u64| all().map(of).fold(0, u64::saturating_add);
-    let gpu_parts = sum(|one| one.gpu_parts);
-    let cpu_milli = sum(|one| one.cpu_milli);
-    let no_queue = |has: fn(&QueueChange) -> bool| !state.queues.iter().any(|(_, it)| has(&it.set));
-    let gpus: u64 = state.nodes.iter().map(|(_, node)| node.healthy().count() as u64).sum();
-    let cpus: u64 = state.nodes.iter().map(|(_, node)| node.facts.amounts.cpu_milli).sum();
-    let found = [
+    let entitlements = || state.sharing.entitlements.iter().map(|(_, entitlement)| entitlement);
+    let total =
+        |amount: fn(&Entitlement) -> u64| entitlements().map(amount).fold(0, u64::saturating_add);
+    let guaranteed_gpu_parts = total(|entitlement| entitlement.gpu_parts);
+    let guaranteed_cpu_milli = total(|entitlement| entitlement.cpu_milli);
+    let no_queue_has = |has_option: fn(&QueueChange) -> bool| {
+        !state.queues.iter().any(|(_, queue)| has_option(&queue.set))
+    };
+    let cluster_gpus: u64 = state.nodes.iter().map(|(_, node)| node.healthy().count() as u64).sum();
+    let cluster_cpu_milli: u64 =
+        state.nodes.iter().map(|(_, node)| node.facts.amounts.cpu_milli).sum();
+    let checks = [
         (
-            all().any(|one| one.weight != 1) && no_queue(|set| set.policy().fair_share),
+            entitlements().any(|entitlement| entitlement.weight != 1)
+                && no_queue_has(|settings| settings.policy().fair_share),
             "weights have no effect yet; run yard queue set QUEUE --fair-share true".into(),
         ),
         (
-            gpu_parts.max(cpu_milli) > 0 && no_queue(|set| set.policy().preempts),
+            guaranteed_gpu_parts.max(guaranteed_cpu_milli) > 0
+                && no_queue_has(|settings| settings.policy().preempts),
             "borrowed capacity is not reclaimed yet; run yard queue set QUEUE --preemption true \
              --preemptible true"
                 .into(),
         ),
         (
-            gpu_parts > gpus * u64::from(GPU_PARTS),
-            format!("{} GPUs are guaranteed, but the cluster has {gpus}", text::gpus(gpu_parts)),
+            guaranteed_gpu_parts > cluster_gpus * u64::from(GPU_PARTS),
+            format!(
+                "{} GPUs are guaranteed, but the cluster has {cluster_gpus}",
+                text::gpus(guaranteed_gpu_parts)
+            ),
         ),
         (
-            cpu_milli > cpus,
+            guaranteed_cpu_milli > cluster_cpu_milli,
             format!(
                 "{} CPUs are guaranteed, but the cluster has {}",
-                text::cpus(cpu_milli),
-                text::cpus(cpus)
+                text::cpus(guaranteed_cpu_milli),
+                text::cpus(cluster_cpu_milli)
             ),
         ),
     ];
-    found.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
+    checks.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
 }

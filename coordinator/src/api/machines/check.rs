@@ -1,5 +1,5 @@
-//! Asks a pool's provider whether it could create the pool's VMs. Only the provider has the cloud's
-//! credentials, and only the leader is connected to it.
+//! Serves `CheckPool`, which has a pool's provider check whether it could create the pool's VMs.
+//! Only the provider has the cloud's credentials, and only the leader is connected to it.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -13,18 +13,22 @@ use yard_core::provision::PoolCheck;
 use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
 use yard_proto::v1;
 
+/// The first provider version that can check a pool.
+const PROVIDER_VERSION_MIN: [u32; 3] = [0, 8, 0];
+
 impl Api {
     pub(super) async fn check_pool(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CheckPoolRequest,
     ) -> Result<v1::CheckPoolResponse, Refusal> {
-        let state = self.view(who, None).await?.state;
+        let state = self.view(caller, None).await?.state;
         let name = request.pool;
-        let refused = |message: String| Refusal::plain(Code::FailedPrecondition, message);
+        let precondition_error =
+            |message: String| Refusal::plain(Code::FailedPrecondition, message);
         let id = state.pools.find(&name).ok_or_else(|| Refusal::no_such("pool", &name))?;
         let (Some(pool), Some(cluster)) = (state.managed_pools.get(&id), state.cluster) else {
-            return Err(refused(format!(
+            return Err(precondition_error(format!(
                 "pool {name} has no provider; `yard node ls` shows its nodes' health"
             )));
         };
@@ -33,13 +37,16 @@ impl Api {
                 "only the leader can check a pool; ask another coordinator",
             ));
         }
-        let service = pool.settings.provider;
+        let provider_id = pool.settings.provider;
         let provider = &state.principals[pool.settings.provider].name;
-        let absent =
-            || refused(format!("provider {provider} is not connected; see `yard service ls`"));
-        let version = self.instances.first(service).ok_or_else(absent)?.instance.version;
-        if version_numbers(&version) < Some([0, 8, 0]) {
-            return Err(refused(format!(
+        let not_connected = || {
+            precondition_error(format!(
+                "provider {provider} is not connected; see `yard service ls`"
+            ))
+        };
+        let version = self.instances.first(provider_id).ok_or_else(not_connected)?.instance.version;
+        if version_numbers(&version) < Some(PROVIDER_VERSION_MIN) {
+            return Err(precondition_error(format!(
                 "provider {provider} has version {version}; upgrade it to 0.8.0 or later"
             )));
         }
@@ -47,18 +54,20 @@ impl Api {
             cluster,
             name: name.into(),
             settings: pool.settings.clone(),
-            machines: state.machines_of(id).filter(|(_, it)| it.node.is_some()).count() as u32,
+            machines: state.machines_of(id).filter(|(_, machine)| machine.node.is_some()).count()
+                as u32,
             pools: state
-                .pools_of_provider(service)
+                .pools_of_provider(provider_id)
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
         };
-        let answer =
-            timeout(QUERY_TIMEOUT + HEARTBEAT, self.instances.ask(service, check.to_payload()?))
-                .await;
-        let answer = answer.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
-        answer.ok_or_else(|| {
-            refused(format!("provider {provider} did not answer; try again, or see its log"))
+        let query = self.instances.ask(provider_id, check.to_payload()?);
+        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await;
+        let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
+        response.ok_or_else(|| {
+            precondition_error(format!(
+                "provider {provider} did not answer; try again, or see its log"
+            ))
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The calls about the machines of managed pools.
+//! `MachineService`: lists, shows and removes the machines of managed pools.
 
 mod check;
 mod vms;
@@ -18,6 +18,9 @@ use yard_proto::convert::page;
 use yard_proto::v1;
 use yard_proto::v1::machine_service_server::MachineService;
 
+/// The maximum length of a client-supplied name that an error message repeats.
+const ECHOED_NAME_CHARS_MAX: usize = 100;
+
 serve!(MachineService [] {
     list: v1::ListMachinesRequest => v1::ListMachinesResponse = list_machines;
     get: v1::GetMachineRequest => v1::GetMachineResponse = get_machine;
@@ -27,17 +30,18 @@ serve!(MachineService [] {
 });
 
 impl View {
-    /// A machine, without the jobs that the user may not see. Operators also see the jobs that a
-    /// restore has lost, because the machine may have the only copy of their results.
+    /// A machine's message, without the jobs that the user may not see. Operators also see the jobs
+    /// that were lost in a restore, because the machine may have the only copy of their results.
     pub(crate) fn machine(&self, machine: &Machine) -> v1::Machine {
         let now = self.now().unwrap_or_default();
-        let is_lost = |job| !self.state.jobs.contains(job) && self.has_everywhere(Role::Operator);
-        let is_visible = |job| self.sees_job(job) || is_lost(job);
+        let is_lost_and_shown =
+            |job| !self.state.jobs.contains(job) && self.has_everywhere(Role::Operator);
+        let is_visible = |job| self.sees_job(job) || is_lost_and_shown(job);
         let message = yard_convert::machine(&self.state, machine, &now, is_visible);
         self.redact_machine(message)
     }
 
-    /// The machine with a name, even if it is deleted.
+    /// The machine called `name`, even if it is deleted.
     fn machine_named(&self, name: &str) -> Result<(MachineId, &Machine), Refusal> {
         self.state.machine_named(name).ok_or_else(|| match self.state.nodes.find(name) {
             Some(_) => Refusal::invalid(
@@ -45,7 +49,10 @@ impl View {
                 &format!("{name} is a node that was installed by hand; use `yard node` for it"),
             ),
             None => vms::not_a_machine(&self.state, name).unwrap_or_else(|| {
-                Refusal::no_such("machine", name.chars().take(100).collect::<String>())
+                Refusal::no_such(
+                    "machine",
+                    name.chars().take(ECHOED_NAME_CHARS_MAX).collect::<String>(),
+                )
             }),
         })
     }
@@ -54,31 +61,32 @@ impl View {
 impl Api {
     async fn list_machines(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListMachinesRequest,
     ) -> Result<v1::ListMachinesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
-        let after = page::after_number::<u64>(request.page.as_ref())?;
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let after_id = page::after_number::<u64>(request.page.as_ref())?;
         let pool = Some(&request.pool).filter(|name| !name.is_empty());
         let pool = pool.map(|name| yard_convert::pool_id(&view.state, name)).transpose()?;
-        let first = MachineId(after.map_or(0, |after| after.saturating_add(1)));
-        let wanted = view.state.machines.range(first..).filter(|(_, machine)| {
+        let first_id = MachineId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
+        let matching = view.state.machines.range(first_id..).filter(|(_, machine)| {
             (request.deleted || machine.is_live()) && pool.is_none_or(|id| id == machine.pool)
         });
-        let rows = wanted.map(|(id, machine)| (id.0, view.machine(machine)));
+        let rows = matching.map(|(id, machine)| (id.0, view.machine(machine)));
         let (machines, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListMachinesResponse { machines, page: Some(view.page_info(next_key)) })
     }
 
     async fn get_machine(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::GetMachineRequest,
     ) -> Result<v1::GetMachineResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let record = view.machine_named(&request.machine).map(|(_, machine)| machine);
-        // A pool keeps one entry per distinct error, so a later machine may have replaced its own.
-        let is_like = |pool, entry: &PoolError| {
+        // A pool keeps one entry per distinct error, so the same error of a later machine may have
+        // replaced this machine's entry.
+        let has_same_error = |pool, entry: &PoolError| {
             record.as_ref().is_ok_and(|machine| {
                 (machine.pool, &machine.offering) == (pool, &entry.offering)
                     && machine.reason.as_ref() == Some(&entry.reason)
@@ -87,14 +95,20 @@ impl Api {
         let pools = view.state.managed_pools.iter();
         let entries = pools.flat_map(|(id, pool)| pool.errors.iter().map(|entry| (*id, entry)));
         let entries: Vec<_> = entries
-            .filter(|(pool, entry)| *entry.machine == *request.machine || is_like(*pool, entry))
+            .filter(|(pool, entry)| {
+                *entry.machine == *request.machine || has_same_error(*pool, entry)
+            })
             .collect();
         // Console output can contain whatever the image and the setup script print.
         let with_logs = view.has_everywhere(Role::Operator);
-        let errors: Vec<_> =
-            entries.iter().map(|(_, it)| yard_convert::machine_error(it, with_logs)).collect();
+        let errors: Vec<_> = entries
+            .iter()
+            .map(|(_, entry)| yard_convert::machine_error(entry, with_logs))
+            .collect();
         let machine = match (record, entries.last().zip(errors.last())) {
             (Ok(machine), _) => view.machine(machine),
+            // The machine's record has expired, but its errors remain: reconstruct it from the last
+            // one.
             (Err(_), Some(((pool, _), error))) => v1::Machine {
                 name: request.machine,
                 pool: view.state.pools[*pool].name.to_string(),
@@ -112,34 +126,35 @@ impl Api {
 
     async fn remove_machine(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveMachineRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         if request.force
             && !request.forget
             && let Some(command) = vms::deletion(&view.state, &request.machine)?
         {
-            return self.changed(who, &request.request_id, Command::Provision(command)).await;
+            return self.changed(caller, &request.request_id, Command::Provision(command)).await;
         }
         let (machine, record) = view.machine_named(&request.machine)?;
-        let running = RunningJobs::from_number_or_default("running", request.running)?;
+        let running_jobs = RunningJobs::from_number_or_default("running", request.running)?;
         let reason = Reason::Operator;
         let force = request.force;
         let command = match record.phase {
             _ if request.forget => ProvisionCommand::Forget(machine),
-            // Also the answer to a retry, which would otherwise become another command.
+            // Also covers a retry, which would otherwise produce a different command for the same
+            // request id.
             MachinePhase::Deleting | MachinePhase::Deleted => {
                 return Ok(v1::Changed { applied_index: view.applied_index() });
             }
             MachinePhase::Joined | MachinePhase::Draining if !force => {
-                ProvisionCommand::Drain { machine, reason, running }
+                ProvisionCommand::Drain { machine, reason, running: running_jobs }
             }
             MachinePhase::Requested
             | MachinePhase::Booting
             | MachinePhase::Joined
             | MachinePhase::Draining => ProvisionCommand::Delete { machine, reason, force },
         };
-        self.changed(who, &request.request_id, Command::Provision(command)).await
+        self.changed(caller, &request.request_id, Command::Provision(command)).await
     }
 }

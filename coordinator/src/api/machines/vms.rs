@@ -1,5 +1,5 @@
-//! The VMs that exist according to the providers, including those that the cluster has no record
-//! of. Only the leader is connected to the providers.
+//! Lists the VMs that exist according to the providers, including *unknown* VMs, of which the
+//! cluster has no record. Only the leader is connected to the providers.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -19,62 +19,75 @@ use yard_core::state::State;
 use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
 use yard_proto::v1;
 
+/// The first provider version that can list its VMs on request, and delete unknown ones.
+const PROVIDER_VERSION_MIN: [u32; 3] = [0, 11, 0];
+
 impl Api {
     pub(super) async fn list_vms(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListVmsRequest,
     ) -> Result<v1::ListVmsResponse, Refusal> {
         if !self.leads() {
             return Err(self.not_leading());
         }
-        let state = self.view(who, None).await?.state;
+        let state = self.view(caller, None).await?.state;
         let is_provider = |id: &PrincipalId| state.services[*id].kind == ServiceKind::Provider;
         for name in &request.providers {
-            let found = state.service_named(name).filter(is_provider);
-            found.ok_or_else(|| {
-                Refusal::no_such("provider", name.chars().take(100).collect::<String>())
+            let provider_id = state.service_named(name).filter(is_provider);
+            provider_id.ok_or_else(|| {
+                Refusal::no_such(
+                    "provider",
+                    name.chars().take(super::ECHOED_NAME_CHARS_MAX).collect::<String>(),
+                )
             })?;
         }
-        let is_wanted = |id: &PrincipalId| {
+        let is_requested = |id: &PrincipalId| {
             let name = &*state.principals[*id].name;
-            request.providers.is_empty() || request.providers.iter().any(|wanted| wanted == name)
+            request.providers.is_empty()
+                || request.providers.iter().any(|requested| requested == name)
         };
         let ids = state.services.iter().map(|(id, _)| *id);
-        let ids: Vec<_> = ids.filter(is_provider).filter(is_wanted).collect();
-        let answers = join_all(ids.iter().map(|id| self.ask_for_vms(&state, *id))).await;
-        // A VM that was ordered while the providers answered is not unknown.
-        let state = self.view(who, None).await?.state;
-        let answers = ids.into_iter().zip(answers);
+        let ids: Vec<_> = ids.filter(is_provider).filter(is_requested).collect();
+        let listings = join_all(ids.iter().map(|id| self.ask_for_vms(&state, *id))).await;
+        // Read the state again, so that a VM that was ordered during the queries is not reported as
+        // unknown.
+        let state = self.view(caller, None).await?.state;
+        let listings = ids.into_iter().zip(listings);
         let mut providers: Vec<_> =
-            answers.filter_map(|(id, answer)| with_records(&state, id, answer)).collect();
+            listings.filter_map(|(id, listing)| with_records(&state, id, listing)).collect();
         providers.sort_by(|a, b| a.provider.cmp(&b.provider));
         Ok(v1::ListVmsResponse { providers })
     }
 
+    /// Requests the VM list of one provider. A failure is reported in the listing's `error`.
     async fn ask_for_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
-        let failed = |error: String| v1::ProviderVms { error, ..Default::default() };
+        let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
         let (Some(candidate), Some(cluster)) = (self.instances.first(id), state.cluster) else {
-            // A restore may have lost the fact that an instance was connected.
-            let is_unused = state.services[id].account.is_none() && state.incarnation.0 <= 1;
-            if is_unused {
+            // A provider that never connected has no VMs. After a restore that is uncertain, since
+            // the backup may predate its first connection.
+            let was_restored = state.incarnation.0 > 1;
+            let was_never_connected = state.services[id].account.is_none() && !was_restored;
+            if was_never_connected {
                 return v1::ProviderVms::default();
             }
-            return failed("no instance is connected".into());
+            return error_listing("no instance is connected".into());
         };
         if let Some(problem) = too_old(&candidate.instance) {
-            return failed(problem);
+            return error_listing(problem);
         }
-        let ask = async { self.instances.ask(id, VmQuery { cluster }.to_payload().ok()?).await };
-        let answer = timeout(QUERY_TIMEOUT + HEARTBEAT, ask).await.ok().flatten();
-        let answer = answer.and_then(|bytes| Message::decode(bytes).ok());
-        answer.unwrap_or_else(|| failed("its instance did not answer".into()))
+        let query = async { self.instances.ask(id, VmQuery { cluster }.to_payload().ok()?).await };
+        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await.ok().flatten();
+        let reply = reply.and_then(|bytes| Message::decode(bytes).ok());
+        reply.unwrap_or_else(|| error_listing("its instance did not answer".into()))
     }
 }
 
-/// The error for a name that is not that of a machine, but of an unknown VM.
+/// The error for a name that belongs to an unknown VM rather than a machine. `None` for other
+/// names.
 pub(super) fn not_a_machine(state: &State, name: &str) -> Option<Refusal> {
-    let provider = &state.principals[reporter(state, name)?.0].name;
+    let (provider_id, _) = reporter(state, name)?;
+    let provider = &state.principals[provider_id].name;
     let fix = if is_generated_name(name) {
         format!("`yard machine rm {name} --force` deletes it")
     } else {
@@ -85,7 +98,7 @@ pub(super) fn not_a_machine(state: &State, name: &str) -> Option<Refusal> {
     Some(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
 }
 
-/// The command that deletes the unknown VM with a name; none if there is no such VM.
+/// The command that deletes the unknown VM called `name`, or `None` if there is no such VM.
 pub(super) fn deletion(state: &State, name: &str) -> Result<Option<ProvisionCommand>, Refusal> {
     let Some((id, service)) = reporter(state, name) else { return Ok(None) };
     if let Some(problem) = service.active.as_ref().and_then(too_old) {
@@ -96,7 +109,8 @@ pub(super) fn deletion(state: &State, name: &str) -> Result<Option<ProvisionComm
     Ok(Some(ProvisionCommand::DeleteUnknown(id, name.into())))
 }
 
-/// The provider that has reported an unknown VM. Of several with one account, a connected one.
+/// The provider that reported the unknown VM `name`. If several share an account, prefers a
+/// connected one.
 fn reporter<'a>(state: &'a State, name: &str) -> Option<(PrincipalId, &'a Service)> {
     let services = state.services.iter().map(|(id, service)| (*id, service));
     services
@@ -104,28 +118,30 @@ fn reporter<'a>(state: &'a State, name: &str) -> Option<(PrincipalId, &'a Servic
         .max_by_key(|(_, service)| service.active.is_some())
 }
 
-/// Why an instance can neither list its VMs on request nor delete unknown ones.
+/// The problem to report if an instance is older than [`PROVIDER_VERSION_MIN`].
 fn too_old(instance: &Instance) -> Option<String> {
     let version = &instance.version;
-    (version_numbers(version) < Some([0, 11, 0]))
+    (version_numbers(version) < Some(PROVIDER_VERSION_MIN))
         .then(|| format!("its instance has version {version}, and 0.11.0 or later is required"))
 }
 
-/// Completes a provider's answer from the state; none if the service was removed meanwhile.
+/// Completes a provider's listing from the state. `None` if the service was removed in the
+/// meantime.
 fn with_records(
     state: &State,
     id: PrincipalId,
-    mut answer: v1::ProviderVms,
+    mut listing: v1::ProviderVms,
 ) -> Option<v1::ProviderVms> {
     let service = state.services.get(&id)?;
-    answer.provider = state.principals[id].name.to_string();
-    // A list may be incomplete, so only the provider's `get` call takes a VM off the record.
+    listing.provider = state.principals[id].name.to_string();
+    // A listing may be incomplete, so a recorded unknown VM stays until a `get` call confirms that
+    // it is gone.
     for name in &service.unknown_machines {
-        if answer.vms.iter().all(|vm| vm.name != **name) {
-            answer.vms.push(v1::Vm { name: name.to_string(), ..Default::default() });
+        if listing.vms.iter().all(|vm| vm.name != **name) {
+            listing.vms.push(v1::Vm { name: name.to_string(), ..Default::default() });
         }
     }
-    answer.vms.retain_mut(|vm| {
+    listing.vms.retain_mut(|vm| {
         let Some((_, machine)) = state.machine_named(&vm.name) else {
             vm.unknown = true;
             vm.foreign = !is_generated_name(&vm.name);
@@ -135,9 +151,10 @@ fn with_records(
         vm.pool =
             state.pools.get(machine.pool).map(|pool| pool.name.to_string()).unwrap_or_default();
         vm.deleting = machine.phase >= MachinePhase::Deleting;
-        // Services that share an account also list each other's VMs.
+        // Providers that share an account list each other's VMs. Show each VM under its own
+        // provider, if that exists.
         machine.provider == id || !state.services.contains(&machine.provider)
     });
-    answer.vms.sort_by(|a, b| a.name.cmp(&b.name));
-    Some(answer)
+    listing.vms.sort_by(|a, b| a.name.cmp(&b.name));
+    Some(listing)
 }
