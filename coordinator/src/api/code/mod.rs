@@ -1,9 +1,10 @@
-//! Calls about the files that travel with jobs: users upload them, members bring them to each
-//! other, and agents fetch them.
+//! Transfers of job code: users upload it, coordinators replicate it, and agents fetch it. A *tree*
+//! is the set of files of one upload, identified by its owner and the hash of its manifest (the
+//! file list).
 //!
-//! **Invariants.** A user uploads for itself alone. An agent gets the files of jobs that its node
-//! has something of, and names no files, but the job. Where many nodes want the same, most of them
-//! are sent to each other.
+//! **Invariants.** A user can upload only trees of their own. An agent requests code by job id,
+//! never by tree, and only for a job that has an assignment on its node. When many nodes need the
+//! same tree, most of them are redirected to other nodes.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -33,10 +34,12 @@ use yard_runtime::archive::{Content, Manifest};
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long the next piece of an upload may take.
+/// How long to wait for the next message of an upload.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How often it is looked whether this member has time for a node that it sent to another one.
+/// How often to check whether this coordinator has capacity to serve a node that it redirected.
 const TAKE_OVER: Duration = Duration::from_secs(1);
+/// The maximum length of the version-control revision that is stored with a job's code.
+const REVISION_CHARS_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl CodeService for Api {
@@ -51,19 +54,20 @@ impl CodeService for Api {
     }
 }
 
-/// How far an upload is.
+/// The phase of an upload.
 enum UploadState {
-    /// Its list comes.
+    /// The client is sending the manifest.
     List(Streaming<v1::UploadRequest>),
-    /// What is missing comes.
+    /// The client is sending the file contents that this coordinator lacks.
     Data(Streaming<v1::UploadRequest>, UploadManifest),
 }
 
-/// A list of files, and what is missing of them.
+/// The manifest of an upload, and which of its file contents this coordinator lacks.
 struct UploadManifest {
     bytes: Bytes,
     manifest: Manifest,
     contents: Vec<Content>,
+    /// Indexes into `contents`.
     missing: Vec<u32>,
 }
 
@@ -74,35 +78,38 @@ impl UploadManifest {
 }
 
 fn contents_at(contents: &[Content], positions: &[u32]) -> Vec<Content> {
-    positions.iter().filter_map(|at| contents.get(*at as usize).copied()).collect()
+    positions.iter().filter_map(|position| contents.get(*position as usize).copied()).collect()
 }
 
 impl Api {
-    /// Takes an upload: says what is missing of it, and that it is stored.
+    /// Receives an upload. The first response lists the missing file contents, and the second
+    /// confirms that the tree is stored.
     fn receive_upload(
         &self,
         user: PrincipalId,
-        inputs: Streaming<v1::UploadRequest>,
+        requests: Streaming<v1::UploadRequest>,
     ) -> Answers<v1::UploadResponse> {
-        let begin = Some((self.clone(), UploadState::List(inputs)));
-        Box::pin(stream::unfold(begin, move |uploading| async move {
-            let (api, uploading) = uploading?;
-            let next = match uploading {
-                UploadState::List(mut inputs) => {
-                    api.read_list(user, &mut inputs).await.map(|listed| {
-                        let positions = listed.missing.clone();
+        let initial = Some((self.clone(), UploadState::List(requests)));
+        Box::pin(stream::unfold(initial, move |upload_state| async move {
+            let (api, upload_state) = upload_state?;
+            let step = match upload_state {
+                UploadState::List(mut requests) => {
+                    api.read_list(user, &mut requests).await.map(|upload_manifest| {
+                        let positions = upload_manifest.missing.clone();
                         let missing = v1::MissingFiles { positions };
-                        let next = Some((api, UploadState::Data(inputs, listed)));
-                        (upload_response::What::Missing(missing), next)
+                        let next_state = Some((api, UploadState::Data(requests, upload_manifest)));
+                        (upload_response::What::Missing(missing), next_state)
                     })
                 }
-                UploadState::Data(inputs, listed) => {
-                    let stored = api.store(user, inputs, &listed).await;
-                    stored.map(|stored| (upload_response::What::Stored(stored), None))
+                UploadState::Data(requests, upload_manifest) => {
+                    let result = api.store(user, requests, &upload_manifest).await;
+                    result.map(|code| (upload_response::What::Stored(code), None))
                 }
             };
-            Some(match next {
-                Ok((what, next)) => (Ok(v1::UploadResponse { what: Some(what) }), next),
+            Some(match step {
+                Ok((response, next_state)) => {
+                    (Ok(v1::UploadResponse { what: Some(response) }), next_state)
+                }
                 Err(refusal) => (Err(refusal.into()), None),
             })
         }))
@@ -111,11 +118,11 @@ impl Api {
     async fn read_list(
         &self,
         user: PrincipalId,
-        inputs: &mut Streaming<v1::UploadRequest>,
+        requests: &mut Streaming<v1::UploadRequest>,
     ) -> Result<UploadManifest, Refusal> {
         let mut bytes = BytesMut::new();
         loop {
-            match next(inputs).await?.and_then(|input| input.what) {
+            match next(requests).await?.and_then(|request| request.what) {
                 Some(upload_request::What::List(piece)) => {
                     if bytes.len() + piece.len() > CODE_LIST_BYTES_MAX {
                         let problem = format!("the file list exceeds {CODE_LIST_BYTES_MAX} bytes");
@@ -136,16 +143,17 @@ impl Api {
         Ok(UploadManifest { bytes, manifest, contents, missing })
     }
 
-    /// Reads a list. A long one takes a while, for which nobody else waits.
+    /// Parses a manifest and checks its limits. A long one takes a while, so this uses a blocking
+    /// thread.
     pub(crate) async fn manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
-        let read = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
-        let manifest = run_blocking(&*self.env, read).await.map_err(PacksError::from)?;
+        let parse = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
+        let manifest = run_blocking(&*self.env, parse).await.map_err(PacksError::from)?;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
-        let files = manifest.entries().len();
-        let bytes = manifest.bytes();
-        if files > CODE_FILES_MAX || bytes > CODE_BYTES_MAX {
+        let file_count = manifest.entries().len();
+        let size_bytes = manifest.bytes();
+        if file_count > CODE_FILES_MAX || size_bytes > CODE_BYTES_MAX {
             let problem = format!(
-                "the upload has {files} files and {bytes} bytes; the limits are \
+                "the upload has {file_count} files and {size_bytes} bytes; the limits are \
                  {CODE_FILES_MAX} files and {CODE_BYTES_MAX} bytes"
             );
             return Err(Refusal::invalid("list", &problem));
@@ -153,18 +161,20 @@ impl Api {
         Ok(manifest)
     }
 
-    /// Writes what was missing, here and on a majority of the members.
+    /// Receives the missing file contents, and replicates the tree to a majority of the
+    /// coordinators.
     async fn store(
         &self,
         user: PrincipalId,
-        mut inputs: Streaming<v1::UploadRequest>,
-        listed: &UploadManifest,
+        mut requests: Streaming<v1::UploadRequest>,
+        upload_manifest: &UploadManifest,
     ) -> Result<v1::CodeRef, Refusal> {
-        let tree = (user, Manifest::hash_of(&listed.bytes));
+        let tree_hash = Manifest::hash_of(&upload_manifest.bytes);
+        let tree = (user, tree_hash);
         if self.packs.list(tree).await?.is_none() {
-            let mut upload = self.begin_upload(user, listed).await?;
-            while let Some(input) = next(&mut inputs).await? {
-                let Some(upload_request::What::Data(data)) = input.what else {
+            let mut upload = self.begin_upload(user, upload_manifest).await?;
+            while let Some(request) = next(&mut requests).await? {
+                let Some(upload_request::What::Data(data)) = request.what else {
                     return Err(Refusal::invalid("data", "only data may follow the list"));
                 };
                 upload.write(data).await?;
@@ -174,35 +184,37 @@ impl Api {
         match spread(self, tree).await? {
             Spread::Held => {}
             Spread::Missing => return Err(missing()),
-            Spread::TooFew(why) => return Err(too_few(&why)),
+            Spread::TooFew(reason) => return Err(too_few(&reason)),
         }
         Ok(v1::CodeRef {
-            tree: tree.1.to_vec().into(),
-            bytes: listed.manifest.bytes(),
-            files: u32::try_from(listed.manifest.entries().len()).unwrap_or(u32::MAX),
+            tree: tree_hash.to_vec().into(),
+            bytes: upload_manifest.manifest.bytes(),
+            files: u32::try_from(upload_manifest.manifest.entries().len()).unwrap_or(u32::MAX),
             revision: String::new(),
         })
     }
 
-    /// Begins to store an upload. Before it is refused, the store learns which code is needed now:
-    /// it evicts nothing until it knows that.
+    /// Starts to store an upload. The store evicts nothing until it knows which code is still
+    /// needed. So if it is full, this passes it the code of the unfinished jobs and tries again.
     async fn begin_upload(
         &self,
         user: PrincipalId,
-        listed: &UploadManifest,
+        upload_manifest: &UploadManifest,
     ) -> Result<Upload, PacksError> {
-        let begin = || self.packs.begin(user, listed.bytes.clone(), listed.wanted(), None);
+        let begin = || {
+            self.packs.begin(user, upload_manifest.bytes.clone(), upload_manifest.wanted(), None)
+        };
         match begin().await {
             Err(PacksError::Full(_)) if self.caught_up.is_done() => {}
-            begun => return begun,
+            result => return result,
         }
         let (_, state) = self.raft.state();
-        let scan = move || Ok::<_, io::Error>(live_code(&state));
-        self.packs.keep(run_blocking(&*self.env, scan).await?).await?;
+        let find_live_code = move || Ok::<_, io::Error>(live_code(&state));
+        self.packs.keep(run_blocking(&*self.env, find_live_code).await?).await?;
         begin().await
     }
 
-    /// Makes sure that the files of a new job are on a majority of the members, and stay.
+    /// Ensures that a majority of the coordinators store the code of a new job, and will retain it.
     pub(crate) async fn hold_code(
         &self,
         owner: PrincipalId,
@@ -213,16 +225,17 @@ impl Api {
         match spread(self, (owner, code.tree)).await? {
             Spread::Held => Ok(()),
             Spread::Missing => Err(missing()),
-            Spread::TooFew(why) => Err(too_few(&why)),
+            Spread::TooFew(reason) => Err(too_few(&reason)),
         }
     }
 
-    /// Says another member what is missing here.
+    /// Reports to another coordinator whether this one has a tree, or which file contents it lacks.
     pub(crate) async fn held_tree(
         &self,
         request: internal::HoldTreeRequest,
     ) -> Result<internal::HoldTreeResponse, Refusal> {
-        let tree: TreeId = (PrincipalId(request.owner_id), hash(&request.tree)?);
+        let owner = PrincipalId(request.owner_id);
+        let tree: TreeId = (owner, hash(&request.tree)?);
         if self.packs.list(tree).await?.is_some() {
             return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
         }
@@ -230,12 +243,12 @@ impl Api {
             Vec::new()
         } else {
             let contents = self.manifest(request.list).await?.contents();
-            self.packs.missing(tree.0, contents).await?
+            self.packs.missing(owner, contents).await?
         };
         Ok(internal::HoldTreeResponse { is_whole: false, missing })
     }
 
-    /// Takes what another member brings.
+    /// Stores a code bundle that another coordinator pushes.
     pub(crate) async fn receive_pack(
         &self,
         mut pieces: Streaming<internal::PutPackRequest>,
@@ -258,7 +271,7 @@ impl Api {
         Ok(internal::PutPackResponse {})
     }
 
-    /// Sends an agent the files of a job, or to a node that has them.
+    /// Streams a job's code to an agent, or redirects the agent to a node that has the code.
     pub(crate) async fn fetch_job_code(
         &self,
         node: NodeId,
@@ -266,14 +279,18 @@ impl Api {
     ) -> Result<Answers<TreePiece>, Refusal> {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
-        // This member may not have heard of the assignment yet, and another one may have the files.
-        let elsewhere =
-            |what: &str| Refusal::unavailable(format!("{what}; ask another coordinator"));
-        let found = tree_for(&state, node, job).zip(requesting_node(&state, node, &request));
-        let (tree, asker) = found.ok_or_else(|| {
-            elsewhere("this coordinator has no assignment of the job's code to the node")
+        // This coordinator may not have applied the assignment yet, or may lack the files that
+        // another has.
+        let try_another_coordinator =
+            |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
+        let tree_and_requester =
+            tree_for(&state, node, job).zip(requesting_node(&state, node, &request));
+        let (tree, requester) = tree_and_requester.ok_or_else(|| {
+            try_another_coordinator(
+                "this coordinator has no assignment of the job's code to the node",
+            )
         })?;
-        // A member without the files sends nobody anywhere.
+        // A coordinator that lacks the code does not redirect to nodes either.
         let Some(reader) = self.packs.tree(tree).await? else {
             if self.is_lost(tree).await {
                 tracing::error!(%job, "no coordinator has the code of a job");
@@ -281,103 +298,111 @@ impl Api {
                                coordinator or in a restore; submit the job again";
                 return Err(Refusal::new(Code::DataLoss, ErrorCode::CodeMissing, message));
             }
-            return Err(elsewhere("this coordinator does not have the job's code"));
+            return Err(try_another_coordinator("this coordinator does not have the job's code"));
         };
-        let mut reading = self.packs.sources.enter(&self.env, tree.1, asker);
-        if let Some(source) = reading.source.take() {
+        let (_, tree_hash) = tree;
+        let mut registration = self.packs.sources.enter(&self.env, tree_hash, requester);
+        if let Some(source) = registration.source.take() {
             self.metrics.code_read("node");
-            return Ok(self.send_to(source, reading));
+            return Ok(self.send_to(source, registration));
         }
         self.metrics.code_read("coordinator");
-        let sending = CodeTransfer {
+        let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
             turns: self.packs.readers(),
             turn: None,
             reader: Arc::new(reader),
             offset: request.offset,
-            _reading: reading,
+            _reading: registration,
         };
-        Ok(Box::pin(stream::unfold(sending, |mut sending| async move {
-            let piece = sending.next().await?;
-            Some((piece, sending))
+        Ok(Box::pin(stream::unfold(transfer, |mut transfer| async move {
+            let piece = transfer.next().await?;
+            Some((piece, transfer))
         })))
     }
 
     /// Whether all coordinators report that they lack a tree. One that is down may still have it.
-    async fn is_lost(&self, (owner, tree): TreeId) -> bool {
+    async fn is_lost(&self, (owner, tree_hash): TreeId) -> bool {
         let request = internal::HoldTreeRequest {
             owner_id: owner.0,
-            tree: tree.to_vec().into(),
+            tree: tree_hash.to_vec().into(),
             list: Bytes::new(),
         };
-        let others = self.raft.peers().into_iter().filter(|(id, _)| *id != self.id);
-        let asked = others.map(|(id, peer)| {
+        let other_peers = self.raft.peers().into_iter().filter(|(id, _)| *id != self.id);
+        let requests = other_peers.map(|(id, peer)| {
             let request = request.clone();
             async move { self.peers.hold_tree(id, &peer.address, request).await }
         });
-        let answers = join_all(asked).await;
-        // A repair may have brought it here in the meantime.
-        answers.into_iter().all(|answer| answer.is_ok_and(|answer| !answer.is_whole))
-            && self.packs.has_tree((owner, tree)).await.is_ok_and(|has| !has)
+        let responses = join_all(requests).await;
+        // Check locally again: a repair may have copied the tree here in the meantime.
+        responses.into_iter().all(|response| response.is_ok_and(|response| !response.is_whole))
+            && self.packs.has_tree((owner, tree_hash)).await.is_ok_and(|is_present| !is_present)
     }
 
-    /// Sends an agent to another node, and says later that this member has time for it.
-    fn send_to(&self, source: TreeSource, reading: Reading) -> Answers<TreePiece> {
-        let first = TreePiece { source: Some(source), ..TreePiece::default() };
-        let turns = self.packs.readers();
+    /// Redirects an agent to the node `source`. The stream stays open, and a later, empty piece
+    /// tells the agent that this coordinator now has capacity to serve it.
+    fn send_to(&self, source: TreeSource, registration: Reading) -> Answers<TreePiece> {
+        let redirect = TreePiece { source: Some(source), ..TreePiece::default() };
+        let reader_slots = self.packs.readers();
         let stop = self.stop.clone();
-        let sent = PeerTransfer { turns, turn: None, stop, reading };
-        let later = stream::unfold(sent, |mut sent| async move {
-            let piece = sent.next().await?;
-            Some((Ok(piece), sent))
+        let redirected =
+            PeerTransfer { turns: reader_slots, turn: None, stop, reading: registration };
+        let takeover_offer = stream::unfold(redirected, |mut redirected| async move {
+            let piece = redirected.next().await?;
+            Some((Ok(piece), redirected))
         });
-        Box::pin(stream::iter([Ok(first)]).chain(later))
+        Box::pin(stream::iter([Ok(redirect)]).chain(takeover_offer))
     }
 }
 
-/// A node that reads from another one.
+/// The open call of an agent that was redirected to another node.
 struct PeerTransfer {
+    /// Limits how many agents this coordinator serves concurrently.
     turns: Arc<Semaphore>,
-    /// Kept for the node once it was told to come back.
+    /// Reserved for the agent once this coordinator has offered to serve it.
     turn: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
+    /// Registers the node as a reader of the tree, until it is dropped.
     reading: Reading,
 }
 
 impl PeerTransfer {
-    /// Says once that this member has time.
+    /// Waits until this coordinator can serve the agent, and yields one empty piece as the offer.
     async fn next(&mut self) -> Option<TreePiece> {
         while self.turn.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
                 () = sleep(TAKE_OVER) => {}
             }
-            let turn = Arc::clone(&self.turns).try_acquire_owned().ok();
-            self.turn = turn.filter(|_| self.reading.is_taken_over());
+            let slot = Arc::clone(&self.turns).try_acquire_owned().ok();
+            self.turn = slot.filter(|_| self.reading.is_taken_over());
             if self.turn.is_some() {
                 return Some(TreePiece::default());
             }
         }
-        // The node ends the call when it hears that.
+        // The agent closes the call when it receives the offer.
         sleep(TAKE_OVER).await;
         None
     }
 }
 
-/// Files of a job on their way to a node.
+/// A transfer of a job's code from this coordinator to a node.
 struct CodeTransfer {
     env: Arc<dyn Env>,
+    /// Limits how many agents this coordinator serves concurrently.
     turns: Arc<Semaphore>,
     turn: Option<OwnedSemaphorePermit>,
     reader: Arc<Reader>,
     offset: u64,
+    /// Registers the node as a reader of the tree, until it is dropped.
     _reading: Reading,
 }
 
 impl CodeTransfer {
     async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         if self.turn.is_none() {
-            // Few at a time, each as fast as it can be: the first ones can begin earlier.
+            // Serve a few nodes at full speed rather than all slowly, so that the first ones start
+            // earlier.
             self.turn = Some(Arc::clone(&self.turns).acquire_owned().await.ok()?);
         }
         let size_bytes = self.reader.len();
@@ -388,6 +413,7 @@ impl CodeTransfer {
                 Some(Ok(TreePiece { data, size_bytes, source: None }))
             }
             Err(error) => {
+                // An offset past the end makes the next call end the stream.
                 self.offset = u64::MAX;
                 Some(Err(Status::unavailable(format!("cannot read the job's code: {error}"))))
             }
@@ -395,37 +421,41 @@ impl CodeTransfer {
     }
 }
 
-/// A node that asks for files, and where it gives them to others.
+/// Describes a node that requests code, with the address at which it serves that code to other
+/// nodes.
 fn requesting_node(
     state: &State,
     node: NodeId,
     request: &internal::FetchTreeRequest,
 ) -> Option<Asker> {
-    let known = state.nodes.get(node)?;
-    // An agent of the version before has no name for them, and gives nothing.
-    let gives = request.name.len() == size_of::<Hash>();
-    let port = known.facts.peer_port().filter(|port| *port > 0 && gives);
-    let at = port.map(|port| TreeSource {
+    let record = state.nodes.get(node)?;
+    // An older agent sends no name for the tree, and cannot serve it.
+    let can_serve = request.name.len() == size_of::<Hash>();
+    let port = record.facts.peer_port().filter(|port| *port > 0 && can_serve);
+    let source = port.map(|port| TreeSource {
         node_id: node.0,
-        address: known.facts.address.clone(),
+        address: record.facts.address.clone(),
         port: port.into(),
         name: request.name.clone(),
     });
-    Some(Asker { node, pool: known.pool, at, from_nodes: request.from_nodes })
+    Some(Asker { node, pool: record.pool, at: source, from_nodes: request.from_nodes })
 }
 
-/// The files of a job that a node has something of.
-fn tree_for(state: &State, node: NodeId, id: JobId) -> Option<TreeId> {
-    let job = state.jobs.get(id)?;
-    let mut held = state.nodes.get(node)?.allocations.iter();
-    let is_here = held.any(|(held, ())| state.allocations.get(*held).is_some_and(|a| a.job == id));
-    let code = job.plan.code.as_ref().filter(|_| is_here)?;
+/// The tree of a job, if the job has code and an allocation on `node`.
+fn tree_for(state: &State, node: NodeId, job_id: JobId) -> Option<TreeId> {
+    let job = state.jobs.get(job_id)?;
+    let mut allocations = state.nodes.get(node)?.allocations.iter();
+    let is_assigned = allocations.any(|(allocation_id, ())| {
+        state.allocations.get(*allocation_id).is_some_and(|allocation| allocation.job == job_id)
+    });
+    let code = job.plan.code.as_ref().filter(|_| is_assigned)?;
     Some((job.owner, code.tree))
 }
 
-/// The reference that a request has, as it is kept.
+/// Converts a request's code reference to its stored form, with a sanitized revision.
 pub(crate) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
-    let revision: String = code.revision.chars().filter(|c| !c.is_control()).take(64).collect();
+    let revision: String =
+        code.revision.chars().filter(|c| !c.is_control()).take(REVISION_CHARS_MAX).collect();
     Ok(CodeRef {
         tree: hash(&code.tree)?,
         bytes: code.bytes,
@@ -434,7 +464,7 @@ pub(crate) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
     })
 }
 
-/// The same as people are told it.
+/// Converts a stored code reference to its API message.
 pub(crate) fn code_message(code: &CodeRef) -> v1::CodeRef {
     v1::CodeRef {
         tree: code.tree.to_vec().into(),
@@ -445,18 +475,18 @@ pub(crate) fn code_message(code: &CodeRef) -> v1::CodeRef {
 }
 
 fn hash(bytes: &[u8]) -> Result<Hash, Refusal> {
-    let problem =
+    let wrong_length =
         || Refusal::invalid("code.tree", &format!("expected 32 bytes, found {}", bytes.len()));
-    bytes.try_into().map_err(|_| problem())
+    bytes.try_into().map_err(|_| wrong_length())
 }
 
-/// The next message of somebody who sends many.
+/// Receives the next message of an upload, with a timeout. `None` at the end of the stream.
 pub(crate) async fn next<T>(messages: &mut Streaming<T>) -> Result<Option<T>, Refusal> {
-    let late = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stalled");
-    let broken = |status: Status| {
+    let stalled = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stalled");
+    let interrupted = |status: Status| {
         Refusal::unavailable(format!("the upload was interrupted: {}", status.message()))
     };
-    timeout(PATIENCE, messages.message()).await.map_err(late)?.map_err(broken)
+    timeout(PATIENCE, messages.message()).await.map_err(stalled)?.map_err(interrupted)
 }
 
 fn missing() -> Refusal {
@@ -464,9 +494,9 @@ fn missing() -> Refusal {
     Refusal::new(Code::FailedPrecondition, ErrorCode::CodeMissing, message)
 }
 
-fn too_few(why: &str) -> Refusal {
+fn too_few(reason: &str) -> Refusal {
     Refusal::unavailable(format!(
-        "cannot replicate the job's code to a quorum of coordinators: {why}"
+        "cannot replicate the job's code to a quorum of coordinators: {reason}"
     ))
 }
 

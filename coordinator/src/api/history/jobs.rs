@@ -1,5 +1,5 @@
-//! The calls of `JobService` for jobs that are only in the history. A job that is in the state is
-//! always answered from there.
+//! The `JobService` calls for archived jobs, which exist only in the history database. A job that
+//! is still in the state is always served from the state.
 
 use super::eviction_warning;
 use crate::api::Api;
@@ -18,8 +18,8 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
 impl Api {
-    /// None: the job is in the state, is unknown, or is not visible to the caller. A record that
-    /// was evicted or is damaged is an error.
+    /// Reads the record of an archived job. `None` if the job is in the state, is unknown, or is
+    /// not visible to the caller. A record that was evicted or is damaged is an error.
     pub(crate) async fn archived(
         &self,
         view: &View,
@@ -30,11 +30,11 @@ impl Api {
         }
         history::flush(self).await;
         let scopes = view.scopes("")?;
-        let found = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
+        let lookup = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
             Some(record) => Ok(Ok(record)),
             None => db.absence(JobId(id), &scopes).map(Err),
         });
-        match found.await? {
+        match lookup.await? {
             Ok(record) => Ok(Some(record)),
             Err(None) => Ok(None),
             Err(Some(Absence::Evicted)) => {
@@ -55,7 +55,8 @@ impl Api {
         }
     }
 
-    /// Explains why an archived job has no logs or files.
+    /// Fails if the job is archived or evicted, with an error that explains why it has no logs or
+    /// files.
     pub(crate) async fn refuse_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
         match self.archived(view, id).await {
             Ok(Some(_)) => {}
@@ -68,7 +69,7 @@ impl Api {
         Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
     }
 
-    /// Merges the jobs of the history into a page of jobs of the state.
+    /// Merges archived jobs into `response`, a page of jobs from the state.
     pub(crate) async fn add_archived(
         &self,
         view: &View,
@@ -77,61 +78,71 @@ impl Api {
     ) -> Result<(), Refusal> {
         let newest_first = request.newest_first;
         let rows_max = page::rows_max(request.page.as_ref());
-        let after = page::after_number::<u64>(request.page.as_ref())?;
+        let after_id = page::after_number::<u64>(request.page.as_ref())?;
         let ids = if newest_first {
-            0..after.unwrap_or(u64::MAX)
+            0..after_id.unwrap_or(u64::MAX)
         } else {
-            after.map_or(0, |id| id.saturating_add(1))..u64::MAX
+            after_id.map_or(0, |id| id.saturating_add(1))..u64::MAX
         };
         if request.mine {
             request.owner = view.user_name();
         }
-        let within = request.ended_within_ms.map_or(0, |ms| self.env.wall_ms().saturating_sub(ms));
-        request.ended_since_wall_ms = request.ended_since_wall_ms.max(within);
+        let window_start_wall_ms = request
+            .ended_within_ms
+            .map_or(0, |within_ms| self.env.wall_ms().saturating_sub(within_ms));
+        request.ended_since_wall_ms = request.ended_since_wall_ms.max(window_start_wall_ms);
         let search = Search { scopes: view.scopes(&request.workspace)?, request, ids, rows_max };
-        let backlog = history::flush(self).await;
-        let found = self.history.read(move |db| {
+        let backlog_warning = history::flush(self).await;
+        let query = self.history.read(move |db| {
             let Search { scopes, request, .. } = &search;
-            let end = request.ended_until_wall_ms.unwrap_or(u64::MAX);
-            let evicted =
-                db.last_evicted_end(scopes, &request.owner, request.ended_since_wall_ms..end)?;
-            Ok((db.search(&search)?, evicted))
+            let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
+            let last_evicted_wall_ms = db.last_evicted_end(
+                scopes,
+                &request.owner,
+                request.ended_since_wall_ms..until_wall_ms,
+            )?;
+            Ok((db.search(&search)?, last_evicted_wall_ms))
         });
-        let (found, loss) = match found.await {
-            Ok((found, evicted)) => (found, evicted.map(eviction_warning)),
+        let (archived, loss_warning) = match query.await {
+            Ok((archived, last_evicted_wall_ms)) => {
+                (archived, last_evicted_wall_ms.map(eviction_warning))
+            }
             Err(error) => (Vec::new(), Some(Refusal::from(error).message().into())),
         };
-        response.warnings = self.history_warnings(backlog.into_iter().chain(loss));
-        let info = response.page.get_or_insert_default();
+        response.warnings = self.history_warnings(backlog_warning.into_iter().chain(loss_warning));
+        let page_info = response.page.get_or_insert_default();
 
-        // The page ends where the first of its two sources does.
-        let order = |id: u64| if newest_first { !id } else { id };
-        let ends = [info.next_key.parse().ok(), found.get(rows_max - 1).map(|job| job.id)];
+        // If either source has more jobs, the page must end at that source's last job, or the next
+        // page would skip some. The page also ends at `rows_max`.
+        let sort_key = |id: u64| if newest_first { !id } else { id };
+        let source_last_ids =
+            [page_info.next_key.parse().ok(), archived.get(rows_max - 1).map(|job| job.id)];
         let jobs = &mut response.jobs;
         let is_archived = |job: &v1::Job| !view.state.jobs.contains(JobId(job.id));
         jobs.extend(
-            found.into_iter().filter(is_archived).map(|job| v1::Job { archived: true, ..job }),
+            archived.into_iter().filter(is_archived).map(|job| v1::Job { archived: true, ..job }),
         );
-        jobs.sort_by_key(|job| order(job.id));
-        let ends = ends.into_iter().chain([(jobs.len() > rows_max).then(|| jobs[rows_max - 1].id)]);
-        if let Some(last) = ends.flatten().min_by_key(|id| order(*id)) {
-            jobs.retain(|job| order(job.id) <= order(last));
-            info.next_key = last.to_string();
+        jobs.sort_by_key(|job| sort_key(job.id));
+        let last_id_that_fits = (jobs.len() > rows_max).then(|| jobs[rows_max - 1].id);
+        let page_ends = source_last_ids.into_iter().chain([last_id_that_fits]);
+        if let Some(last_id) = page_ends.flatten().min_by_key(|id| sort_key(*id)) {
+            jobs.retain(|job| sort_key(job.id) <= sort_key(last_id));
+            page_info.next_key = last_id.to_string();
         }
         Ok(())
     }
 
-    /// Deletes a job from the history. The other coordinators copy the removal.
+    /// Deletes a job from the history database. The other coordinators replicate the removal.
     pub(crate) async fn remove_archived(
         &self,
         view: &View,
         id: JobId,
         job: &JobRecord,
     ) -> Result<v1::RemoveJobResponse, Refusal> {
-        let role = if view.owns_archived(job) { Role::User } else { Role::Operator };
+        let required_role = if view.owns_archived(job) { Role::User } else { Role::Operator };
         let mut workspaces = view.state.workspaces.iter().map(|(id, _)| id);
         let workspace = workspaces.find(|id| jobs::scope(&view.state, *id) == job.scope);
-        if !workspace.map_or(view.has_everywhere(role), |id| view.has(role, id)) {
+        if !workspace.map_or(view.has_everywhere(required_role), |id| view.has(required_role, id)) {
             let message = format!("only its owner or an operator can remove job {id}");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
@@ -158,6 +169,7 @@ impl View {
         jobs::summary(record).is_some_and(|job| job.owner == self.user_name())
     }
 
+    /// The details of an archived job. Confidential values in its spec are shown only to its owner.
     pub(crate) fn archived_details(&self, record: JobRecord) -> v1::GetJobResponse {
         let is_owner = self.owns_archived(&record);
         let details = *record.details.unwrap_or_default();
@@ -170,20 +182,21 @@ impl View {
         }
     }
 
+    /// One page of an archived job's task runs: ranges of consecutive tasks with the same status.
     pub(crate) fn archived_tasks(
         &self,
         record: JobRecord,
         request: &v1::ListTasksRequest,
     ) -> Result<v1::ListTasksResponse, Refusal> {
-        let after = page::after_number::<usize>(request.page.as_ref())?;
-        let runs = record.runs.into_iter().enumerate().filter_map(|(at, run)| {
-            let has_state = request.states.is_empty() || request.states.contains(&run.state);
-            let tasks =
-                Some(overlap(run.tasks, request.tasks).filter(|_| has_state && Some(at) > after)?);
-            Some((at, v1::TaskRun { tasks, ..run }))
+        let after_index = page::after_number::<usize>(request.page.as_ref())?;
+        let runs = record.runs.into_iter().enumerate().filter_map(|(index, run)| {
+            let matches_state = request.states.is_empty() || request.states.contains(&run.state);
+            let is_selected = matches_state && Some(index) > after_index;
+            let tasks = Some(overlap(run.tasks, request.tasks).filter(|_| is_selected)?);
+            Some((index, v1::TaskRun { tasks, ..run }))
         });
-        let (runs, next) = page_of(runs, request.page.as_ref());
-        Ok(v1::ListTasksResponse { runs, page: Some(self.page_info(next)) })
+        let (runs, next_key) = page_of(runs, request.page.as_ref());
+        Ok(v1::ListTasksResponse { runs, page: Some(self.page_info(next_key)) })
     }
 
     pub(crate) fn archived_attempts(
@@ -191,22 +204,25 @@ impl View {
         record: JobRecord,
         request: &v1::AttemptsRequest,
     ) -> Result<v1::AttemptsResponse, Refusal> {
-        let after = page::after_number::<usize>(request.page.as_ref())?;
-        let is_wanted = |(at, it): &(usize, v1::Attempt)| {
-            Some(*at) > after && overlap(it.tasks, request.tasks).is_some()
+        let after_index = page::after_number::<usize>(request.page.as_ref())?;
+        let is_selected = |(index, attempt): &(usize, v1::Attempt)| {
+            Some(*index) > after_index && overlap(attempt.tasks, request.tasks).is_some()
         };
-        let (attempts, next) = page_of(
-            record.attempts.into_iter().enumerate().filter(is_wanted),
+        let (attempts, next_key) = page_of(
+            record.attempts.into_iter().enumerate().filter(is_selected),
             request.page.as_ref(),
         );
-        Ok(v1::AttemptsResponse { attempts, page: Some(self.page_info(next)) })
+        Ok(v1::AttemptsResponse { attempts, page: Some(self.page_info(next_key)) })
     }
 }
 
-fn overlap(tasks: Option<v1::TaskRange>, wanted: Option<v1::TaskRange>) -> Option<v1::TaskRange> {
-    let (tasks, wanted) = (tasks?, wanted.or(tasks)?);
-    let (first, end) =
-        (tasks.first.max(wanted.first), |it: v1::TaskRange| it.first.saturating_add(it.len));
-    let len = end(tasks).min(end(wanted)).saturating_sub(first);
+/// The part of `tasks` that is within `filter`, or `None` if it is empty. No filter selects all
+/// tasks.
+fn overlap(tasks: Option<v1::TaskRange>, filter: Option<v1::TaskRange>) -> Option<v1::TaskRange> {
+    let tasks = tasks?;
+    let filter = filter.unwrap_or(tasks);
+    let first = tasks.first.max(filter.first);
+    let end_of = |range: v1::TaskRange| range.first.saturating_add(range.len);
+    let len = end_of(tasks).min(end_of(filter)).saturating_sub(first);
     (len > 0).then_some(v1::TaskRange { first, len })
 }

@@ -1,4 +1,5 @@
-//! Metrics: agents upload them, and everyone who can see a job reads them.
+//! `MetricService`, and the upload of metrics by agents. Any user who can see a job can read its
+//! metrics.
 //!
 //! **Invariant:** an agent uploads only metrics of ranks that ran on its own node.
 
@@ -27,86 +28,97 @@ serve!(MetricService [] {
 });
 
 impl Api {
+    /// Stores the metric batches and idle-GPU reports of a node. The response has the positions of
+    /// the batches that were refused.
     pub(crate) async fn receive_metrics(
         &self,
         node: NodeId,
         request: PutMetricsRequest,
     ) -> Result<PutMetricsResponse, Refusal> {
-        // An agent drops what is refused for long, so an outdated state must not refuse anything.
+        // An agent eventually drops a batch that is refused, so a stale state must not refuse any.
         if !self.is_ready() {
             return Err(Refusal::unavailable("this coordinator has no current state"));
         }
         let (_, state) = self.raft.state();
-        let ran_there = |job, task, attempt, rank| {
+        let ran_on_node = |job, task, attempt, rank| {
             ranks_on(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
-        // The time of the state may be older than an eviction, which would then cover the batch.
+        // Use the current cluster time. The state's time may precede a history eviction, whose
+        // tombstone would then cover the batch.
         let cluster_ms = self.now(&state).cluster_ms;
         let mut records = Vec::new();
         let mut refused = Vec::new();
         for (position, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
-                && ran_there(batch.job_id, batch.task, batch.attempt, batch.rank);
+                && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.rank);
             let Some(job) = state.jobs.get(JobId(batch.job_id)).filter(|_| is_valid) else {
                 refused.push(position);
                 continue;
             };
             let task = TaskIndices::of(&job.plan).shown_one(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
-            let what = Some(What::Metrics(MetricBatch { task, owner, ..batch }));
-            records.push(HistoryRecord { cluster_ms, what, ..Default::default() });
+            let payload = Some(What::Metrics(MetricBatch { task, owner, ..batch }));
+            records.push(HistoryRecord { cluster_ms, what: payload, ..Default::default() });
         }
-        let idle =
-            request.idle.iter().filter(|it| ran_there(it.job_id, it.task, it.attempt, it.rank));
-        records.extend(idle.filter_map(|idle| usage::idle(&state, node, idle)));
+        let idle_reports = request
+            .idle
+            .iter()
+            .filter(|report| ran_on_node(report.job_id, report.task, report.attempt, report.rank));
+        records.extend(idle_reports.filter_map(|report| usage::idle(&state, node, report)));
         self.history.put(records.into()).await.map_err(Refusal::unavailable)?;
         Ok(PutMetricsResponse { refused })
     }
 
     async fn read_metrics(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ReadMetricsRequest,
     ) -> Result<v1::ReadMetricsResponse, Refusal> {
         check_count("names", request.names.len(), SERIES_MAX)?;
-        let view = self.view(who, request.page.as_ref()).await?;
-        let job_finished = self.archived(&view, request.job_id).await?.is_some()
-            || view.job(request.job_id)?.1.ended.is_some();
-        let first = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
+        let view = self.view(caller, request.page.as_ref()).await?;
+        let job_finished = if self.archived(&view, request.job_id).await?.is_some() {
+            true
+        } else {
+            let (_, job) = view.job(request.job_id)?;
+            job.ended.is_some()
+        };
+        let first_task = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let tasks_max = page::rows_max(request.page.as_ref());
-        let (mut response, next) =
-            self.history.read(move |db| db.series(&request, first, tasks_max)).await?;
+        let (mut response, next_task) =
+            self.history.read(move |db| db.series(&request, first_task, tasks_max)).await?;
         response.warnings.extend(self.history_warnings(None));
-        let page = Some(view.page_info(next.map(|task| task.to_string())));
+        let page = Some(view.page_info(next_task.map(|task| task.to_string())));
         Ok(v1::ReadMetricsResponse { job_finished, page, ..response })
     }
 
     async fn latest_metrics(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::LatestMetricsRequest,
     ) -> Result<v1::LatestMetricsResponse, Refusal> {
         check_count("job_ids", request.job_ids.len(), METRIC_JOBS_MAX)?;
-        let view = self.view(who, request.page.as_ref()).await?;
-        let first = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
-        let first = TaskKey { job: (first >> 32) as u64, task: first as u32 };
+        let view = self.view(caller, request.page.as_ref()).await?;
+        // A page key packs the job id above the 32 bits of the task index.
+        let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
+        let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());
         let scopes = view.scopes("")?;
-        let (mut jobs, others): (BTreeSet<u64>, _) =
+        let (mut visible_jobs, maybe_archived): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
-        let found = self.history.read(move |db| {
-            for id in others {
+        let query = self.history.read(move |db| {
+            for id in maybe_archived {
                 let job = JobId(id);
                 if db.job(job, &scopes)?.is_some() || db.absence(job, &scopes)?.is_some() {
-                    jobs.insert(id);
+                    visible_jobs.insert(id);
                 }
             }
-            db.latest(&jobs, first, tasks_max)
+            db.latest(&visible_jobs, first_task, tasks_max)
         });
-        let (mut response, next) = found.await?;
+        let (mut response, next_task) = query.await?;
         response.warnings.extend(self.history_warnings(None));
-        let next = next.map(|key| (u128::from(key.job) << 32 | u128::from(key.task)).to_string());
-        Ok(v1::LatestMetricsResponse { page: Some(view.page_info(next)), ..response })
+        let next_key =
+            next_task.map(|key| (u128::from(key.job) << 32 | u128::from(key.task)).to_string());
+        Ok(v1::LatestMetricsResponse { page: Some(view.page_info(next_key)), ..response })
     }
 }
 

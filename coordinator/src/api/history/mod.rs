@@ -1,5 +1,5 @@
-//! Calls that the history database answers: audit, usage and experiments here, and also metrics and
-//! jobs that have left the state.
+//! Calls that are served from the history database. This file has `HistoryService` (audit, usage
+//! and experiments); the submodules serve metrics and archived jobs.
 
 mod jobs;
 mod metrics;
@@ -33,7 +33,7 @@ impl From<HistoryError> for Refusal {
     }
 }
 
-/// The warning for a list from which evicted jobs may be missing, given the end of the last one.
+/// The warning that evicted jobs may be missing from a list, given when the last of them finished.
 fn eviction_warning(last_ended_wall_ms: u64) -> String {
     format!(
         "jobs that finished by {} may be missing: they were evicted, because the history database \
@@ -43,7 +43,8 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
 }
 
 impl View {
-    /// The workspaces that the caller sees, or only the one with this name.
+    /// The workspaces that a history query covers: the one named `workspace`, or all that the
+    /// caller can see if the name is empty. `Scopes(None)` is unrestricted.
     fn scopes(&self, workspace: &str) -> Result<Scopes, Refusal> {
         let ids = match workspace {
             "" if self.has_everywhere(Role::Viewer) => return Ok(Scopes(None)),
@@ -61,33 +62,39 @@ impl View {
 }
 
 impl Api {
-    /// Why an answer may be incomplete: the condition of the database, and further causes.
-    fn history_warnings(&self, causes: impl IntoIterator<Item = String>) -> Vec<String> {
+    /// Warnings that a response may be incomplete: the database's own problems, and
+    /// `extra_problems`.
+    fn history_warnings(&self, extra_problems: impl IntoIterator<Item = String>) -> Vec<String> {
         let health = self.history.health();
-        let all = health.failures().chain(health.damage()).chain(causes);
-        all.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
+        let problems = health.failures().chain(health.damage()).chain(extra_problems);
+        problems.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
     }
 
-    /// The same for audit and usage records from a time on. `backlog` is the result of the flush.
-    fn period_warnings(&self, since_wall_ms: u64, backlog: Option<String>) -> Vec<String> {
-        let days = self.history.days();
-        let kept_since_wall_ms = self.env.wall_ms().saturating_sub(days * DAY_MS);
-        let has_expired = self.raft.time_ms() > days * DAY_MS;
-        let expired =
-            (has_expired && (1..kept_since_wall_ms).contains(&since_wall_ms)).then(|| {
-                let date = moment(kept_since_wall_ms);
-                format!("records from before {date} have expired, because history_days is {days}")
-            });
-        let gap = self.history.health().gap(since_wall_ms);
-        self.history_warnings([backlog, gap, expired].into_iter().flatten())
+    /// Like [`Api::history_warnings`], for audit or usage records since `since_wall_ms`: also warns
+    /// about gaps and expired records. `backlog_warning` is the result of [`history::flush`].
+    fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
+        let retention_days = self.history.days();
+        let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);
+        let is_older_than_retention = self.raft.time_ms() > retention_days * DAY_MS;
+        // A `since_wall_ms` of 0 requests whatever is retained, and needs no warning.
+        let reaches_expired =
+            is_older_than_retention && (1..retained_since_wall_ms).contains(&since_wall_ms);
+        let expiry_warning = reaches_expired.then(|| {
+            let date = moment(retained_since_wall_ms);
+            format!(
+                "records from before {date} have expired, because history_days is {retention_days}"
+            )
+        });
+        let gap_warning = self.history.health().gap(since_wall_ms);
+        self.history_warnings([backlog_warning, gap_warning, expiry_warning].into_iter().flatten())
     }
 
     async fn audit_records(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         mut request: v1::AuditRequest,
     ) -> Result<v1::AuditResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         if !view.has_everywhere(Role::Operator) {
             if !request.user.is_empty() && request.user != view.user_name() {
                 let message = "only a cluster operator can see the actions of other users";
@@ -95,100 +102,111 @@ impl Api {
             }
             request.user = view.user_name();
         }
-        let backlog = history::flush(self).await;
+        let backlog_warning = history::flush(self).await;
         let since_wall_ms = request.since_wall_ms;
-        let (page, rows_max) = (request.page.clone(), page::rows_max(request.page.as_ref()));
-        let found = self.history.read(move |db| db.audit(&request, rows_max + 1)).await?;
-        let (records, next) = page_of(found.into_iter(), page.as_ref());
+        let page = request.page.clone();
+        let rows_max = page::rows_max(request.page.as_ref());
+        // One extra row shows whether there is a next page.
+        let rows = self.history.read(move |db| db.audit(&request, rows_max + 1)).await?;
+        let (records, next_key) = page_of(rows.into_iter(), page.as_ref());
         Ok(v1::AuditResponse {
             records,
-            page: Some(view.page_info(next)),
-            warnings: self.period_warnings(since_wall_ms, backlog),
+            page: Some(view.page_info(next_key)),
+            warnings: self.period_warnings(since_wall_ms, backlog_warning),
         })
     }
 
     async fn report_usage(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::UsageReportRequest,
     ) -> Result<v1::UsageReportResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let scopes = view.scopes(&request.workspace)?;
         let now = self.now(&view.state);
         let group = v1::UsageGroup::try_from(request.group)
             .map_err(|_| Refusal::invalid("group", "unknown value"))?;
-        let day = |day: u64| u32::try_from(day).unwrap_or(u32::MAX);
-        let first = request.since_wall_ms / DAY_MS;
-        let end = request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS);
-        let days = day(first)..day(end);
-        let backlog = history::flush(self).await;
-        let report = self.history.read(move |db| {
-            let held = |(id, _)| usage::held(&view.state, id, now, usage::Lost::default());
-            db.usage(
-                group,
-                days,
-                &scopes,
-                &view.state.allocations.iter().filter_map(held).collect::<Vec<_>>(),
-            )
+        let clamp_day = |day: u64| u32::try_from(day).unwrap_or(u32::MAX);
+        let first_day = request.since_wall_ms / DAY_MS;
+        let end_day = request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS);
+        let days = clamp_day(first_day)..clamp_day(end_day);
+        let backlog_warning = history::flush(self).await;
+        let query = self.history.read(move |db| {
+            // The database has no records yet of the allocations that are still running.
+            let usage_so_far = |(id, _)| usage::held(&view.state, id, now, usage::Lost::default());
+            let running: Vec<_> = view.state.allocations.iter().filter_map(usage_so_far).collect();
+            db.usage(group, days, &scopes, &running)
         });
-        let mut rows = report.await?;
-        let mut warnings = self.period_warnings(first * DAY_MS, backlog);
+        let mut rows = query.await?;
+        let mut warnings = self.period_warnings(first_day * DAY_MS, backlog_warning);
         if rows.len() > USAGE_REPORT_ROWS_MAX {
             rows.truncate(USAGE_REPORT_ROWS_MAX);
             warnings.push(format!(
                 "only {USAGE_REPORT_ROWS_MAX} rows are shown; choose a shorter period"
             ));
         }
-        let until_wall_ms = end.saturating_mul(DAY_MS).min(now.wall_ms);
-        Ok(v1::UsageReportResponse { rows, since_wall_ms: first * DAY_MS, until_wall_ms, warnings })
+        let until_wall_ms = end_day.saturating_mul(DAY_MS).min(now.wall_ms);
+        Ok(v1::UsageReportResponse {
+            rows,
+            since_wall_ms: first_day * DAY_MS,
+            until_wall_ms,
+            warnings,
+        })
     }
 
     async fn summarize_experiments(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ExperimentsRequest,
     ) -> Result<v1::ExperimentsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
+        let view = self.view(caller, request.page.as_ref()).await?;
         let scopes = view.scopes(&request.workspace)?;
         let state = view.state.clone();
         let rows_max = page::rows_max(request.page.as_ref());
-        let after = request.page.unwrap_or_default().after_key;
-        let backlog = history::flush(self).await;
-        let found = self.history.read(move |db| {
-            let mut found = db.experiments(&scopes, &after, rows_max)?;
+        let after_name = request.page.unwrap_or_default().after_key;
+        let backlog_warning = history::flush(self).await;
+        let query = self.history.read(move |db| {
+            let mut summaries = db.experiments(&scopes, &after_name, rows_max)?;
+            // Add the unfinished jobs, which the database has not recorded yet.
             for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
                 let Some(experiment) = job.experiment.and_then(|id| state.experiments.get(id))
                 else {
                     continue;
                 };
                 let scope = scope(&state, job.workspace);
-                if *experiment.name > *after
+                if *experiment.name > *after_name
                     && scopes.contains(&scope)
                     && db.job(id, &scopes)?.is_none()
                 {
-                    let summary = found.entry((experiment.name.to_string(), scope)).or_default();
+                    let summary =
+                        summaries.entry((experiment.name.to_string(), scope)).or_default();
                     summary.jobs += 1;
                     summary.unfinished_jobs += 1;
                     summary.last_job_id = summary.last_job_id.max(id.0);
                 }
             }
-            Ok((found, db.last_evicted_end(&scopes, "", 0..u64::MAX)?))
+            Ok((summaries, db.last_evicted_end(&scopes, "", 0..u64::MAX)?))
         });
-        let summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
+        let to_summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
             name,
             workspace: workspace_name(&scope).into(),
             ..counts
         };
-        let (found, evicted) = found.await?;
-        let mut experiments: Vec<_> = found.into_iter().map(summary).collect();
-        // A page holds all experiments of a name.
-        let next = (experiments.len() > rows_max).then(|| experiments[rows_max - 1].name.clone());
-        experiments.retain(|it| next.as_ref().is_none_or(|last| it.name <= *last));
+        let (summaries, last_evicted_wall_ms) = query.await?;
+        let mut experiments: Vec<_> = summaries.into_iter().map(to_summary).collect();
+        // The page key is a name, so experiments of the same name in several workspaces stay on one
+        // page.
+        let last_name =
+            (experiments.len() > rows_max).then(|| experiments[rows_max - 1].name.clone());
+        experiments.retain(|summary| {
+            last_name.as_ref().is_none_or(|last_name| summary.name <= *last_name)
+        });
         Ok(v1::ExperimentsResponse {
             experiments,
-            page: Some(view.page_info(next)),
-            warnings: self
-                .history_warnings(backlog.into_iter().chain(evicted.map(eviction_warning))),
+            page: Some(view.page_info(last_name)),
+            warnings: self.history_warnings(
+                backlog_warning.into_iter().chain(last_evicted_wall_ms.map(eviction_warning)),
+            ),
         })
     }
 }

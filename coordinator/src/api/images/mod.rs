@@ -1,5 +1,6 @@
-//! The calls about images: the digest of an attempt, logins of registries, and what operators ask
-//! of the images of a node. No coordinator ever speaks to a registry (docs/adr/0050).
+//! Container images: pins an attempt's digest, stores registry credentials, and forwards operators'
+//! list, pull and remove requests to a node. No coordinator ever contacts a registry
+//! (docs/adr/0050).
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -21,10 +22,12 @@ use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
-/// How long one call of a node waits for the node that asks the registry.
+/// How long one node's call waits for the *resolver*: the node that queries the registry for an
+/// attempt.
 const RESOLVER: Duration = Duration::from_secs(5);
-/// Between two looks whether that one has answered: at first, and at most.
-const LOOK: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
+const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const PIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 serve!(ImageService [PullStream = v1::PullImageResponse] {
     list: v1::ListImagesRequest => v1::ListImagesResponse = list_images;
@@ -35,47 +38,50 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 });
 
 impl Api {
-    /// What an attempt runs, for one of its nodes. That may tell what it has found; if it does not,
-    /// and gets nothing, it is to find out.
+    /// Returns an attempt's pinned digest to one of its nodes. If there is no pin yet, the digest
+    /// in the request becomes the pin. Without either, the response is empty: the node resolves the
+    /// reference itself, unless `is_awaited` says that the resolver is still working.
     pub(crate) async fn pin_image_of(
         &self,
         node: NodeId,
         request: &internal::PinImageRequest,
     ) -> Result<internal::PinImageResponse, Refusal> {
-        let id = AllocationId(request.allocation_id);
+        let allocation = AllocationId(request.allocation_id);
         let (_, mut state) = self.raft.state();
-        if !is_on(&state, id, node) {
+        if !is_on(&state, allocation, node) {
             state = self.fresh(LogIndex(0)).await?;
         }
-        if !is_on(&state, id, node) {
-            return Err(Refusal::no_such("assignment", id));
+        if !is_on(&state, allocation, node) {
+            return Err(Refusal::no_such("assignment", allocation));
         }
-        let found = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
-        let mut pinned = state.image_of(id);
+        let resolved_digest = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
+        let mut pinned = state.image_of(allocation);
         let mut is_awaited = false;
-        if let (None, Some(digest)) = (pinned, found) {
-            let pin = Command::Node(NodeCommand::PinImage { node, allocation: id, digest });
-            self.write(Actor::Node(node), &self.any_request_id(), pin).await?;
-            pinned = self.raft.state().1.image_of(id);
-        } else if pinned.is_none() && state.image_resolver(id) != Some((id, node)) {
+        if let (None, Some(digest)) = (pinned, resolved_digest) {
+            let command = Command::Node(NodeCommand::PinImage { node, allocation, digest });
+            self.write(Actor::Node(node), &self.any_request_id(), command).await?;
+            let (_, updated_state) = self.raft.state();
+            pinned = updated_state.image_of(allocation);
+        } else if pinned.is_none() && state.image_resolver(allocation) != Some((allocation, node)) {
             drop(state);
-            pinned = self.await_pin(id, node).await;
+            pinned = self.await_pin(allocation, node).await;
             is_awaited = pinned.is_none();
         }
         let digest = pinned.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
         Ok(internal::PinImageResponse { digest, is_awaited })
     }
 
-    /// None: it takes long, or the one that was to ask has ended and it is this node's turn.
-    async fn await_pin(&self, id: AllocationId, node: NodeId) -> Option<Digest> {
-        let until = Instant::now() + RESOLVER;
-        let mut pause = LOOK.0;
-        while Instant::now() < until {
-            sleep(pause).await;
-            pause = (pause * 2).min(LOOK.1);
+    /// Waits for the resolver to pin a digest. `None` on a timeout, or if `node` has become the
+    /// resolver.
+    async fn await_pin(&self, allocation: AllocationId, node: NodeId) -> Option<Digest> {
+        let deadline = Instant::now() + RESOLVER;
+        let mut interval = PIN_POLL_INTERVAL_MIN;
+        while Instant::now() < deadline {
+            sleep(interval).await;
+            interval = (interval * 2).min(PIN_POLL_INTERVAL_MAX);
             let (_, state) = self.raft.state();
-            let pinned = state.image_of(id);
-            if pinned.is_some() || state.image_resolver(id) == Some((id, node)) {
+            let pinned = state.image_of(allocation);
+            if pinned.is_some() || state.image_resolver(allocation) == Some((allocation, node)) {
                 return pinned;
             }
         }
@@ -85,35 +91,36 @@ impl Api {
     /// What the nodes of a pool report about its default and preloaded images.
     pub(crate) fn pool_image_status(&self, state: &State, id: PoolId) -> Vec<v1::PoolImageStatus> {
         let Some(pool) = state.pools.get(id) else { return Vec::new() };
-        let mut all: Vec<v1::PoolImageStatus> = Vec::new();
+        let mut statuses: Vec<v1::PoolImageStatus> = Vec::new();
         for reference in pool.set.image.iter().chain(pool.set.preload.iter().flatten()) {
-            if all.iter().all(|status| status.reference != *reference) {
-                all.push(v1::PoolImageStatus {
+            if statuses.iter().all(|status| status.reference != *reference) {
+                statuses.push(v1::PoolImageStatus {
                     reference: reference.clone(),
                     ..Default::default()
                 });
             }
         }
-        if all.is_empty() {
-            return all;
+        if statuses.is_empty() {
+            return statuses;
         }
-        self.sessions.each_facts(|node, facts| {
+        self.sessions.each_facts(|node, report| {
             let Some(node) = state.nodes.get(node).filter(|node| node.pool == id) else { return };
-            for check in &facts.pool_images {
-                let status = all.iter_mut().find(|status| status.reference == check.reference);
+            for check in &report.pool_images {
+                let status = statuses.iter_mut().find(|status| status.reference == check.reference);
                 let Some(status) = status else { continue };
                 status.checked_nodes += 1;
                 if !check.problem.is_empty() {
                     status.failed_nodes += 1;
-                    (status.node, status.problem) = (node.name.to_string(), check.problem.clone());
+                    status.node = node.name.to_string();
+                    status.problem = check.problem.clone();
                 }
             }
         });
-        all.retain(|status| status.checked_nodes > 0);
-        all
+        statuses.retain(|status| status.checked_nodes > 0);
+        statuses
     }
 
-    /// The cluster's login for a registry, for a node.
+    /// Returns the cluster's credentials for a registry to a node.
     pub(crate) async fn registry_login_of(
         &self,
         request: &internal::RegistryLoginRequest,
@@ -130,49 +137,51 @@ impl Api {
 
     async fn set_registry_login(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::SetRegistryLoginRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let host = registry_host(&request.host);
-        let host = host.map_err(|bad| Refusal::invalid("host", &bad.to_string()))?;
+        let host = host.map_err(|error| Refusal::invalid("host", &error.to_string()))?;
         let key = SecretName::of_registry(&host);
         let Some(login) = request.login else {
-            let drop = Command::Access(Access::DropRegistryLogin(host));
-            return self.changed(who, &request.request_id, drop).await;
+            let command = Command::Access(Access::DropRegistryLogin(host));
+            return self.changed(caller, &request.request_id, command).await;
         };
-        let put = |ciphertext, version| Access::PutRegistryLogin { host, ciphertext, version };
-        self.put_sealed(who, &view, &request.request_id, (&key, &login.data), put).await
+        let put_command =
+            |ciphertext, version| Access::PutRegistryLogin { host, ciphertext, version };
+        self.put_sealed(caller, &view, &request.request_id, (&key, &login.data), put_command).await
     }
 
     async fn list_registry_logins(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         _: v1::ListRegistryLoginsRequest,
     ) -> Result<v1::ListSecretsResponse, Refusal> {
-        let view = self.view(who, None).await?;
-        let told = |(host, secret): (&str, &Secret)| v1::SecretInfo {
+        let view = self.view(caller, None).await?;
+        let to_info = |(host, secret): (&str, &Secret)| v1::SecretInfo {
             name: host.into(),
             version: secret.version,
             set_by: view.state.name_of_actor(Actor::User(secret.by)),
         };
-        let secrets = view.state.registry_logins().map(told).collect();
+        let secrets = view.state.registry_logins().map(to_info).collect();
         Ok(v1::ListSecretsResponse { secrets, page: Some(view.page_info(None)) })
     }
 
     async fn list_images(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::ListImagesRequest,
     ) -> Result<v1::ListImagesResponse, Refusal> {
-        let want = image_want::What::List(request.clone());
-        let told = |what| if let What::Images(list) = what { Some(list) } else { None };
-        single_response(self.ask_of_images(who, &request.node, want, told).await?).await
+        let image_request = image_want::What::List(request.clone());
+        let extract = |message| if let What::Images(list) = message { Some(list) } else { None };
+        single_response(self.ask_of_images(caller, &request.node, image_request, extract).await?)
+            .await
     }
 
     async fn pull_image(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::PullImageRequest,
     ) -> Result<Answers<v1::PullImageResponse>, Refusal> {
         let problem = match request.reference.parse() {
@@ -180,54 +189,66 @@ impl Api {
             Ok(Reference::File(_)) => {
                 Some("an image file cannot be pulled; run a job with it instead".to_string())
             }
-            Err(bad) => Some(bad.to_string()),
+            Err(error) => Some(error.to_string()),
         };
-        problem.map_or(Ok(()), |problem| Err(Refusal::invalid("reference", &problem)))?;
-        let want = image_want::What::Pull(request.clone());
-        let told = |what| if let What::ImagePulled(so_far) = what { Some(so_far) } else { None };
-        let answers = self.ask_of_images(who, &request.node, want, told).await?;
-        Ok(self.while_admitted(who, None, answers))
+        if let Some(problem) = problem {
+            return Err(Refusal::invalid("reference", &problem));
+        }
+        let image_request = image_want::What::Pull(request.clone());
+        let extract =
+            |message| if let What::ImagePulled(progress) = message { Some(progress) } else { None };
+        let responses = self.ask_of_images(caller, &request.node, image_request, extract).await?;
+        Ok(self.while_admitted(caller, None, responses))
     }
 
     async fn remove_image(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::RemoveImageRequest,
     ) -> Result<v1::RemoveImageResponse, Refusal> {
-        let want = image_want::What::Remove(request.clone());
-        let told = |what| if let What::ImageRemoved(freed) = what { Some(freed) } else { None };
-        single_response(self.ask_of_images(who, &request.node, want, told).await?).await
+        let image_request = image_want::What::Remove(request.clone());
+        let extract =
+            |message| if let What::ImageRemoved(freed) = message { Some(freed) } else { None };
+        single_response(self.ask_of_images(caller, &request.node, image_request, extract).await?)
+            .await
     }
 
-    /// Asks the agent of a node, unless it knows of no images.
+    /// Sends an image request to a node's agent, unless that agent is too old to support images.
+    /// `extract` picks the response out of each message of the agent.
     async fn ask_of_images<T: Send + 'static>(
         &self,
-        who: &ApiCaller,
-        name: &str,
-        want: image_want::What,
-        told: impl Fn(What) -> Option<T> + Send + 'static,
+        caller: &ApiCaller,
+        node_name: &str,
+        request: image_want::What,
+        extract: impl Fn(What) -> Option<T> + Send + 'static,
     ) -> Result<Answers<T>, Refusal> {
-        let view = self.view(who, None).await?;
-        let node = yard_convert::node_id(&view.state, name)?;
-        let lack = view.state.nodes[node].facts.incapacity(capability::IMAGE);
-        if let Some(Incapacity::Unknown(version)) = lack {
+        let view = self.view(caller, None).await?;
+        let node = yard_convert::node_id(&view.state, node_name)?;
+        let incapacity = view.state.nodes[node].facts.incapacity(capability::IMAGE);
+        if let Some(Incapacity::Unknown(version)) = incapacity {
             let problem =
-                format!("the agent of {name} ({version}) does not support images; upgrade it");
+                format!("the agent of {node_name} ({version}) does not support images; upgrade it");
             return Err(Refusal::plain(Code::FailedPrecondition, problem));
         }
-        let want = member_data::What::Image(ImageWant { what: Some(want) });
-        Ok(response_stream(ask(self, node, who.user().ok(), want).await?, Some(PART), told))
+        let request = member_data::What::Image(ImageWant { what: Some(request) });
+        let agent_stream = ask(self, node, caller.user().ok(), request).await?;
+        Ok(response_stream(agent_stream, Some(PART), extract))
     }
 }
 
 fn is_on(state: &State, id: AllocationId, node: NodeId) -> bool {
-    state.allocations.get(id).is_some_and(|one| one.shares.iter().any(|share| share.node == node))
+    let allocation = state.allocations.get(id);
+    allocation.is_some_and(|allocation| {
+        allocation.shares.iter().any(|assignment| assignment.node == node)
+    })
 }
 
-/// The answer to a question that has one.
-async fn single_response<T>(mut answers: Answers<T>) -> Result<T, Refusal> {
-    match answers.next().await {
-        Some(answer) => answer.map_err(|status| Refusal::plain(status.code(), status.message())),
+/// The first message of a stream that should have exactly one.
+async fn single_response<T>(mut responses: Answers<T>) -> Result<T, Refusal> {
+    match responses.next().await {
+        Some(response) => {
+            response.map_err(|status| Refusal::plain(status.code(), status.message()))
+        }
         None => Err(Refusal::unavailable("the node closed the stream without a response")),
     }
 }

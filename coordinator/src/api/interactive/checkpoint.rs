@@ -1,4 +1,4 @@
-//! Checkpoints on request, asked of all machines of a job that runs.
+//! Sends a user's checkpoint request to all nodes of a running job.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -15,42 +15,44 @@ use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant, member_data};
 use yard_proto::v1;
 
-/// How long a machine may take.
+/// How long a node may take to respond.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Machines that are asked at the same time.
+/// The maximum number of concurrent requests to nodes.
 const AT_ONCE: usize = 32;
 
 impl Api {
+    /// Requests a checkpoint from the job's ranks. The response counts the ranks that received the
+    /// request, and names the nodes that failed.
     pub(crate) async fn ask_for_checkpoint(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: v1::CheckpointRequest,
     ) -> Result<v1::CheckpointResponse, Refusal> {
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (id, _) = view.job(request.job_id)?;
         let job = view.authorise_session(id)?;
         let tasks = positions(job, request.tasks.as_ref())?;
-        let first = tasks.unwrap_or(job.tasks.range()).first;
-        self.audit_session(who, id, first, Interaction::Checkpoint).await?;
-        let mut wanted: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
-        let its = view.state.allocations.iter().filter(|(_, one)| one.job == id);
-        for (allocation, record) in its {
-            for share in record.shares.iter().filter(|share| !share.is_over()) {
-                let assignment = assignment_ref(allocation, id, share);
-                wanted.entry(share.node).or_default().push(assignment);
+        let first_task = tasks.unwrap_or(job.tasks.range()).first;
+        self.audit_session(caller, id, first_task, Interaction::Checkpoint).await?;
+        let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
+        let allocations = view.state.allocations.iter().filter(|(_, record)| record.job == id);
+        for (allocation, record) in allocations {
+            for assignment in record.shares.iter().filter(|assignment| !assignment.is_over()) {
+                let reference = assignment_ref(allocation, id, assignment);
+                assignments_by_node.entry(assignment.node).or_default().push(reference);
             }
         }
-        let answers = stream::iter(wanted).map(|(node, assignments)| async move {
+        let requests = stream::iter(assignments_by_node).map(|(node, assignments)| async move {
             (node, self.checkpoint_on(node, assignments, tasks).await)
         });
-        let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+        let results: Vec<_> = requests.buffer_unordered(AT_ONCE).collect().await;
         let mut response = v1::CheckpointResponse::default();
-        for (node, answer) in answers {
-            let problem = match answer {
-                Ok(asked) => {
-                    response.ranks += asked.ranks;
-                    response.nodes += u32::from(asked.ranks > 0);
-                    asked.problem
+        for (node, result) in results {
+            let problem = match result {
+                Ok(outcome) => {
+                    response.ranks += outcome.ranks;
+                    response.nodes += u32::from(outcome.ranks > 0);
+                    outcome.problem
                 }
                 Err(refusal) => refusal.message().to_string(),
             };
@@ -73,9 +75,9 @@ impl Api {
         tasks: Option<TaskRange>,
     ) -> Result<CheckpointAsked, Refusal> {
         let tasks = tasks.map(v1::TaskRange::from);
-        let question = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
-        match self.ask_once(node, question, PATIENCE).await? {
-            What::Checkpoint(asked) => Ok(asked),
+        let request = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
+        match self.ask_once(node, request, PATIENCE).await? {
+            What::Checkpoint(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),
         }
     }

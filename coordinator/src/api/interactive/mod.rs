@@ -1,8 +1,8 @@
-//! Exec sessions and port forwarding: programs and ports beside the ranks of a job that runs.
+//! Exec sessions and port forwarding, which give a user access to the ranks of a running job.
 //!
-//! Whoever visits acts as the job's user, so only its owner may, and an admin of its workspace.
-//! Each visit is a command first: it is judged by the state that everybody agrees on, and stays in
-//! the log. What the client sends then goes to the agent as it is, and back.
+//! A session acts as the job's owner, so only the owner and admins of the job's workspace may open
+//! one. Each session starts with a command, which is authorized against the replicated state and
+//! leaves an audit record. After that, messages are relayed between the client and the agent.
 
 mod checkpoint;
 
@@ -32,10 +32,10 @@ use yard_proto::internal::{AssignmentRef, ExecWant, ForwardWant, MemberData, mem
 use yard_proto::v1;
 use yard_proto::v1::interactive_service_server::InteractiveService;
 
-/// How long a client may take to say what it wants.
+/// How long a client may take to send the first message of a stream.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Where a visit goes.
+/// The rank that a session connects to.
 struct SessionTarget {
     job: JobId,
     task: TaskIndex,
@@ -54,31 +54,31 @@ impl InteractiveService for Api {
         &self,
         request: Request<Streaming<v1::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let who = ApiCaller::of(&request);
-        Ok(Response::new(self.start_exec(&who, request.into_inner()).await?))
+        let caller = ApiCaller::of(&request);
+        Ok(Response::new(self.start_exec(&caller, request.into_inner()).await?))
     }
 
     async fn forward(
         &self,
         request: Request<Streaming<v1::ForwardInput>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let who = ApiCaller::of(&request);
-        Ok(Response::new(self.start_forward(&who, request.into_inner()).await?))
+        let caller = ApiCaller::of(&request);
+        Ok(Response::new(self.start_forward(&caller, request.into_inner()).await?))
     }
 
     async fn checkpoint(
         &self,
         request: Request<v1::CheckpointRequest>,
     ) -> Result<Response<v1::CheckpointResponse>, Status> {
-        let who = ApiCaller::of(&request);
-        Ok(Response::new(self.ask_for_checkpoint(&who, request.into_inner()).await?))
+        let caller = ApiCaller::of(&request);
+        Ok(Response::new(self.ask_for_checkpoint(&caller, request.into_inner()).await?))
     }
 }
 
 impl Api {
     async fn start_exec(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         mut inputs: Streaming<v1::ExecInput>,
     ) -> Result<Answers<v1::ExecOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
@@ -86,33 +86,33 @@ impl Api {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
         check(&start)?;
-        let target = self.target(who, start.place.as_ref()).await?;
-        self.audit_session(who, target.job, target.task, Interaction::Exec).await?;
-        let want = ExecWant {
+        let target = self.target(caller, start.place.as_ref()).await?;
+        self.audit_session(caller, target.job, target.task, Interaction::Exec).await?;
+        let session_request = ExecWant {
             assignment: Some(target.assignment),
             local_rank: target.local_rank,
             start: Some(start),
         };
-        let more = inputs.scan((), |(), input| ready(more_of_exec_input(input)));
-        let question = member_data::What::Exec(want);
-        let answer = self.open_session(who, &target, question, more).await?;
-        let name = target.node_name;
+        let agent_inputs = inputs.scan((), |(), input| ready(more_of_exec_input(input)));
+        let request = member_data::What::Exec(session_request);
+        let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
+        let node_name = target.node_name;
         let job = target.job;
-        let parts = response_stream(answer, None, move |what| match what {
+        let responses = response_stream(agent_stream, None, move |message| match message {
             What::Exec(mut output) => {
                 if let Some(v1::exec_output::What::Started(started)) = &mut output.what {
-                    started.node.clone_from(&name);
+                    started.node.clone_from(&node_name);
                 }
                 Some(output)
             }
             _ => None,
         });
-        Ok(self.while_session_allowed(who, job, parts))
+        Ok(self.while_session_allowed(caller, job, responses))
     }
 
     async fn start_forward(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         mut inputs: Streaming<v1::ForwardInput>,
     ) -> Result<Answers<v1::ForwardOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
@@ -121,94 +121,100 @@ impl Api {
         };
         let port = u16::try_from(start.port).ok().filter(|port| *port > 0);
         let port = port.ok_or_else(|| Refusal::invalid("start.port", "must be from 1 to 65535"))?;
-        let target = self.target(who, start.place.as_ref()).await?;
-        self.audit_session(who, target.job, target.task, Interaction::Forward(port)).await?;
-        let want = ForwardWant {
+        let target = self.target(caller, start.place.as_ref()).await?;
+        self.audit_session(caller, target.job, target.task, Interaction::Forward(port)).await?;
+        let session_request = ForwardWant {
             assignment: Some(target.assignment),
             port: u32::from(port),
             probe: start.probe,
             wait_ms: start.wait_ms,
         };
-        let more = inputs.scan((), |(), input| ready(more_of_forward_input(input)));
-        let question = member_data::What::Forward(want);
-        let answer = self.open_session(who, &target, question, more).await?;
-        let name = target.node_name;
+        let agent_inputs = inputs.scan((), |(), input| ready(more_of_forward_input(input)));
+        let request = member_data::What::Forward(session_request);
+        let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
+        let node_name = target.node_name;
         let job = target.job;
-        let parts = response_stream(answer, None, move |what| match what {
+        let responses = response_stream(agent_stream, None, move |message| match message {
             What::Forward(mut output) => {
                 if let Some(v1::forward_output::What::Opened(opened)) = &mut output.what {
-                    opened.node.clone_from(&name);
+                    opened.node.clone_from(&node_name);
                 }
                 Some(output)
             }
             _ => None,
         });
-        Ok(self.while_session_allowed(who, job, parts))
+        Ok(self.while_session_allowed(caller, job, responses))
     }
 
-    /// Asks the agent, and lets what the client sends follow, as long as it may.
+    /// Sends `request` to the target's agent, followed by `inputs` for as long as the caller is
+    /// authorized.
     async fn open_session<S>(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         target: &SessionTarget,
-        question: member_data::What,
-        more: S,
+        request: member_data::What,
+        inputs: S,
     ) -> Result<Answer, Refusal>
     where
         S: Stream<Item = Result<MemberData, Status>> + Send + 'static,
     {
-        // Whoever does not read what comes is not seen by the look at the answer.
-        let unwelcome = self.clone().until_session_revoked(who.clone(), target.job);
-        let more = more.take_until(Box::pin(unwelcome));
-        Ok(ask_on(self, target.node, who.user().ok(), question, Box::pin(more)).await?)
+        // Authorization is rechecked when the client reads a response, but a client might only
+        // send. So the inputs need their own check.
+        let revoked = self.clone().until_session_revoked(caller.clone(), target.job);
+        let inputs = inputs.take_until(Box::pin(revoked));
+        Ok(ask_on(self, target.node, caller.user().ok(), request, Box::pin(inputs)).await?)
     }
 
-    /// Where a rank is, if the caller may visit it.
+    /// Locates a rank, if the caller may open a session in its job.
     async fn target(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         place: Option<&v1::RankPlace>,
     ) -> Result<SessionTarget, Refusal> {
         let place =
             place.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
-        let view = self.view(who, None).await?;
+        let view = self.view(caller, None).await?;
         let (id, _) = view.job(place.job_id)?;
         let job = view.authorise_session(id)?;
         let task = position(job, place.task, place.task_index)?;
         let location = self.location(&view, id, job, task, AttemptNumber(place.attempt))?;
-        let has =
-            |first: u32, ranks: u32| (first..first.saturating_add(ranks)).contains(&place.rank);
-        let share = location.shares.iter().find(|share| has(share.first_rank, share.ranks));
-        let share = share.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
+        let contains_rank = |first_rank: u32, ranks: u32| {
+            (first_rank..first_rank.saturating_add(ranks)).contains(&place.rank)
+        };
+        let rank_location = location
+            .shares
+            .iter()
+            .find(|candidate| contains_rank(candidate.first_rank, candidate.ranks));
+        let rank_location = rank_location.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
-            node: share.node,
-            node_name: name_of(&view.state, share.node),
-            assignment: share.assignment,
-            local_rank: place.rank - share.first_rank,
+            node: rank_location.node,
+            node_name: name_of(&view.state, rank_location.node),
+            assignment: rank_location.assignment,
+            local_rank: place.rank - rank_location.first_rank,
         })
     }
 
-    /// Lets the log say who visited what, before anything happens.
+    /// Commits a command that records who accessed which task. Must be called before the access.
     pub(crate) async fn audit_session(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         job: JobId,
         task: TaskIndex,
         interaction: Interaction,
     ) -> Result<(), Refusal> {
-        let request = self.any_request_id();
+        let request_id = self.any_request_id();
         let command = Command::Job(JobCommand::Interact { job, task, interaction });
-        self.change(who, &request, command).await?;
-        let user = who.user()?;
+        self.change(caller, &request_id, command).await?;
+        let user = caller.user()?;
         tracing::info!(%user, %job, task, ?interaction, "interactive access to a job");
         Ok(())
     }
 }
 
 impl View {
-    /// A job that the user may visit.
+    /// Returns the job, if the user may open a session in it.
     pub(crate) fn authorise_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
         if self.owns_or_is(job, Role::Admin) {
@@ -220,17 +226,19 @@ impl View {
     }
 }
 
-/// The first message of a client.
+/// Receives the first message of a client's stream, with a timeout.
 pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
-    let late = |_| {
+    let timed_out = |_| {
         Refusal::plain(
             Code::DeadlineExceeded,
             "timed out waiting for the first message of the stream",
         )
     };
-    let came = timeout(PATIENCE, inputs.message()).await.map_err(late)?;
-    let broken = |status: Status| Refusal::plain(status.code(), status.message());
-    came.map_err(broken)?.ok_or_else(|| Refusal::invalid("start", "must be the first message"))
+    let received = timeout(PATIENCE, inputs.message()).await.map_err(timed_out)?;
+    let interrupted = |status: Status| Refusal::plain(status.code(), status.message());
+    received
+        .map_err(interrupted)?
+        .ok_or_else(|| Refusal::invalid("start", "must be the first message"))
 }
 
 fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
@@ -246,8 +254,8 @@ fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
     if start.words.iter().any(|word| word.contains('\0')) {
         return Err(Refusal::invalid("start.words", "an argument contains a NUL byte"));
     }
-    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-+._".contains(&byte);
-    if start.term.len() > TERMINAL_NAME_BYTES_MAX || !start.term.bytes().all(is_name) {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-+._".contains(&byte);
+    if start.term.len() > TERMINAL_NAME_BYTES_MAX || !start.term.bytes().all(is_name_byte) {
         return Err(Refusal::invalid("start.term", "not a valid terminal type"));
     }
     let size = start.terminal.unwrap_or_default();
@@ -258,18 +266,19 @@ fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// What follows a question, as long as the client sends what can be taken.
+/// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
+/// chunk.
 fn more_of_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(v1::exec_input::What::Stdin(bytes)) => bytes.len(),
         _ => 0,
     };
-    let what = Some(member_data::What::ExecInput(input));
-    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what }))
+    let payload = Some(member_data::What::ExecInput(input));
+    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
 }
 
-/// See [`more_of_exec_input`].
+/// Like [`relay_exec_input`], for port forwarding.
 fn more_of_forward_input(
     input: Result<v1::ForwardInput, Status>,
 ) -> Option<Result<MemberData, Status>> {
@@ -278,6 +287,6 @@ fn more_of_forward_input(
         Some(v1::forward_input::What::Data(data)) => data.len(),
         _ => 0,
     };
-    let what = Some(member_data::What::ForwardInput(input));
-    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what }))
+    let payload = Some(member_data::What::ForwardInput(input));
+    (len <= EXEC_CHUNK_BYTES_MAX).then_some(Ok(MemberData { what: payload }))
 }
