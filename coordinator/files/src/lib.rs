@@ -1,12 +1,12 @@
 //! The files that a coordinator stores outside of the Raft log.
 //!
-//! - [`packs`]: the code of jobs, and copies of their outputs.
-//! - [`log_replicas`]: the recent output of ranks, for when their node is gone.
+//! - [`bundles`]: the code of jobs, and copies of their outputs.
+//! - [`log_replicas`]: the head and tail of each rank's logs, in case its node is lost.
 //! - [`attempts`]: where attempts ran, and how they ended.
-//! - [`backup`]: the state of a cluster and all of these in one file.
-//! - [`limits`]: how much of them is kept.
+//! - [`backup`]: the state of a cluster and all of the above in one file.
+//! - [`limits`]: the size and retention limits of these files.
 //!
-//! This crate only knows the local disk. `yard-coordinator` replicates the files.
+//! This crate accesses only the local disk. `yard-coordinator` replicates the files.
 #![forbid(unsafe_code)]
 
 pub mod attempts;

@@ -1,88 +1,99 @@
-//! Limits of job code, output copies and log replicas on a coordinator.
+//! Limits of the log replicas, attempt journal, job code and output copies on a coordinator.
+//!
+//! A *bundle* is the file that stores one upload: job code, or the copy of an output.
 
 pub(crate) use yard_common::limits::*;
 pub(crate) use yard_coordinator_storage::limits::LOG_FLUSH_BYTES_MAX;
 
-// --- Output of ranks -------------------------------------------------------------------------
+// --- Log replicas ----------------------------------------------------------------------------
 
-/// Bytes of copies that a member keeps; the oldest go.
+/// Total bytes of log replicas on a coordinator. Beyond this, replicas are evicted.
 pub const LOG_REPLICAS_BYTES_MAX: u64 = 4 << 30;
-/// Streams of which a member keeps copies; the oldest go.
+/// Number of log streams that a coordinator replicates. Beyond this, replicas are evicted.
 pub const LOG_REPLICAS_STREAMS_MAX: usize = 50_000;
-/// Bytes that copies leave free on a member's disk; below that none are taken, and the oldest go.
+/// Free disk space below which a coordinator evicts log replicas, and refuses new ones.
 pub const LOG_REPLICAS_SPARED_BYTES: u64 = 1 << 30;
-/// How long a member keeps a copy after it was written last, in milliseconds: 14 days.
+/// How long a log replica is kept after its last write, in milliseconds: 14 days.
 pub const LOG_REPLICAS_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
-// --- Attempt history -------------------------------------------------------------------------
+// --- Attempt journal -------------------------------------------------------------------------
 
-/// Allocations of which a member remembers where they ran and how they ended; the oldest go first.
+/// Number of records in the attempt journal, one per allocation. The oldest are evicted first.
 pub const ATTEMPTS_KEPT_MAX: usize = 50_000;
-/// The file in which a member writes that down; of what would be longer the oldest are left out.
+/// Size of the attempt journal's file. When the file is rewritten, the oldest records are dropped
+/// to stay within half of this.
 pub const ATTEMPTS_BOOK_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of what a member tells another of that at once; one allocation more may be in it.
+/// Bytes in one page of attempt records sent to another coordinator. The last record of a page may
+/// exceed this.
 pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
-/// Bytes that this file leaves free on a member's disk; below that nothing is written to it.
+/// Free disk space below which the attempt journal is not written.
 pub const ATTEMPTS_SPARED_BYTES: u64 = 256 << 20;
-/// Attempts without a log replica that are checked on one node; older ones are left out.
+/// Number of attempts without a log replica that are checked per node. Older ones are skipped.
 pub const UNCOPIED_LOGS_MAX: usize = 10_000;
-/// How long after an attempt its logs may still be on their way, in milliseconds.
+/// How long after an attempt finishes its logs may still be uploading, in milliseconds. Until then,
+/// a missing replica is not reported.
 pub const LOG_ARRIVAL_MS: u64 = 60_000;
 
 // --- Code ------------------------------------------------------------------------------------
 
-/// Machines that a member sends code at a time; others wait for their turn.
+/// Number of nodes to which a coordinator sends code concurrently. Further nodes wait.
 pub const CODE_READERS_MAX: usize = 8;
-/// Those of them that get the same files while nodes can read from each other; the others do.
+/// Number of nodes that read the same code directly from a coordinator. Further nodes are
+/// redirected to other nodes where possible.
 pub const CODE_FIRST_READERS_MAX: usize = 2;
-/// Nodes that are sent to the same node for the same files.
+/// Number of nodes that are redirected to one node for the same code.
 pub const CODE_NODE_READERS_MAX: usize = 2;
-/// Bytes of code on a coordinator, and separately of output copies. Unused packs are evicted, first
-/// those of the user who stores the most; then uploads are refused.
+/// Bytes of code on a coordinator, and separately of output copies. Beyond this, unused bundles are
+/// evicted, starting with the user who stores the most; then uploads are refused.
 pub const PACKS_BYTES_MAX: u64 = 16 << 30;
-/// One owner's part of it: a quarter.
+/// One owner's quota: a quarter of [`BUNDLES_BYTES_MAX`].
 pub const PACKS_OWNER_BYTES_MAX: u64 = PACKS_BYTES_MAX / 4;
-/// The number of packs, likewise.
+/// Number of bundles. Enforced like [`BUNDLES_BYTES_MAX`].
 pub const PACKS_MAX: usize = 40_000;
-/// One owner's part of it.
+/// One owner's quota: a quarter of [`BUNDLES_MAX`].
 pub const PACKS_OWNER_MAX: usize = PACKS_MAX / 4;
-/// The number of files in all packs, likewise: each file of code has an entry in memory.
+/// Number of files in all bundles, limited because each code file has an index entry in memory.
+/// Enforced like [`BUNDLES_BYTES_MAX`].
 pub const PACKED_MAX: usize = 4_000_000;
-/// One owner's part of it.
+/// One owner's quota: a quarter of [`BUNDLED_FILES_MAX`].
 pub const PACKED_OWNER_MAX: usize = PACKED_MAX / 4;
-/// Free bytes that eviction restores for the log if it cannot restore [`PACKS_SPARED_BYTES`].
+/// The fallback target of eviction: free disk space that it restores for the Raft log if it cannot
+/// reach the normal minimum, such as [`BUNDLES_FREE_BYTES_MIN`].
 pub const PACKS_URGENT_BYTES: u64 = 256 << 20;
-/// Bytes of a file without block checksums that are hashed before a part of it is served. Larger
-/// ones, which only evacuated copies from before data format 13 have, are left to the scrub.
+/// Size up to which a file without block checksums is hashed before any part of it is served.
+/// Larger files exist only in evacuated copies from before data format 13, and only the background
+/// scrub verifies them.
 pub const HASHED_ON_READ_BYTES_MAX: u64 = CODE_BYTES_MAX;
-/// Bytes of code in a pack up to which each submission verifies it. The check of a larger pack
-/// stays valid for [`VERIFIED_MS`], unless its file changes.
+/// Size up to which a code bundle is verified at every submission. The verification of a larger
+/// bundle stays valid for [`VERIFICATION_TTL_MS`], unless its file changes.
 pub const ALWAYS_VERIFIED_BYTES_MAX: u64 = 1 << 20;
-/// How long such a check stays valid, in milliseconds.
+/// How long the verification of a large code bundle stays valid, in milliseconds.
 pub const VERIFIED_MS: u64 = 10 * 60 * 1_000;
-/// Bytes per second that the scrub reads of code, and of copies.
+/// Read rate of each background scrub, which verifies code, output copies or log replicas.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
-/// Bytes that code leaves free on a member's disk, for the log and for copies of output.
+/// Disk space that bundles leave free for the Raft log and for log replicas.
 pub const PACKS_SPARED_BYTES: u64 = 2 * LOG_REPLICAS_SPARED_BYTES;
-/// How long code stays at least after it was uploaded or asked for, in milliseconds: an hour. The
-/// job that it is for may not be there before.
+/// How long code is protected from eviction after an upload or a lookup, in milliseconds: one hour.
+/// The job that needs the code may not have been submitted yet.
 pub const PACK_KEPT_MS: u64 = 3_600 * 1_000;
-/// How long it stays at most without a job that needs it, in milliseconds: 14 days.
+/// How long an unused bundle is kept, in milliseconds: 14 days.
 pub const PACK_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
 // --- Evacuated outputs and logs ------------------------------------------------------------
 
-/// Their number: one per output and one for the logs of each attempt and node. More are refused.
+/// Number of evacuated copies. Each attempt has, per node, one for each output and one for its
+/// logs. Further copies are refused.
 pub const EVACUATED_PACKS_MAX: usize = 200_000;
-/// Bytes that they leave free on the disk, so that code can still be uploaded.
+/// Disk space that evacuated copies leave free, so that code can still be uploaded.
 pub const EVACUATED_SPARED_BYTES: u64 = 2 * PACKS_SPARED_BYTES;
-/// Bytes of the file list of one of them; a longer one is refused.
+/// Size of the file list of one evacuated copy. A longer list is refused.
 pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
-/// Bytes of one page of their list, as coordinators exchange it; the rest follows in the next.
+/// Bytes in one page when a coordinator lists its evacuated copies for another coordinator.
 pub const EVACUATED_PAGE_BYTES: usize = 1 << 20;
-/// Uploads that write to the disk at the same time; the others wait.
+/// Number of evacuation uploads that write to the disk concurrently. Further uploads wait.
 pub const EVACUATED_WRITERS_MAX: usize = 2;
-/// Bytes of an attempt's output listing; a longer one is refused.
+/// Size of an attempt's output listing. A longer listing is refused.
 pub const LISTING_BYTES_MAX: usize = 256 << 10;
-/// Copies whose parsed file lists stay in memory; the oldest is dropped.
+/// Number of file trees whose parsed file list or stream layout is cached in memory. The oldest
+/// entry is dropped first.
 pub const OPEN_TREES_MAX: usize = 8;

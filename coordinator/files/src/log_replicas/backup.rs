@@ -1,4 +1,5 @@
-//! Reads a replica file without an index, as a restore does in an old data directory.
+//! Reads a log replica directly from its file, without the in-memory index. A restore uses this to
+//! read an old data directory.
 
 use super::stream::{End, Extent};
 use crate::env::File;
@@ -6,26 +7,26 @@ use crate::limits::LOG_READ_BYTES_MAX;
 use bytes::Bytes;
 use std::io;
 
-/// The whole replica of a stream.
+/// The complete replica of a log stream.
 #[derive(Default)]
 pub(crate) struct Replica {
-    /// Each with its offset in the stream.
+    /// The stored bytes, as (offset in the stream, data) pairs.
     pub(crate) pieces: Vec<(u64, Bytes)>,
     /// Present if the replica is known to reach the end of the stream.
     pub(crate) end: Option<End>,
 }
 
-/// None: the file is damaged.
+/// Reads all of a replica file. Returns `None` if its header is damaged.
 pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
     let Some(extent) = Extent::read(file)? else { return Ok(None) };
     let mut pieces = Vec::new();
-    let mut next = 0;
+    let mut next_offset = 0;
     loop {
-        let (at, data) = extent.piece(file, next, LOG_READ_BYTES_MAX)?;
+        let (offset, data) = extent.piece(file, next_offset, LOG_READ_BYTES_MAX)?;
         if data.is_empty() {
             return Ok(Some(Replica { pieces, end: End::read(file, extent.end_offset())? }));
         }
-        next = at + data.len() as u64;
-        pieces.push((at, data.into()));
+        next_offset = offset + data.len() as u64;
+        pieces.push((offset, data.into()));
     }
 }

@@ -1,10 +1,10 @@
-//! Log replicas: the recent output of ranks, for when their node is gone. Two coordinators keep
-//! them for each job, outside of the Raft log.
+//! Log replicas: the head and tail of each rank's stdout and stderr, in case its node is lost. Two
+//! coordinators keep them for each job, outside of the Raft log.
 //!
 //! **Invariants.** Replicas never take the space that the Raft log needs: none are accepted while
-//! the disk is nearly full. Their number, size and age are limited, and the user who stores the
-//! most is evicted first. A failure affects only the replica. Reads are verified, and a damaged
-//! replica is deleted.
+//! the disk is nearly full. Their number, size and age are limited, and the replicas of the user
+//! who stores the most are evicted first. An I/O error affects only the replica, and does not stop
+//! the coordinator. Reads are verified, and a damaged replica is deleted.
 
 mod backup;
 mod blocks;
@@ -34,10 +34,10 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use yard_common::id::{AttemptNumber, JobId, PrincipalId, TaskIndex};
 
-/// Stands for the owner of jobs that no longer exist.
+/// The placeholder owner of jobs that no longer exist.
 const NO_OWNER: PrincipalId = PrincipalId(u32::MAX);
 
-/// A stream of a rank. Displays as the name of its file: `812.3.1.0.out`.
+/// Identifies the stdout or stderr of a rank. Displays as its file name: `812.3.1.0.out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct StreamId {
     /// The job.
@@ -49,18 +49,18 @@ pub struct StreamId {
     /// The attempt of the task.
     #[n(2)]
     pub attempt: AttemptNumber,
-    /// Within the attempt.
+    /// The rank within the attempt.
     #[n(3)]
     pub rank: u32,
-    /// Standard error, not output.
+    /// True for stderr, false for stdout.
     #[n(4)]
     pub is_err: bool,
 }
 
 impl std::fmt::Display for StreamId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = if self.is_err { "err" } else { "out" };
-        write!(f, "{}.{}.{}.{}.{kind}", self.job.0, self.task, self.attempt.0, self.rank)
+        let extension = if self.is_err { "err" } else { "out" };
+        write!(f, "{}.{}.{}.{}.{extension}", self.job.0, self.task, self.attempt.0, self.rank)
     }
 }
 
@@ -69,56 +69,56 @@ impl FromStr for StreamId {
 
     fn from_str(name: &str) -> Result<StreamId, ()> {
         let parts: Vec<&str> = name.split('.').collect();
-        let [job, task, attempt, rank, kind] = parts[..] else { return Err(()) };
+        let [job, task, attempt, rank, extension] = parts[..] else { return Err(()) };
         let id = StreamId {
             job: JobId(job.parse().map_err(|_| ())?),
             task: task.parse().map_err(|_| ())?,
             attempt: AttemptNumber(attempt.parse().map_err(|_| ())?),
             rank: rank.parse().map_err(|_| ())?,
-            is_err: kind == "err",
+            is_err: extension == "err",
         };
         if id.to_string() == name { Ok(id) } else { Err(()) }
     }
 }
 
-/// A piece of a stream.
+/// A contiguous range of bytes of a log stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// The stream.
     pub stream: StreamId,
-    /// Of its first byte.
+    /// The offset of `data` in the stream.
     pub offset: u64,
-    /// Its bytes.
+    /// The log text.
     pub data: Bytes,
 }
 
-/// The replica of a stream.
+/// Describes a stored replica, for the coordinator's inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StoredStream {
     /// The stream.
     #[n(0)]
     pub stream: StreamId,
-    /// Bytes that it has from the beginning of the stream.
+    /// The number of bytes stored from the beginning of the stream.
     #[n(1)]
     pub head_len: u64,
-    /// The offset after its last byte.
+    /// The stream offset after the last stored byte.
     #[n(2)]
     pub end_offset: u64,
-    /// Its size on the disk, at most.
+    /// An upper bound on the replica's size on disk.
     #[n(3)]
     pub bytes: u64,
-    /// When it was written last, in milliseconds since 1970.
+    /// The time of the last write, in milliseconds since 1970.
     #[n(4)]
     pub written_wall_ms: u64,
 }
 
-/// How much is kept.
+/// The limits on all replicas together.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     bytes: u64,
     streams: usize,
     life_ms: u64,
-    /// What is left free on the disk.
+    /// The disk space that must stay free.
     spared_bytes: u64,
 }
 
@@ -129,7 +129,7 @@ const BOUNDS: Bounds = Bounds {
     spared_bytes: LOG_REPLICAS_SPARED_BYTES,
 };
 
-/// The copies of a member. Clones are the same ones.
+/// The log replicas on one coordinator. Clones share the same store.
 #[derive(Clone)]
 pub struct LogReplicas {
     env: Arc<dyn Env>,
@@ -137,10 +137,10 @@ pub struct LogReplicas {
     discarded: Arc<Notify>,
 }
 
-/// What there is. Whoever holds it may read and write files.
+/// The in-memory index of the replicas. Its lock also guards reads and writes of their files.
 struct ReplicaIndex {
     path: PathBuf,
-    /// Opened when it is used first: a member starts without it, too.
+    /// Opened on first use, so that a coordinator can start even if the directory is unusable.
     folder: Option<Arc<dyn Folder>>,
     bounds: Bounds,
     streams: BTreeMap<StreamId, (Extent, Owner)>,
@@ -151,56 +151,65 @@ struct ReplicaIndex {
 /// The owner of a stream's job. The files do not record it, so it may not be known yet.
 type Owner = Option<PrincipalId>;
 
-/// The replicas of one owner.
+/// The disk usage and eviction order of one owner's replicas.
 #[derive(Default)]
 struct Account {
     bytes: u64,
+    /// (Time of the last write, stream), oldest first.
     by_age: BTreeSet<(u64, StreamId)>,
 }
 
 impl LogReplicas {
-    /// Those of a folder, which is made when the first copy comes.
+    /// Creates a store for the directory at `path`, which is opened or created on first use.
     pub fn new(path: PathBuf, env: Arc<dyn Env>) -> LogReplicas {
-        let (streams, accounts) = Default::default();
-        let book = ReplicaIndex { path, folder: None, bounds: BOUNDS, streams, accounts, bytes: 0 };
-        LogReplicas { env, book: Arc::new(Mutex::new(book)), discarded: Arc::default() }
+        let index = ReplicaIndex {
+            path,
+            folder: None,
+            bounds: BOUNDS,
+            streams: BTreeMap::new(),
+            accounts: BTreeMap::new(),
+            bytes: 0,
+        };
+        LogReplicas { env, book: Arc::new(Mutex::new(index)), discarded: Arc::default() }
     }
 
-    /// Receives one notification whenever a read has discarded a damaged replica.
+    /// The signal that is notified whenever a read discards a damaged replica.
     pub fn discarded(&self) -> Arc<Notify> {
         Arc::clone(&self.discarded)
     }
 
-    /// Works on the index on a thread that may block.
+    /// Runs `work` with the locked index, on a thread that may block.
     async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut ReplicaIndex, &Arc<dyn Folder>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let book = Arc::clone(&self.book);
+        let index = Arc::clone(&self.book);
         let env = Arc::clone(&self.env);
         let work = move || {
-            let mut book = book.lock().unwrap_or_else(PoisonError::into_inner);
-            let folder = book.open(&*env)?;
-            work(&mut book, &folder)
+            let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
+            let directory = index.open(&*env)?;
+            work(&mut index, &directory)
         };
         run_blocking(&*self.env, work).await
     }
 
-    /// Stores pieces whose owners are unknown.
+    /// Stores pieces without assigning owners, and returns whether each piece was stored.
     pub(crate) async fn take(&self, pieces: Vec<Piece>) -> Vec<bool> {
         self.store(pieces, self.env.wall_ms(), |_| {}).await
     }
 
-    /// Stores pieces, and returns whether each was stored. Eviction uses the owners of the jobs.
+    /// Stores pieces, and returns whether each was stored. `owner_of` returns a job's owner, which
+    /// determines the eviction order.
     pub async fn take_with_owners(
         &self,
         pieces: Vec<Piece>,
         owner_of: impl Fn(JobId) -> Option<PrincipalId> + Send + 'static,
     ) -> Vec<bool> {
-        self.store(pieces, self.env.wall_ms(), move |book| book.assign(&owner_of)).await
+        self.store(pieces, self.env.wall_ms(), move |index| index.assign(&owner_of)).await
     }
 
-    /// Stores a piece of another coordinator's replica, with the time at which that was written.
+    /// Stores a piece of another coordinator's replica, and preserves that replica's write time.
+    /// Returns whether the piece was stored.
     pub async fn take_replica(&self, piece: Piece, written_wall_ms: u64) -> bool {
         self.store(vec![piece], written_wall_ms, |_| {}).await == [true]
     }
@@ -208,45 +217,46 @@ impl LogReplicas {
     async fn store(
         &self,
         pieces: Vec<Piece>,
-        written_ms: u64,
-        assign: impl Fn(&mut ReplicaIndex) + Send + 'static,
+        written_wall_ms: u64,
+        assign_owners: impl Fn(&mut ReplicaIndex) + Send + 'static,
     ) -> Vec<bool> {
-        let wall_ms = self.env.wall_ms();
-        let len = pieces.len();
-        let stored = self.with(move |book, folder| {
-            assign(book);
-            book.make_room(&**folder, wall_ms)?;
-            let taken = |piece: &Piece| book.take(&**folder, piece, written_ms).is_ok();
-            let taken: Vec<bool> = pieces.iter().map(taken).collect();
-            assign(book);
-            book.shrink(&**folder, wall_ms);
-            Ok(taken)
+        let now_wall_ms = self.env.wall_ms();
+        let piece_count = pieces.len();
+        let store_future = self.with(move |index, directory| {
+            assign_owners(index);
+            index.make_room(&**directory, now_wall_ms)?;
+            let store_piece =
+                |piece: &Piece| index.take(&**directory, piece, written_wall_ms).is_ok();
+            let results: Vec<bool> = pieces.iter().map(store_piece).collect();
+            assign_owners(index);
+            index.shrink(&**directory, now_wall_ms);
+            Ok(results)
         });
-        stored.await.unwrap_or_else(|error| {
+        store_future.await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot store log replicas");
-            vec![false; len]
+            vec![false; piece_count]
         })
     }
 
-    /// The first piece of a stream from an offset on, and where it begins; empty: there is no
-    /// more. None: there is no intact copy.
+    /// Reads the first stored piece at or after `offset`, and returns its offset and bytes. The
+    /// bytes are empty at the end of the replica. Returns `None` if there is no intact replica.
     pub async fn read(&self, stream: StreamId, offset: u64) -> Option<(u64, Bytes)> {
-        let discarded = self.discarded();
-        let read = self.with(move |book, folder| {
-            let Some((extent, _)) = book.streams.get(&stream).copied() else { return Ok(None) };
-            let file = folder.open(&stream.to_string());
+        let damage_signal = self.discarded();
+        let read_future = self.with(move |index, directory| {
+            let Some((extent, _)) = index.streams.get(&stream).copied() else { return Ok(None) };
+            let file = directory.open(&stream.to_string());
             match file.and_then(|file| extent.piece(&*file, offset, LOG_READ_BYTES_MAX)) {
                 Ok((offset, bytes)) => Ok(Some((offset, Bytes::from(bytes)))),
                 Err(error) if is_damage(&error) => {
                     tracing::error!(%stream, %error, "discarding a damaged log replica");
-                    book.remove(&**folder, stream);
-                    discarded.notify_one();
+                    index.remove(&**directory, stream);
+                    damage_signal.notify_one();
                     Ok(None)
                 }
                 Err(error) => Err(error),
             }
         });
-        read.await.unwrap_or_else(|error| {
+        read_future.await.unwrap_or_else(|error| {
             tracing::warn!(%stream, %error, "cannot read a log replica");
             None
         })
@@ -254,119 +264,128 @@ impl LogReplicas {
 
     /// Reads a replica, discards it if it is damaged, and returns whether it is intact.
     pub async fn verify(&self, stream: StreamId) -> bool {
-        let mut at = 0;
-        let mut bytes = 0;
-        while let Some((offset, data)) = self.read(stream, at).await {
-            // The replica of a running rank may grow as fast as it is read.
-            if data.is_empty() || bytes > LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES {
+        let mut next_offset = 0;
+        let mut verified_bytes = 0;
+        while let Some((offset, data)) = self.read(stream, next_offset).await {
+            // Stop at the maximum size: the replica of a running rank may grow as fast as it is
+            // read.
+            if data.is_empty() || verified_bytes > LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES {
                 return true;
             }
-            (at, bytes) = (offset + data.len() as u64, bytes + data.len() as u64);
+            next_offset = offset + data.len() as u64;
+            verified_bytes += data.len() as u64;
         }
         false
     }
 
-    /// Verifies all replicas slowly, again and again. Never returns.
+    /// Verifies all replicas at a limited rate, in an endless loop.
     pub async fn scrub(&self) {
         sleep(scrub::DELAY).await;
         loop {
-            for stored in self.inventory().await.unwrap_or_default() {
-                self.verify(stored.stream).await;
-                let pause_ms = stored.bytes * 1_000 / SCRUB_BYTES_PER_SECOND;
+            for replica in self.inventory().await.unwrap_or_default() {
+                self.verify(replica.stream).await;
+                let pause_ms = replica.bytes * 1_000 / SCRUB_BYTES_PER_SECOND;
                 sleep(Duration::from_millis(pause_ms.max(scrub::STEP_MS))).await;
             }
             sleep(scrub::PAUSE).await;
         }
     }
 
-    /// Records the ends of streams, and returns whether each replica has reached its end.
+    /// Records the final size of each stream whose replica has reached that size. Returns, for each
+    /// stream, whether its end was recorded.
     pub async fn finish(&self, ends: Vec<(StreamId, End)>) -> Vec<bool> {
-        let len = ends.len();
-        let finished = self.with(move |book, folder| {
-            let finish = |(stream, end): (StreamId, End)| {
-                book.streams.get(&stream).is_some_and(|(extent, _)| extent.end_offset() == end.size)
-                    && folder.open(&stream.to_string()).and_then(|file| end.write(&*file)).is_ok()
+        let stream_count = ends.len();
+        let record_future = self.with(move |index, directory| {
+            let record_end = |(stream, end): (StreamId, End)| {
+                index
+                    .streams
+                    .get(&stream)
+                    .is_some_and(|(extent, _)| extent.end_offset() == end.size)
+                    && directory
+                        .open(&stream.to_string())
+                        .and_then(|file| end.write(&*file))
+                        .is_ok()
             };
-            Ok(ends.into_iter().map(finish).collect())
+            Ok(ends.into_iter().map(record_end).collect())
         });
-        finished.await.unwrap_or_else(|_| vec![false; len])
+        record_future.await.unwrap_or_else(|_| vec![false; stream_count])
     }
 
-    /// The end of a stream, if its replica is known to have reached it.
+    /// The recorded end of a stream, if its replica is known to have reached it.
     pub async fn end(&self, stream: StreamId) -> Option<End> {
-        let end = self.with(move |book, folder| match book.streams.get(&stream) {
+        let read_future = self.with(move |index, directory| match index.streams.get(&stream) {
             Some((extent, _)) => {
-                End::read(&*folder.open(&stream.to_string())?, extent.end_offset())
+                End::read(&*directory.open(&stream.to_string())?, extent.end_offset())
             }
             None => Ok(None),
         });
-        end.await.unwrap_or_default()
+        read_future.await.unwrap_or_default()
     }
 
-    /// All replicas, in order.
+    /// Describes all replicas, ordered by stream id.
     pub async fn inventory(&self) -> io::Result<Vec<StoredStream>> {
-        let stored = |(stream, (extent, _)): (&StreamId, &(Extent, Owner))| StoredStream {
+        let describe = |(stream, (extent, _)): (&StreamId, &(Extent, Owner))| StoredStream {
             stream: *stream,
             head_len: extent.head_len,
             end_offset: extent.end_offset(),
             bytes: extent.bytes(),
             written_wall_ms: extent.wall_ms,
         };
-        self.with(move |book, _| Ok(book.streams.iter().map(stored).collect())).await
+        self.with(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
     }
 
-    /// Removes the replicas of forgotten jobs.
+    /// Removes the replicas of the jobs for which `is_forgotten` returns true.
     pub async fn forget(&self, is_forgotten: impl Fn(JobId) -> bool + Send + 'static) {
-        let removed = self.with(move |book, folder| {
-            let gone = book.streams.keys().filter(|stream| is_forgotten(stream.job));
-            let gone: Vec<StreamId> = gone.copied().collect();
-            gone.iter().for_each(|stream| book.drop_entry(*stream));
-            Ok((Arc::clone(folder), gone))
+        let unindex_future = self.with(move |index, directory| {
+            let streams = index.streams.keys().filter(|stream| is_forgotten(stream.job));
+            let streams: Vec<StreamId> = streams.copied().collect();
+            streams.iter().for_each(|stream| index.drop_entry(*stream));
+            Ok((Arc::clone(directory), streams))
         });
-        let deleted = match removed.await {
-            // Without the lock, so that the logs of other jobs do not wait.
-            Ok((folder, gone)) => {
+        let delete_result = match unindex_future.await {
+            // Delete the files without the lock, so that the logs of other jobs do not wait.
+            Ok((directory, streams)) => {
                 let work = move || {
-                    gone.into_iter().for_each(|stream| delete(&*folder, stream));
+                    streams.into_iter().for_each(|stream| delete(&*directory, stream));
                     Ok(())
                 };
                 run_blocking(&*self.env, work).await
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = deleted {
+        if let Err(error) = delete_result {
             tracing::debug!(%error, "cannot scan log replicas");
         }
     }
 }
 
 impl ReplicaIndex {
-    /// The directory. The first call scans it.
+    /// Returns the directory. The first call scans it and builds the index.
     fn open(&mut self, env: &dyn Env) -> io::Result<Arc<dyn Folder>> {
-        if let Some(folder) = &self.folder {
-            return Ok(Arc::clone(folder));
+        if let Some(directory) = &self.folder {
+            return Ok(Arc::clone(directory));
         }
-        let folder = env.folder(&self.path)?;
-        for name in folder.list()? {
-            // Files of other programs stay.
+        let directory = env.folder(&self.path)?;
+        for name in directory.list()? {
+            // Ignore files that are not replicas.
             let Ok(stream) = name.parse() else { continue };
-            let file = folder.open(&name)?;
+            let file = directory.open(&name)?;
             match Extent::read(&*file)? {
                 Some(extent) => self.put(stream, extent, None),
                 None => {
                     tracing::warn!(name, "discarding an incomplete or damaged log replica");
-                    folder.remove(&name)?;
+                    directory.remove(&name)?;
                 }
             }
         }
-        self.folder = Some(Arc::clone(&folder));
-        Ok(folder)
+        self.folder = Some(Arc::clone(&directory));
+        Ok(directory)
     }
 
     /// Looks up the owners that are not known yet.
     fn assign(&mut self, owner_of: &impl Fn(JobId) -> Option<PrincipalId>) {
-        let unknown = self.accounts.get(&None).into_iter().flat_map(|account| &account.by_age);
-        for stream in unknown.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
+        let unassigned = self.accounts.get(&None).into_iter().flat_map(|usage| &usage.by_age);
+        for stream in unassigned.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
             let Some((extent, _)) = self.streams.get(&stream).copied() else { continue };
             self.put(stream, extent, Some(owner_of(stream.job).unwrap_or(NO_OWNER)));
         }
@@ -375,28 +394,33 @@ impl ReplicaIndex {
     fn put(&mut self, stream: StreamId, extent: Extent, owner: Owner) {
         self.drop_entry(stream);
         self.bytes += extent.bytes();
-        let account = self.accounts.entry(owner).or_default();
-        account.bytes += extent.bytes();
-        account.by_age.insert((extent.wall_ms, stream));
+        let usage = self.accounts.entry(owner).or_default();
+        usage.bytes += extent.bytes();
+        usage.by_age.insert((extent.wall_ms, stream));
         self.streams.insert(stream, (extent, owner));
     }
 
     fn drop_entry(&mut self, stream: StreamId) {
         if let Some((extent, owner)) = self.streams.remove(&stream) {
             self.bytes -= extent.bytes();
-            let account = self.accounts.entry(owner).or_default();
-            account.bytes -= extent.bytes();
-            account.by_age.remove(&(extent.wall_ms, stream));
+            let usage = self.accounts.entry(owner).or_default();
+            usage.bytes -= extent.bytes();
+            usage.by_age.remove(&(extent.wall_ms, stream));
         }
     }
 
-    fn take(&mut self, folder: &dyn Folder, piece: &Piece, wall_ms: u64) -> io::Result<()> {
+    fn take(
+        &mut self,
+        directory: &dyn Folder,
+        piece: &Piece,
+        written_wall_ms: u64,
+    ) -> io::Result<()> {
         let name = piece.stream.to_string();
         let (file, extent, owner) = match self.streams.get(&piece.stream) {
-            Some((extent, owner)) => (folder.open(&name)?, *extent, *owner),
-            None => (folder.create(&name)?, Extent::default(), None),
+            Some((extent, owner)) => (directory.open(&name)?, *extent, *owner),
+            None => (directory.create(&name)?, Extent::default(), None),
         };
-        match extent.take(&*file, piece.offset, &piece.data, wall_ms) {
+        match extent.take(&*file, piece.offset, &piece.data, written_wall_ms) {
             Ok(extent) => {
                 self.put(piece.stream, extent, owner);
                 Ok(())
@@ -406,48 +430,58 @@ impl ReplicaIndex {
                     tracing::error!(name, %error, "discarding a damaged log replica");
                 }
                 // The content of the file is unknown now.
-                self.remove(folder, piece.stream);
+                self.remove(directory, piece.stream);
                 Err(error)
             }
         }
     }
 
-    fn remove(&mut self, folder: &dyn Folder, stream: StreamId) {
+    fn remove(&mut self, directory: &dyn Folder, stream: StreamId) {
         self.drop_entry(stream);
-        delete(folder, stream);
+        delete(directory, stream);
     }
 
-    /// Removes the oldest replica of the owner who stores the most. False: there is none.
-    fn evict(&mut self, folder: &dyn Folder, measure: fn(&Account) -> u64) -> bool {
-        let largest = self.accounts.values().max_by_key(|account| measure(account));
-        let oldest = largest.and_then(|account| account.by_age.first().copied());
-        oldest.map(|(_, stream)| self.remove(folder, stream)).is_some()
+    /// Removes the oldest replica of the owner with the largest `measure`. Returns false if there
+    /// is no replica.
+    fn evict(&mut self, directory: &dyn Folder, measure: fn(&Account) -> u64) -> bool {
+        let largest_usage = self.accounts.values().max_by_key(|usage| measure(usage));
+        let oldest = largest_usage.and_then(|usage| usage.by_age.first().copied());
+        let Some((_, stream)) = oldest else { return false };
+        self.remove(directory, stream);
+        true
     }
 
-    /// Checks that the disk has free space for the Raft log. Evicts only if that can restore it.
-    fn make_room(&mut self, folder: &dyn Folder, wall_ms: u64) -> io::Result<()> {
-        self.shrink(folder, wall_ms);
-        let mut free = folder.free_bytes()?;
-        let spared = self.bounds.spared_bytes;
-        let reachable = free.saturating_add(self.bytes);
-        let goals = [spared, spared.min(PACKS_URGENT_BYTES)];
-        let goal = goals.into_iter().find(|goal| *goal <= reachable).unwrap_or(0);
-        while free < goal && self.evict(folder, |account| account.bytes) {
-            free = folder.free_bytes()?;
+    /// Evicts replicas until the disk has its minimum of free space, or at least the fallback
+    /// minimum. Evicts nothing for a target that is out of reach. Fails with `StorageFull` if the
+    /// normal minimum is not met.
+    fn make_room(&mut self, directory: &dyn Folder, now_wall_ms: u64) -> io::Result<()> {
+        self.shrink(directory, now_wall_ms);
+        let mut free_bytes = directory.free_bytes()?;
+        let free_bytes_min = self.bounds.spared_bytes;
+        let reachable_free_bytes = free_bytes.saturating_add(self.bytes);
+        let targets = [free_bytes_min, free_bytes_min.min(PACKS_URGENT_BYTES)];
+        let target =
+            targets.into_iter().find(|target| *target <= reachable_free_bytes).unwrap_or(0);
+        while free_bytes < target && self.evict(directory, |usage| usage.bytes) {
+            free_bytes = directory.free_bytes()?;
         }
-        if free < spared { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if free_bytes < free_bytes_min { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Removes expired replicas, and evicts those beyond the limits.
-    fn shrink(&mut self, folder: &dyn Folder, wall_ms: u64) {
-        let Bounds { bytes, streams, life_ms, .. } = self.bounds;
-        let is_old = |(at, _): &&(u64, StreamId)| at.saturating_add(life_ms) < wall_ms;
-        let old = self.accounts.values().flat_map(|own| own.by_age.iter().take_while(is_old));
-        let old: Vec<StreamId> = old.map(|(_, stream)| *stream).collect();
-        old.into_iter().for_each(|stream| self.remove(folder, stream));
-        while self.bytes > bytes && self.evict(folder, |account| account.bytes) {}
-        while self.streams.len() > streams
-            && self.evict(folder, |account| account.by_age.len() as u64)
+    fn shrink(&mut self, directory: &dyn Folder, now_wall_ms: u64) {
+        let Bounds { bytes: bytes_max, streams: streams_max, life_ms: retention_ms, .. } =
+            self.bounds;
+        let is_expired = |(written_wall_ms, _): &&(u64, StreamId)| {
+            written_wall_ms.saturating_add(retention_ms) < now_wall_ms
+        };
+        let expired =
+            self.accounts.values().flat_map(|usage| usage.by_age.iter().take_while(is_expired));
+        let expired: Vec<StreamId> = expired.map(|(_, stream)| *stream).collect();
+        expired.into_iter().for_each(|stream| self.remove(directory, stream));
+        while self.bytes > bytes_max && self.evict(directory, |usage| usage.bytes) {}
+        while self.streams.len() > streams_max
+            && self.evict(directory, |usage| usage.by_age.len() as u64)
         {}
     }
 }
@@ -456,8 +490,8 @@ fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
 }
 
-fn delete(folder: &dyn Folder, stream: StreamId) {
-    if let Err(error) = folder.remove(&stream.to_string()) {
+fn delete(directory: &dyn Folder, stream: StreamId) {
+    if let Err(error) = directory.remove(&stream.to_string()) {
         tracing::debug!(%stream, %error, "cannot remove a log replica");
     }
 }

@@ -1,18 +1,20 @@
-//! The replica of one stream in one file: its beginning, and a ring with its end.
+//! The file format of one log replica: the head of the stream, and a ring buffer with its tail.
 //!
 //! ```text
-//!   0      how much there is, with a checksum
-//!   44     the inverse of that checksum, if the text has checksums
+//!   0      the extent record: which ranges of the stream are stored, with a checksum
+//!   44     the bitwise inverse of that checksum, if the text has checksums
 //!   64     the final size of the stream, once the replica has reached it, with a checksum
 //!   1024   the checksums of the text
-//!   4096   the first 256 KiB of the stream
-//!   ...    4 MiB: the byte at an offset lies at the rest of its division
+//!   4096   the head: the first 256 KiB of the stream
+//!   ...    the ring, 4 MiB: each byte is stored at its stream offset modulo the ring size
 //! ```
 //!
-//! Nothing is flushed: a copy is needed when a node is lost, and a second member has another one.
+//! Nothing is flushed: a replica is needed only if a node is lost, and a second coordinator has
+//! another one.
 //!
 //! Files from before data format 13 have no checksums of their text. An earlier version that writes
-//! to a newer file changes the first checksum but not its inverse, so the file counts as such.
+//! to a newer file updates the extent's checksum but not its inverse, so the file is then treated
+//! as having no text checksums.
 
 use super::blocks;
 use crate::env::File;
@@ -20,17 +22,18 @@ use minicbor::{Decode, Encode};
 use std::io;
 use yard_common::limits::{LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES};
 
-/// Where the beginning of the stream lies.
+/// The file offset of the stream's head.
 const HEAD_AT: u64 = blocks::TEXT_AT;
-/// Where the ring lies.
+/// The file offset of the ring buffer.
 const RING_AT: u64 = HEAD_AT + LOG_REPLICA_HEAD_BYTES;
-/// Five numbers and their checksum.
+/// The size of the extent record: the magic number, four `u64` fields and a CRC-32.
 const RECORD_BYTES: usize = 44;
-/// Begins every file; the last digit is the version of its form.
+/// The first bytes of every replica file. The last digit is the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
 
-/// Where the record of the end lies, and its length: the size, a flag and their checksum.
+/// The file offset of the end record.
 const END_AT: u64 = 64;
+/// The size of the end record: the final stream size, a flag and a CRC-32.
 const END_BYTES: usize = 13;
 
 /// The end of a stream whose attempt has finished.
@@ -39,7 +42,7 @@ pub struct End {
     /// The final size of the stream.
     #[n(0)]
     pub size: u64,
-    /// Whether the rank wrote nothing to its other stream, which has no replica then.
+    /// Whether the rank's other stream (stdout or stderr) is empty, and so has no replica.
     #[n(1)]
     pub other_is_empty: bool,
 }
@@ -56,104 +59,117 @@ impl End {
         file.write_at(END_AT, &self.to_bytes())
     }
 
-    /// The record of a file, if it has this size.
+    /// Reads the end record. Returns `None` unless it is intact and has this `size`.
     pub(super) fn read(file: &dyn File, size: u64) -> io::Result<Option<End>> {
         let mut bytes = [0; END_BYTES];
         file.read_at(END_AT, &mut bytes)?;
-        let both = [false, true].map(|other_is_empty| End { size, other_is_empty });
-        Ok(both.into_iter().find(|end| end.to_bytes() == bytes))
+        let candidates = [false, true]
+            .map(|is_other_stream_empty| End { size, other_is_empty: is_other_stream_empty });
+        Ok(candidates.into_iter().find(|end| end.to_bytes() == bytes))
     }
 }
 
-/// How much of a stream there is.
+/// The ranges of a stream that a replica stores: a head and a tail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Extent {
-    /// Bytes from its beginning on.
+    /// The number of bytes stored from the beginning of the stream.
     pub(super) head_len: u64,
-    /// Where the rest begins.
+    /// The stream offset at which the stored tail begins.
     pub(super) from: u64,
-    /// Where the rest ends; there is none if it ends where it begins.
+    /// The stream offset at which the stored tail ends. Equals `tail_start` if there is no tail.
     pub(super) upto: u64,
-    /// When it was written last.
+    /// The time of the last write.
     pub(super) wall_ms: u64,
-    /// Its text has no checksums.
+    /// Whether the file is in the old format, without checksums of its text.
     is_unchecked: bool,
 }
 
 impl Extent {
-    /// What a file says of itself; none: it is none of ours, or was cut off.
+    /// Reads the extent record. Returns `None` if the file is truncated, damaged or not a replica.
     pub(super) fn read(file: &dyn File) -> io::Result<Option<Extent>> {
         let mut bytes = [0; RECORD_BYTES + 4];
         if file.read_at(0, &mut bytes)? < RECORD_BYTES {
             return Ok(None);
         }
-        let (bytes, inverse) = bytes.split_at(RECORD_BYTES);
-        let Some((numbers, sum)) = bytes.split_last_chunk::<4>() else { return Ok(None) };
-        if u32::from_le_bytes(*sum) != crc32fast::hash(numbers) {
+        let (record, inverse) = bytes.split_at(RECORD_BYTES);
+        let Some((field_bytes, checksum)) = record.split_last_chunk::<4>() else { return Ok(None) };
+        if u32::from_le_bytes(*checksum) != crc32fast::hash(field_bytes) {
             return Ok(None);
         }
-        let mut found = [0; 5];
-        for (number, bytes) in found.iter_mut().zip(numbers.chunks_exact(8)) {
-            *number = bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let mut fields = [0; 5];
+        for (field, le_bytes) in fields.iter_mut().zip(field_bytes.chunks_exact(8)) {
+            *field = le_bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte));
         }
-        let [magic, head_len, from, upto, wall_ms] = found;
-        let legal = magic == MAGIC && head_len <= LOG_REPLICA_HEAD_BYTES && from <= upto;
-        let is_unchecked = inverse != sum.map(|byte| !byte).as_slice();
-        Ok(legal.then_some(Extent { head_len, from, upto, wall_ms, is_unchecked }))
+        let [magic, head_len, tail_start, tail_end, written_wall_ms] = fields;
+        let is_valid =
+            magic == MAGIC && head_len <= LOG_REPLICA_HEAD_BYTES && tail_start <= tail_end;
+        let is_legacy_format = inverse != checksum.map(|byte| !byte).as_slice();
+        Ok(is_valid.then_some(Extent {
+            head_len,
+            from: tail_start,
+            upto: tail_end,
+            wall_ms: written_wall_ms,
+            is_unchecked: is_legacy_format,
+        }))
     }
 
     fn write(self, file: &dyn File) -> io::Result<()> {
         let mut bytes = [0; RECORD_BYTES + 4];
-        let numbers = [MAGIC, self.head_len, self.from, self.upto, self.wall_ms];
-        for (place, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        let fields = [MAGIC, self.head_len, self.from, self.upto, self.wall_ms];
+        for (slot, field) in bytes.chunks_exact_mut(8).zip(fields) {
+            slot.copy_from_slice(&field.to_le_bytes());
         }
-        let sum = crc32fast::hash(&bytes[..RECORD_BYTES - 4]);
-        let inverse = if self.is_unchecked { sum } else { !sum };
-        bytes[RECORD_BYTES - 4..RECORD_BYTES].copy_from_slice(&sum.to_le_bytes());
-        bytes[RECORD_BYTES..].copy_from_slice(&inverse.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[..RECORD_BYTES - 4]);
+        let format_marker = if self.is_unchecked { checksum } else { !checksum };
+        bytes[RECORD_BYTES - 4..RECORD_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        bytes[RECORD_BYTES..].copy_from_slice(&format_marker.to_le_bytes());
         file.write_at(0, &bytes)
     }
 
-    /// The offset after the last byte.
+    /// The stream offset after the last stored byte.
     pub(super) fn end_offset(self) -> u64 {
         self.upto.max(self.head_len)
     }
 
-    /// Bytes that it takes on the disk, at most.
+    /// An upper bound on the replica's size on disk.
     pub(super) fn bytes(self) -> u64 {
         HEAD_AT + self.head_len + (self.upto - self.from).min(LOG_REPLICA_TAIL_BYTES)
     }
 
-    /// Takes a piece. What comes out of order, and is there already, is left as it is.
+    /// Writes a piece of the stream, and returns the new extent. A piece that arrives late or twice
+    /// does not change the stored tail. A piece after a gap starts a new tail.
     pub(super) fn take(
         mut self,
         file: &dyn File,
         mut offset: u64,
         mut data: &[u8],
-        wall_ms: u64,
+        written_wall_ms: u64,
     ) -> io::Result<Extent> {
-        self.wall_ms = self.wall_ms.max(wall_ms);
+        self.wall_ms = self.wall_ms.max(written_wall_ms);
         if offset <= self.head_len && self.head_len < LOG_REPLICA_HEAD_BYTES {
-            let room = LOG_REPLICA_HEAD_BYTES - offset;
-            let len = data.len().min(usize::try_from(room).unwrap_or(usize::MAX));
+            let head_capacity = LOG_REPLICA_HEAD_BYTES - offset;
+            let len = data.len().min(usize::try_from(head_capacity).unwrap_or(usize::MAX));
             let (head, rest) = data.split_at(len);
             self.write_text(file, HEAD_AT + offset, head)?;
-            (offset, data) = (offset + len as u64, rest);
+            offset += len as u64;
+            data = rest;
             self.head_len = self.head_len.max(offset);
         }
-        let first = self.end_offset();
-        if offset < first {
-            let known = data.len().min(usize::try_from(first - offset).unwrap_or(usize::MAX));
-            (offset, data) = (offset + known as u64, &data[known..]);
+        let stored_end = self.end_offset();
+        if offset < stored_end {
+            let overlap_len =
+                data.len().min(usize::try_from(stored_end - offset).unwrap_or(usize::MAX));
+            offset += overlap_len as u64;
+            data = &data[overlap_len..];
         }
         if !data.is_empty() {
             if offset != self.upto {
-                (self.from, self.upto) = (offset, offset);
+                self.from = offset;
+                self.upto = offset;
             }
-            // More than the ring holds would only be written over.
-            let skip = data.len().saturating_sub(LOG_REPLICA_TAIL_BYTES as usize);
-            self.write_ring(file, offset + skip as u64, &data[skip..])?;
+            // Skip the bytes that the rest of this piece would overwrite in the ring.
+            let skipped_len = data.len().saturating_sub(LOG_REPLICA_TAIL_BYTES as usize);
+            self.write_ring(file, offset + skipped_len as u64, &data[skipped_len..])?;
             self.upto = offset + data.len() as u64;
             self.from = self.from.max(self.upto.saturating_sub(LOG_REPLICA_TAIL_BYTES));
         }
@@ -161,42 +177,48 @@ impl Extent {
         Ok(self)
     }
 
-    /// At most so many bytes from an offset on, and where they begin: later, if what is there is
-    /// missing. Empty: there is nothing more. Fails with `InvalidData` if they are damaged.
+    /// Reads up to `bytes_max` bytes, and returns their stream offset with them. That offset is
+    /// after `offset` if `offset` is in the gap between head and tail. The bytes are empty at the
+    /// end of the replica. Fails with `InvalidData` if they are damaged.
     pub(super) fn piece(
         self,
         file: &dyn File,
         offset: u64,
         bytes_max: usize,
     ) -> io::Result<(u64, Vec<u8>)> {
-        let (offset, at, end) = if offset < self.head_len {
+        let (offset, file_offset, end_offset) = if offset < self.head_len {
             (offset, HEAD_AT + offset, self.head_len)
         } else {
             let offset = offset.max(self.from);
-            let lap = offset % LOG_REPLICA_TAIL_BYTES;
-            let lap_end = (offset - lap).saturating_add(LOG_REPLICA_TAIL_BYTES);
-            (offset, RING_AT + lap, self.upto.min(lap_end))
+            let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
+            let lap_end = (offset - ring_offset).saturating_add(LOG_REPLICA_TAIL_BYTES);
+            (offset, RING_AT + ring_offset, self.upto.min(lap_end))
         };
-        let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let len = usize::try_from(end_offset.saturating_sub(offset)).unwrap_or(usize::MAX);
         if !self.is_unchecked {
-            return Ok((offset, blocks::read(file, at, len.min(bytes_max))?));
+            return Ok((offset, blocks::read(file, file_offset, len.min(bytes_max))?));
         }
         let mut bytes = vec![0; len.min(bytes_max)];
-        let len = file.read_at(at, &mut bytes)?;
+        let len = file.read_at(file_offset, &mut bytes)?;
         bytes.truncate(len);
         Ok((offset, bytes))
     }
 
-    fn write_text(self, file: &dyn File, at: u64, data: &[u8]) -> io::Result<()> {
-        if self.is_unchecked { file.write_at(at, data) } else { blocks::write(file, at, data) }
+    fn write_text(self, file: &dyn File, file_offset: u64, data: &[u8]) -> io::Result<()> {
+        if self.is_unchecked {
+            file.write_at(file_offset, data)
+        } else {
+            blocks::write(file, file_offset, data)
+        }
     }
 
     fn write_ring(self, file: &dyn File, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
-            let lap = offset % LOG_REPLICA_TAIL_BYTES;
-            let len = data.len().min((LOG_REPLICA_TAIL_BYTES - lap) as usize);
-            self.write_text(file, RING_AT + lap, &data[..len])?;
-            (offset, data) = (offset + len as u64, &data[len..]);
+            let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
+            let len = data.len().min((LOG_REPLICA_TAIL_BYTES - ring_offset) as usize);
+            self.write_text(file, RING_AT + ring_offset, &data[..len])?;
+            offset += len as u64;
+            data = &data[len..];
         }
         Ok(())
     }
@@ -215,32 +237,32 @@ mod tests {
         MemoryDisk::default().folder().create("a").unwrap()
     }
 
-    /// The bytes of a stream that differ at each offset.
-    fn text(from: u64, upto: u64) -> Vec<u8> {
-        (from..upto).map(|at| (at % 251) as u8).collect()
+    /// A range of a test stream, in which the value of each byte depends on its offset.
+    fn text(start: u64, end: u64) -> Vec<u8> {
+        (start..end).map(|offset| (offset % 251) as u8).collect()
     }
 
-    /// Everything that there is, as parts without a gap.
+    /// Reads and checks all stored bytes, and returns their contiguous (start, end) ranges.
     fn all(extent: Extent, file: &dyn File) -> Vec<(u64, u64)> {
-        let mut at = 0;
-        let mut parts = Vec::<(u64, u64)>::new();
+        let mut next_offset = 0;
+        let mut ranges = Vec::<(u64, u64)>::new();
         loop {
-            let (offset, bytes) = extent.piece(file, at, 100_000).unwrap();
+            let (offset, bytes) = extent.piece(file, next_offset, 100_000).unwrap();
             if bytes.is_empty() {
-                return parts;
+                return ranges;
             }
             let end = offset + bytes.len() as u64;
             assert_eq!(bytes, text(offset, end), "at {offset}");
-            match parts.last_mut().filter(|last| last.1 == offset) {
-                Some(last) => last.1 = end,
-                None => parts.push((offset, end)),
+            match ranges.last_mut().filter(|(_, last_end)| *last_end == offset) {
+                Some((_, last_end)) => *last_end = end,
+                None => ranges.push((offset, end)),
             }
-            at = end;
+            next_offset = end;
         }
     }
 
-    fn take(extent: Extent, file: &dyn File, from: u64, upto: u64) -> Extent {
-        extent.take(file, from, &text(from, upto), 1).unwrap()
+    fn take(extent: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
+        extent.take(file, start, &text(start, end), 1).unwrap()
     }
 
     #[test]
@@ -248,9 +270,9 @@ mod tests {
         let file = file();
         let mut extent = Extent::default();
         assert_eq!(all(extent, &*file), []);
-        for (from, upto) in [(0, 10), (10, HEAD + 7), (HEAD + 7, HEAD + TAIL - 1)] {
-            extent = take(extent, &*file, from, upto);
-            assert_eq!(all(extent, &*file), [(0, upto)]);
+        for (start, end) in [(0, 10), (10, HEAD + 7), (HEAD + 7, HEAD + TAIL - 1)] {
+            extent = take(extent, &*file, start, end);
+            assert_eq!(all(extent, &*file), [(0, end)]);
         }
         assert_eq!(Extent::read(&*file).unwrap(), Some(extent));
     }
@@ -259,14 +281,14 @@ mod tests {
     fn of_a_long_one_the_beginning_and_the_end_are() {
         let file = file();
         let mut extent = Extent::default();
-        let step = 777_777;
-        for at in 0..40 {
-            extent = take(extent, &*file, at * step, (at + 1) * step);
+        let piece_len = 777_777;
+        for piece_index in 0..40 {
+            extent = take(extent, &*file, piece_index * piece_len, (piece_index + 1) * piece_len);
             assert!(extent.bytes() <= HEAD_AT + HEAD + TAIL);
         }
-        let end = 40 * step;
+        let end = 40 * piece_len;
         assert_eq!(all(extent, &*file), [(0, HEAD), (end - TAIL, end)]);
-        // One piece that is longer than all that is kept.
+        // A single piece that is longer than the ring.
         extent = take(extent, &*file, end, end + 3 * TAIL);
         assert_eq!(all(extent, &*file), [(0, HEAD), (end + 2 * TAIL, end + 3 * TAIL)]);
     }
@@ -277,9 +299,9 @@ mod tests {
         let extent = take(Extent::default(), &*file, 0, 100);
         let extent = take(extent, &*file, 10 * TAIL + 3, 10 * TAIL + 9);
         assert_eq!(all(extent, &*file), [(0, 100), (10 * TAIL + 3, 10 * TAIL + 9)]);
-        // What comes again, as an agent that starts anew sends it, changes nothing.
-        for (from, upto) in [(0, 100), (50, 60), (10 * TAIL + 3, 10 * TAIL + 9), (5, 7)] {
-            assert_eq!(all(take(extent, &*file, from, upto), &*file), all(extent, &*file));
+        // A restarted agent sends earlier pieces again.
+        for (start, end) in [(0, 100), (50, 60), (10 * TAIL + 3, 10 * TAIL + 9), (5, 7)] {
+            assert_eq!(all(take(extent, &*file, start, end), &*file), all(extent, &*file));
         }
         let extent = take(extent, &*file, 10 * TAIL + 5, 10 * TAIL + 20);
         assert_eq!(all(extent, &*file), [(0, 100), (10 * TAIL + 3, 10 * TAIL + 20)]);
@@ -299,11 +321,11 @@ mod tests {
         for end in [100, HEAD + 100] {
             let file = file();
             let extent = take(Extent::default(), &*file, 0, end);
-            let at = if end < HEAD { HEAD_AT + end } else { RING_AT + end };
-            file.write_at(at - 1, &[0xff]).unwrap();
-            let read = extent.piece(&*file, end - 1, 1).unwrap_err();
-            let written = extent.take(&*file, end, b"more", 1).unwrap_err();
-            assert_eq!([read.kind(), written.kind()], [io::ErrorKind::InvalidData; 2]);
+            let file_end = if end < HEAD { HEAD_AT + end } else { RING_AT + end };
+            file.write_at(file_end - 1, &[0xff]).unwrap();
+            let read_error = extent.piece(&*file, end - 1, 1).unwrap_err();
+            let write_error = extent.take(&*file, end, b"more", 1).unwrap_err();
+            assert_eq!([read_error.kind(), write_error.kind()], [io::ErrorKind::InvalidData; 2]);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The access to packs that backups and restores need.
+//! Access to bundles (the files that store job code and output copies) for backups and restores.
 
 use super::pack::{self, Label, Pin};
 use super::{Packs, PacksError};
@@ -9,33 +9,40 @@ use yard_common::id::PrincipalId;
 use yard_runtime::archive::Content;
 
 impl Packs {
-    /// The copies that are known to be damaged, and have not been replaced.
+    /// Lists the output copies that are known to be damaged, and have not been replaced.
     pub async fn damaged(&self) -> Result<Vec<Label>, PacksError> {
-        self.blocking(|packs| {
-            Ok(packs.locked(|index, _| {
-                let all = index.copies_from(Bound::Unbounded).map(|(_, copy)| copy);
-                all.filter(|copy| copy.is_damaged).map(|copy| copy.label.clone()).collect()
+        self.blocking(|store| {
+            Ok(store.locked(|index, _| {
+                let copies = index.copies_from(Bound::Unbounded).map(|(_, copy)| copy);
+                copies.filter(|copy| copy.is_damaged).map(|copy| copy.label.clone()).collect()
             })?)
         })
         .await
     }
 }
 
-/// The table of a pack file, read without an index.
+/// The table of contents of a bundle, read directly from its file without the in-memory index.
 pub(crate) struct PackTable {
     pub(crate) owner: PrincipalId,
     pub(crate) label: Option<Label>,
     pub(crate) pin: Option<Pin>,
-    /// Each content with its offset in the file.
+    /// The hash and length of each stored file, with its offset in the bundle.
     pub(crate) places: Vec<(Content, u64)>,
 }
 
 impl PackTable {
-    /// None: the table is damaged.
+    /// Returns `None` if the table is damaged.
     pub(crate) fn read(file: &dyn File) -> io::Result<Option<PackTable>> {
         let Some((table, _)) = pack::read(file)? else { return Ok(None) };
-        let places = table.places().map(|(sha256, at)| (Content { sha256, len: at.len }, at.at));
-        let places = places.collect();
-        Ok(Some(PackTable { owner: table.owner, label: table.label, pin: table.pin, places }))
+        let content_offsets = table
+            .places()
+            .map(|(sha256, range)| (Content { sha256, len: range.len }, range.at))
+            .collect();
+        Ok(Some(PackTable {
+            owner: table.owner,
+            label: table.label,
+            pin: table.pin,
+            places: content_offsets,
+        }))
     }
 }

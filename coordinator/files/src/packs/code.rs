@@ -1,4 +1,7 @@
-//! Finds and reads job code. The contents of one tree may be spread over several packs.
+//! Finds and reads job code.
+//!
+//! A *content* is the data of one file, identified by its hash. A *tree* is a file list with the
+//! contents that it names. The contents of one tree may be spread over several bundles.
 
 use super::index::Index;
 use super::pack::Place;
@@ -14,13 +17,14 @@ use yard_common::id::PrincipalId;
 use yard_runtime::archive::{Content, Manifest};
 use yard_runtime::digest::Hash;
 
-/// How often a read is tried. After damage was discarded, another pack may have the data.
+/// How many times a read is tried. After damaged data is discarded, another bundle may still have
+/// the same content.
 const READS_MAX: usize = 3;
 
-/// Contents, by the pack from which they are read.
+/// Contents, grouped by the number of the bundle from which they are read.
 type ByPack = BTreeMap<u64, (Arc<PackFile>, Vec<(Hash, Place)>)>;
 
-/// Whether a check relies on recent ones.
+/// Whether a verification may rely on the result of a recent one.
 #[derive(Clone, Copy)]
 enum Recent {
     Trusted,
@@ -28,107 +32,114 @@ enum Recent {
 }
 
 impl Packs {
-    /// The positions of an owner's contents that are missing or damaged. The others are marked as
-    /// used, and so stay for an hour.
+    /// Returns the indexes in `contents` of those that the owner lacks or that are damaged. The
+    /// others are marked as used, which protects them from eviction for an hour.
     pub async fn missing(
         &self,
         owner: PrincipalId,
         contents: Vec<Content>,
     ) -> Result<Vec<u32>, PacksError> {
-        self.blocking(move |packs| {
-            packs.locked(|index, _| index.touch(owner, &contents, packs.env.wall_ms()))?;
-            packs.check(owner, &contents, Recent::Trusted)?;
-            Ok(packs.locked(|index, _| absent(index, owner, &contents))?)
+        self.blocking(move |store| {
+            store.locked(|index, _| index.touch(owner, &contents, store.env.wall_ms()))?;
+            store.check(owner, &contents, Recent::Trusted)?;
+            Ok(store.locked(|index, _| absent(index, owner, &contents))?)
         })
         .await
     }
 
-    /// Like [`Packs::missing`], but verifies nothing and marks nothing as used.
+    /// Like [`BundleStore::verify_and_find_missing`], but verifies nothing and marks nothing as
+    /// used.
     pub async fn absent(
         &self,
         owner: PrincipalId,
         contents: Vec<Content>,
     ) -> Result<Vec<u32>, PacksError> {
-        self.blocking(move |packs| Ok(packs.locked(|index, _| absent(index, owner, &contents))?))
+        self.blocking(move |store| Ok(store.locked(|index, _| absent(index, owner, &contents))?))
             .await
     }
 
-    /// The file list of a complete tree. The tree is marked as used.
+    /// Marks a tree as used, and returns its file list if the tree is complete.
     pub async fn list(&self, tree: TreeId) -> Result<Option<Bytes>, PacksError> {
-        self.blocking(move |packs| Ok(packs.use_tree(tree)?)).await
+        self.blocking(move |store| Ok(store.use_tree(tree)?)).await
     }
 
-    /// Those of these trees that are complete, each with its last use. Marks nothing as used.
+    /// Returns the complete trees among `trees`, each with the time of its last use. Marks nothing
+    /// as used.
     pub async fn whole_trees(
         &self,
         trees: BTreeSet<TreeId>,
     ) -> Result<Vec<(TreeId, u64)>, PacksError> {
-        self.blocking(move |packs| {
-            let mut whole = Vec::new();
+        self.blocking(move |store| {
+            let mut complete = Vec::new();
             for tree in trees {
-                whole.extend(packs.last_use_if_whole(tree)?.map(|used_ms| (tree, used_ms)));
+                if let Some(used_at_ms) = store.last_use_if_whole(tree)? {
+                    complete.push((tree, used_at_ms));
+                }
             }
-            Ok(whole)
+            Ok(complete)
         })
         .await
     }
 
     /// Whether a tree is complete. Marks nothing as used.
     pub async fn has_tree(&self, tree: TreeId) -> Result<bool, PacksError> {
-        self.blocking(move |packs| Ok(packs.last_use_if_whole(tree)?.is_some())).await
+        self.blocking(move |store| Ok(store.last_use_if_whole(tree)?.is_some())).await
     }
 
-    /// Reads a tree from the disk, discards what is damaged, and returns whether the tree is
+    /// Reads a tree from the disk, discards damaged contents, and returns whether the tree is
     /// complete and intact. Marks nothing as used.
     pub async fn verify_tree(&self, tree: TreeId) -> Result<bool, PacksError> {
         self.check_tree(tree, Recent::Repeated).await
     }
 
-    /// Like [`Packs::verify_tree`], but skips large packs that were verified recently.
+    /// Like [`BundleStore::verify_tree`], but skips large bundles that were verified recently.
     pub async fn verify_for_job(&self, tree: TreeId) -> Result<bool, PacksError> {
         self.check_tree(tree, Recent::Trusted).await
     }
 
-    async fn check_tree(&self, tree: TreeId, recent: Recent) -> Result<bool, PacksError> {
-        self.blocking(move |packs| {
-            let Some((list, mut contents)) = packs.read_tree(tree)? else { return Ok(false) };
-            contents.push(Content { sha256: tree.1, len: list.len() as u64 });
-            packs.check(tree.0, &contents, recent)?;
-            Ok(packs.locked(|index, _| absent(index, tree.0, &contents))?.is_empty())
+    async fn check_tree(&self, tree: TreeId, mode: Recent) -> Result<bool, PacksError> {
+        self.blocking(move |store| {
+            let (owner, list_hash) = tree;
+            let Some((list, mut contents)) = store.read_tree(tree)? else { return Ok(false) };
+            contents.push(Content { sha256: list_hash, len: list.len() as u64 });
+            store.check(owner, &contents, mode)?;
+            Ok(store.locked(|index, _| absent(index, owner, &contents))?.is_empty())
         })
         .await
     }
 
-    /// Reads the stream of a tree. None: the tree is not complete.
+    /// Opens a tree as one stream: its file list, then its contents. Returns `None` if the tree is
+    /// incomplete.
     pub async fn tree(&self, tree: TreeId) -> Result<Option<Reader>, PacksError> {
-        self.blocking(move |packs| {
-            let mut found = packs.locked(|index, _| index.cached(tree, None))?;
-            if found.is_none()
-                && let Some((list, contents)) = packs.read_tree(tree)?
+        self.blocking(move |store| {
+            let (owner, _) = tree;
+            let mut tree_layout = store.locked(|index, _| index.cached(tree, None))?;
+            if tree_layout.is_none()
+                && let Some((list, contents)) = store.read_tree(tree)?
             {
                 let head = Manifest::head_of(&list);
-                found = packs.locked(|index, _| {
-                    let holders = holders(index, tree, &contents)?;
-                    let layout = layout(index, tree.0, head, &contents)?;
-                    index.cache(tree, holders, &layout);
+                tree_layout = store.locked(|index, _| {
+                    let bundle_numbers = holders(index, tree, &contents)?;
+                    let layout = layout(index, owner, head, &contents)?;
+                    index.cache(tree, bundle_numbers, &layout);
                     Some(layout)
                 })?;
             }
-            Ok(found.map(|layout| Reader { packs: packs.clone(), layout }))
+            Ok(tree_layout.map(|layout| Reader { packs: store.clone(), layout }))
         })
         .await
     }
 
-    /// Reads contents, one after the other. None: one of them is missing.
+    /// Opens the concatenation of `contents` as one stream. Returns `None` if any is missing.
     pub async fn contents(
         &self,
         owner: PrincipalId,
         contents: Vec<Content>,
     ) -> Result<Option<Reader>, PacksError> {
-        self.blocking(move |packs| Ok(packs.reader(owner, Vec::new(), &contents)?)).await
+        self.blocking(move |store| Ok(store.reader(owner, Vec::new(), &contents)?)).await
     }
 
-    /// Like [`Packs::contents`], after a head. Blocks.
+    /// Like [`BundleStore::open_contents`], but the stream begins with `head`. Blocks.
     pub(super) fn reader(
         &self,
         owner: PrincipalId,
@@ -139,84 +150,94 @@ impl Packs {
         Ok(layout.map(|layout| Reader { packs: self.clone(), layout }))
     }
 
-    /// The file list of a tree, and the contents that it names. Blocks.
+    /// Reads the file list of a tree, and returns it with the contents that it names. Blocks.
     pub(super) fn read_tree(&self, tree: TreeId) -> io::Result<Option<(Bytes, Vec<Content>)>> {
+        let (owner, list_hash) = tree;
         for _ in 0..READS_MAX {
-            let found = self.locked(|index, _| {
-                let (pack, place) = index.find(tree.0, tree.1)?;
-                (place.len <= CODE_LIST_BYTES_MAX as u64).then(|| (Arc::clone(pack), place))
+            let location = self.locked(|index, _| {
+                let (bundle, range) = index.find(owner, list_hash)?;
+                (range.len <= CODE_LIST_BYTES_MAX as u64).then(|| (Arc::clone(bundle), range))
             })?;
-            let Some((pack, place)) = found else { break };
-            if let Some(list) = self.unless_damaged(&pack, pack.read_list(tree.1, place))? {
-                let contents = Manifest::from_bytes(&list).ok().map(|list| list.contents());
+            let Some((bundle, range)) = location else { break };
+            if let Some(list) = self.unless_damaged(&bundle, bundle.read_list(list_hash, range))? {
+                let contents = Manifest::from_bytes(&list).ok().map(|manifest| manifest.contents());
                 return Ok(contents.map(|contents| (list, contents)));
             }
         }
         Ok(None)
     }
 
-    /// Marks the stored part of a tree as used, and returns its list if it is complete. Blocks.
+    /// Marks the stored contents of a tree as used, and returns its file list if the tree is
+    /// complete. Blocks.
     pub(super) fn use_tree(&self, tree: TreeId) -> io::Result<Option<Bytes>> {
+        let (owner, list_hash) = tree;
         let Some((list, mut contents)) = self.read_tree(tree)? else { return Ok(None) };
-        contents.push(Content { sha256: tree.1, len: list.len() as u64 });
+        contents.push(Content { sha256: list_hash, len: list.len() as u64 });
         self.locked(|index, _| {
-            index.touch(tree.0, &contents, self.env.wall_ms());
-            absent(index, tree.0, &contents).is_empty().then_some(list)
+            index.touch(owner, &contents, self.env.wall_ms());
+            absent(index, owner, &contents).is_empty().then_some(list)
         })
     }
 
-    /// The result of a read. None: the pack was damaged, or has been removed. Blocks.
+    /// Returns the value of a successful read. If the read found damage, or the bundle was removed,
+    /// discards the damaged data and returns `None`. Blocks.
     pub(super) fn unless_damaged<T>(
         &self,
-        pack: &PackFile,
-        read: Result<T, Fault>,
+        bundle: &PackFile,
+        read_result: Result<T, Fault>,
     ) -> io::Result<Option<T>> {
-        match read {
+        match read_result {
             Ok(value) => Ok(Some(value)),
             Err(Fault::Transient(error)) => Err(error),
-            Err(damaged @ Fault::Damaged(_)) => {
-                drop(self.on_fault(pack, damaged));
+            Err(fault @ Fault::Damaged(_)) => {
+                drop(self.on_fault(bundle, fault));
                 Ok(None)
             }
         }
     }
 
+    /// The time of a tree's last use, if the tree is complete. Caches which trees are complete.
     fn last_use_if_whole(&self, tree: TreeId) -> io::Result<Option<u64>> {
-        let (used_ms, is_known) = self.locked(|index, _| {
-            let used_ms = index.entries(tree.0, tree.1).map(|(_, entry)| entry.used_ms).max();
-            let holders = index.whole.get(&tree);
-            (used_ms, holders.is_some_and(|all| all.iter().all(|at| index.packs.contains_key(at))))
+        let (owner, list_hash) = tree;
+        let (used_at_ms, is_known_complete) = self.locked(|index, _| {
+            let used_at_ms = index.entries(owner, list_hash).map(|(_, entry)| entry.used_ms).max();
+            let is_known_complete = index.whole.get(&tree).is_some_and(|bundle_numbers| {
+                bundle_numbers.iter().all(|number| index.packs.contains_key(number))
+            });
+            (used_at_ms, is_known_complete)
         })?;
-        if is_known || used_ms.is_none() {
-            return Ok(used_ms);
+        if is_known_complete || used_at_ms.is_none() {
+            return Ok(used_at_ms);
         }
         let Some((_, contents)) = self.read_tree(tree)? else { return Ok(None) };
         self.locked(|index, _| {
-            let holders = holders(index, tree, &contents)?;
-            index.whole.insert(tree, holders);
-            used_ms
+            let bundle_numbers = holders(index, tree, &contents)?;
+            index.whole.insert(tree, bundle_numbers);
+            used_at_ms
         })
     }
 
-    /// Verifies those of these contents that are stored, and discards the damaged ones.
-    fn check(&self, owner: PrincipalId, contents: &[Content], recent: Recent) -> io::Result<()> {
+    /// Verifies the stored ones among `contents`, and discards those that are damaged.
+    fn check(&self, owner: PrincipalId, contents: &[Content], mode: Recent) -> io::Result<()> {
         for _ in 0..READS_MAX {
-            let by_pack = self.locked(|index, _| {
-                let mut by_pack = ByPack::new();
+            let by_bundle = self.locked(|index, _| {
+                let mut by_bundle = ByPack::new();
                 for content in contents {
-                    let Some((pack, place)) = index.locate(owner, content) else { continue };
-                    let new = || (Arc::clone(pack), Vec::new());
-                    by_pack.entry(pack.number).or_insert_with(new).1.push((content.sha256, place));
+                    let Some((bundle, range)) = index.locate(owner, content) else { continue };
+                    let (_, ranges) = by_bundle
+                        .entry(bundle.number)
+                        .or_insert_with(|| (Arc::clone(bundle), Vec::new()));
+                    ranges.push((content.sha256, range));
                 }
-                by_pack
+                by_bundle
             })?;
             let mut is_intact = true;
-            for (pack, places) in by_pack.values() {
-                let checked = match recent {
-                    Recent::Trusted => pack.check_unless_recent(places, self.env.wall_ms()),
-                    Recent::Repeated => pack.check(places),
+            for (bundle, ranges) in by_bundle.values() {
+                let result = match mode {
+                    Recent::Trusted => bundle.check_unless_recent(ranges, self.env.wall_ms()),
+                    Recent::Repeated => bundle.check(ranges),
                 };
-                is_intact &= self.unless_damaged(pack, checked)?.is_some();
+                is_intact &= self.unless_damaged(bundle, result)?.is_some();
             }
             if is_intact {
                 break;
@@ -226,15 +247,18 @@ impl Packs {
     }
 }
 
+/// The indexes in `contents` of those that no bundle of the owner has.
 fn absent(index: &Index, owner: PrincipalId, contents: &[Content]) -> Vec<u32> {
     let missing = (0..).zip(contents).filter(|(_, content)| index.locate(owner, content).is_none());
-    missing.map(|(position, _)| position).collect()
+    missing.map(|(content_index, _)| content_index).collect()
 }
 
-/// The packs from which a tree is read. None: it is not complete.
-fn holders(index: &Index, (owner, list): TreeId, contents: &[Content]) -> Option<BTreeSet<u64>> {
-    let all = contents.iter().map(|content| index.locate(owner, content));
-    all.chain([index.find(owner, list)]).map(|found| Some(found?.0.number)).collect()
+/// The numbers of the bundles from which a tree is read. Returns `None` if the tree is incomplete.
+fn holders(index: &Index, tree: TreeId, contents: &[Content]) -> Option<BTreeSet<u64>> {
+    let (owner, list_hash) = tree;
+    let content_locations = contents.iter().map(|content| index.locate(owner, content));
+    let locations = content_locations.chain([index.find(owner, list_hash)]);
+    locations.map(|location| location.map(|(bundle, _)| bundle.number)).collect()
 }
 
 fn layout(
@@ -245,8 +269,8 @@ fn layout(
 ) -> Option<Arc<Layout>> {
     let mut layout = Layout::new(head);
     for content in contents.iter().filter(|content| content.len > 0) {
-        let (pack, place) = index.locate(owner, content)?;
-        layout.push(pack, place);
+        let (bundle, range) = index.locate(owner, content)?;
+        layout.push(bundle, range);
     }
     Some(Arc::new(layout))
 }

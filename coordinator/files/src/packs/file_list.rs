@@ -1,5 +1,5 @@
-//! The parsed file lists of stored trees. A download reads each file with a separate call, and
-//! would otherwise transfer and parse the list again for every file.
+//! A cache of the parsed file lists of stored file trees. A download reads each file with a
+//! separate call, and would otherwise transfer and parse the list again for every file.
 
 use crate::limits::OPEN_TREES_MAX;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,16 +8,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use yard_runtime::archive::{Kind, Manifest};
 use yard_runtime::digest::Hash;
 
-/// The files of a tree, and their positions in its stream.
+/// The files of a tree, and their offsets in the stream that concatenates them.
 pub struct FileList {
     tree: Hash,
-    /// The files.
+    /// The paths and metadata of the files.
     pub manifest: Manifest,
+    /// The stream offset of each file's data, by the hash of that data.
     offsets: BTreeMap<Hash, u64>,
 }
 
 impl FileList {
-    /// Parses a manifest whose contents begin at this offset. None: it is invalid.
+    /// Parses a manifest whose file data begins at `offset` in the stream. Returns `None` if the
+    /// manifest is invalid.
     pub fn parse(bytes: &[u8], mut offset: u64) -> Option<FileList> {
         let manifest = Manifest::from_bytes(bytes).ok()?;
         let mut offsets = BTreeMap::new();
@@ -28,28 +30,30 @@ impl FileList {
         Some(FileList { tree: Manifest::hash_of(bytes), manifest, offsets })
     }
 
-    /// The position of a file's content in the stream.
+    /// The byte range of a file's data in the stream. Returns `None` unless `path` is a regular
+    /// file.
     pub fn find(&self, path: &str) -> Option<Range<u64>> {
         let entries = self.manifest.entries();
-        let at = entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
-        let Kind::File { content, .. } = entries[at].kind else { return None };
+        let entry_index =
+            entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
+        let Kind::File { content, .. } = entries[entry_index].kind else { return None };
         let start = *self.offsets.get(&content.sha256)?;
         Some(start..start + content.len)
     }
 }
 
-/// The lists that were parsed last. Clones share them.
+/// The most recently parsed file lists. Clones share the same cache.
 #[derive(Clone, Default)]
 pub struct FileLists(Arc<Mutex<VecDeque<Arc<FileList>>>>);
 
 impl FileLists {
-    /// The list with this hash.
-    pub fn get(&self, tree: &[u8]) -> Option<Arc<FileList>> {
+    /// The cached list with this hash.
+    pub fn get(&self, list_hash: &[u8]) -> Option<Arc<FileList>> {
         let lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        lists.iter().find(|list| list.tree == *tree).cloned()
+        lists.iter().find(|list| list.tree == *list_hash).cloned()
     }
 
-    /// Adds a list, and drops the oldest one.
+    /// Adds a list, and drops the oldest one if the cache is full.
     pub fn insert(&self, list: FileList) -> Arc<FileList> {
         let list = Arc::new(list);
         let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,8 @@
-//! The index of the packs in memory. A change takes time in proportion to the pack that changes.
+//! The in-memory index of the stored bundles. The cost of an update is proportional to the size of
+//! the affected bundle.
+//!
+//! Bundles are identified by number. A *content* is the data of one file, identified by its hash. A
+//! *tree* is a file list with the contents that it names.
 
 use super::pack::{self, Label, Metadata, Pin, Place, Table, Writer};
 use super::pack_file::{Fault, PackFile};
@@ -16,53 +20,57 @@ use yard_common::id::{NodeId, PrincipalId};
 use yard_runtime::archive::Content;
 use yard_runtime::digest::Hash;
 
-/// How often the last use of a pack is written to its file, at most.
+/// The minimum interval at which a bundle's time of last use is written to its file.
 pub(super) const NOTE_MS: u64 = 10 * 60 * 1_000;
 
-/// A complete pack.
+/// A completely written bundle.
 pub(super) struct Pack {
     pub(super) owner: PrincipalId,
     pub(super) usage: Usage,
-    /// The latest use of any of its contents.
+    /// The time of the latest use of any of its contents.
     pub(super) used_ms: u64,
-    /// The time of use in its file.
+    /// The time of last use that is recorded in the file.
     noted_ms: u64,
     pub(super) file: Arc<PackFile>,
-    /// For code: its contents. Those of a copy are not shared, and are not indexed.
+    /// The content hashes of a code bundle. Empty for an output copy, whose contents are neither
+    /// shared nor indexed.
     pub(super) hashes: Vec<Hash>,
+    /// Present if the bundle is an output copy.
     pub(super) copy: Option<OutputPack>,
 }
 
-/// What only the copy of an output has.
+/// The additional fields of a bundle that is an output copy.
 pub(super) struct OutputPack {
     pub(super) label: Label,
-    /// Its file list, with which its data begins.
+    /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) list: Content,
     pub(super) pin: Option<Pin>,
-    /// A copy is not deleted for damage, since it may be the last one. It no longer counts as
-    /// stored, but its intact files can be read until it is replaced.
+    /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
+    /// but its intact files can be read until it is replaced.
     pub(super) is_damaged: bool,
 }
 
-/// A content of code in one pack.
+/// The location and last use of one content in one code bundle.
 #[derive(Clone, Copy)]
 pub(super) struct Entry {
     pub(super) place: Place,
     pub(super) used_ms: u64,
 }
 
-/// The packs of one owner, including those that are being written.
+/// The space usage of one owner, including bundles that are being written.
 #[derive(Default)]
 pub(super) struct Account {
+    /// The usage of all bundles except evacuated copies.
     pub(super) usage: Usage,
-    /// Evacuated copies have their own limits.
+    /// The usage of evacuated copies, which have their own limits.
     pub(super) pinned: Usage,
-    /// The other complete packs, in the order of eviction. Of those that were used at about the
-    /// same time, the newer one is first: it may depend on contents of the older one.
+    /// The complete bundles except evacuated copies, in eviction order, as (time of last use
+    /// divided by the use granularity, bundle number). On a tie, the newer bundle is evicted first,
+    /// because its trees may depend on contents of the older one.
     pub(super) by_age: BTreeSet<(u64, Reverse<u64>)>,
 }
 
-/// The space of a pack that is being written.
+/// The space reserved for a bundle that is being written.
 pub(super) struct Reservation {
     owner: PrincipalId,
     is_pinned: bool,
@@ -71,32 +79,33 @@ pub(super) struct Reservation {
 
 pub(super) struct Index {
     path: PathBuf,
-    /// Opened on first use: a coordinator can start without it.
+    /// Opened on first use, so that a coordinator can start even if the directory is unusable.
     folder: Option<Arc<dyn Folder>>,
     pub(super) bounds: Bounds,
     pub(super) packs: BTreeMap<u64, Pack>,
     pub(super) writing: BTreeMap<u64, Reservation>,
     pub(super) accounts: BTreeMap<PrincipalId, Account>,
-    /// By owner, hash and pack.
+    /// The contents of code bundles, by (owner, content hash, bundle number).
     entries: BTreeMap<(PrincipalId, Hash, u64), Entry>,
-    /// The pack of each copy.
+    /// The bundle number of each output copy.
     pub(super) labels: BTreeMap<Label, u64>,
-    /// The evacuated copies, by their time of expiry.
+    /// The evacuated copies, as (time of expiry, bundle number).
     expiry: BTreeSet<(u64, u64)>,
-    /// Trees that were found complete, and the packs that held them.
+    /// A cache of the trees that were found complete, with the bundles that held them.
     pub(super) whole: BTreeMap<TreeId, BTreeSet<u64>>,
-    /// The streams that were read last, each with its packs. A download requests each piece
-    /// separately.
+    /// The layouts of recently read trees, each with the bundles that it refers to. They are cached
+    /// because a download requests each piece separately.
     layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<Layout>)>,
     next: u64,
-    /// The files of removed packs, which are deleted once the lock is released.
+    /// The files of removed bundles, which are deleted once the lock is released.
     pub(super) trash: Vec<String>,
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
     unidentified: BTreeMap<String, u64>,
     /// When the directory was scanned.
     pub(super) opened_ms: u64,
-    /// The code of unfinished jobs, and when all of it was last marked as used; 0: never.
+    /// The code trees of unfinished jobs.
     pub(super) needed: BTreeSet<TreeId>,
+    /// When all of `needed_trees` were last marked as used; 0 if they never were.
     pub(super) refreshed_ms: u64,
     /// The nodes that still serve their outputs. A copy from any other node may be the last one.
     pub(super) serving: BTreeSet<NodeId>,
@@ -109,17 +118,17 @@ impl Pack {
 }
 
 impl Account {
-    fn usage_mut(&mut self, is_pinned: bool) -> &mut Usage {
-        if is_pinned { &mut self.pinned } else { &mut self.usage }
+    fn usage_mut(&mut self, is_evacuated: bool) -> &mut Usage {
+        if is_evacuated { &mut self.pinned } else { &mut self.usage }
     }
 }
 
 impl Index {
-    pub(super) fn new(path: PathBuf, bounds: Bounds) -> Index {
+    pub(super) fn new(path: PathBuf, limits: Bounds) -> Index {
         Index {
             path,
             folder: None,
-            bounds,
+            bounds: limits,
             packs: BTreeMap::new(),
             writing: BTreeMap::new(),
             accounts: BTreeMap::new(),
@@ -138,66 +147,67 @@ impl Index {
         }
     }
 
-    /// The name of a pack, and its name before it is complete.
+    /// The final and the temporary file name of a bundle.
     pub(super) fn file_names(&self, number: u64) -> [String; 2] {
         let prefix = self.bounds.prefix;
         [format!("{prefix}-{number}.pack"), format!("{prefix}-{number}.new")]
     }
 
-    /// The name of the [`damage_record`] of a pack.
+    /// The file name of a bundle's [`damage_record`].
     pub(super) fn record_name(&self, number: u64) -> String {
         format!("{}-{number}.{}", self.bounds.prefix, damage_record::EXTENSION)
     }
 
-    /// The directory. The first call scans it.
+    /// Returns the directory. The first call scans it and builds the index.
     pub(super) fn open(&mut self, env: &dyn Env) -> io::Result<Arc<dyn Folder>> {
-        if let Some(folder) = &self.folder {
-            return Ok(Arc::clone(folder));
+        if let Some(directory) = &self.folder {
+            return Ok(Arc::clone(directory));
         }
-        let folder = env.folder(&self.path)?;
+        let directory = env.folder(&self.path)?;
         let prefix = format!("{}-", self.bounds.prefix);
         self.opened_ms = env.wall_ms();
-        for name in folder.list()? {
-            // Files of other programs stay.
-            let Some((number, kind @ ("pack" | "new" | damage_record::EXTENSION))) =
+        for name in directory.list()? {
+            // Ignore files that do not belong to this store.
+            let Some((number, extension @ ("pack" | "new" | damage_record::EXTENSION))) =
                 name.strip_prefix(&prefix).and_then(|rest| rest.split_once('.'))
             else {
                 continue;
             };
             let Ok(number) = number.parse::<u64>() else { continue };
             self.next = self.next.max(number.saturating_add(1));
-            if kind == "new" {
+            if extension == "new" {
                 tracing::info!(name, "removing an incomplete upload");
                 self.trash.push(name);
                 continue;
             }
-            // Its record, or an earlier scan that failed, may have loaded it.
+            // The bundle may already be loaded: through its damage record, or by a scan that
+            // failed.
             if !self.packs.contains_key(&number) {
-                self.load(&folder, number)?;
+                self.load(&directory, number)?;
             }
-            let copy = self.packs.get(&number).and_then(|pack| pack.copy.as_ref());
-            if kind == damage_record::EXTENSION && !copy.is_some_and(|copy| copy.is_damaged) {
+            let copy = self.packs.get(&number).and_then(|bundle| bundle.copy.as_ref());
+            if extension == damage_record::EXTENSION && !copy.is_some_and(|copy| copy.is_damaged) {
                 self.trash.push(name);
             }
         }
-        delete(&*folder, std::mem::take(&mut self.trash));
-        self.folder = Some(Arc::clone(&folder));
-        Ok(folder)
+        delete(&*directory, std::mem::take(&mut self.trash));
+        self.folder = Some(Arc::clone(&directory));
+        Ok(directory)
     }
 
-    fn load(&mut self, folder: &Arc<dyn Folder>, number: u64) -> io::Result<()> {
+    fn load(&mut self, directory: &Arc<dyn Folder>, number: u64) -> io::Result<()> {
         let [name, _] = self.file_names(number);
-        let read = folder.open(&name).and_then(|file| pack::read_metadata(&*file));
-        match read.map_err(Fault::from) {
-            Ok(Some(found)) => self.insert(folder, number, found),
+        let read_result = directory.open(&name).and_then(|file| pack::read_metadata(&*file));
+        match read_result.map_err(Fault::from) {
+            Ok(Some(metadata)) => self.insert(directory, number, metadata),
             Ok(None) | Err(Fault::Damaged(_)) if self.bounds.is_code => {
                 tracing::error!(name, "discarding a damaged pack: its table cannot be read");
                 self.trash.push(name);
             }
             Ok(None) | Err(Fault::Damaged(_)) => {
-                match damage_record::read(&**folder, &self.record_name(number)) {
-                    Some(found) => self.insert(folder, number, found),
-                    None => self.set_aside(&**folder, name),
+                match damage_record::read(&**directory, &self.record_name(number)) {
+                    Some(metadata) => self.insert(directory, number, metadata),
+                    None => self.set_aside(&**directory, name),
                 }
             }
             Err(Fault::Transient(error)) => return Err(error),
@@ -205,232 +215,252 @@ impl Index {
         Ok(())
     }
 
-    /// Leaves the file of an unidentified copy on the disk for as long as any job is kept.
-    fn set_aside(&mut self, folder: &dyn Folder, name: String) {
+    /// Keeps the file of an unidentified copy on the disk for as long as finished jobs are
+    /// retained.
+    fn set_aside(&mut self, directory: &dyn Folder, name: String) {
         tracing::error!(name, "ignoring a damaged output copy: its table cannot be read");
-        let modified_ns = folder.open(&name).ok().and_then(|file| file.modified_ns());
-        let modified_ms = modified_ns.and_then(|ns| u64::try_from(ns / 1_000_000).ok());
-        let until_ms = modified_ms.unwrap_or(self.opened_ms).saturating_add(ENDED_LIFE_MS);
-        self.unidentified.insert(name, until_ms);
+        let modified_at_ns = directory.open(&name).ok().and_then(|file| file.modified_ns());
+        let modified_at_ms =
+            modified_at_ns.and_then(|time_ns| u64::try_from(time_ns / 1_000_000).ok());
+        let expires_at_ms = modified_at_ms.unwrap_or(self.opened_ms).saturating_add(ENDED_LIFE_MS);
+        self.unidentified.insert(name, expires_at_ms);
     }
 
-    /// Begins a pack if it fits. Evicts nothing.
+    /// Begins to write a bundle if it fits without eviction. Returns its number and writer.
     pub(super) fn begin(
         &mut self,
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         table: Table,
-        used_ms: u64,
+        used_at_ms: u64,
     ) -> Result<(u64, Writer), PacksError> {
-        let need = Usage::of(&table);
+        let required = Usage::of(&table);
         match table.pin {
-            Some(_) => self.admit_pinned(folder, table.owner, need, Share::All)?,
-            None => self.admit(folder, table.owner, need)?,
+            Some(_) => self.admit_pinned(directory, table.owner, required, Share::All)?,
+            None => self.admit(directory, table.owner, required)?,
         }
-        self.create(folder, table, used_ms)
+        self.create(directory, table, used_at_ms)
     }
 
-    /// Begins a pack, regardless of the limits.
+    /// Begins to write a bundle, regardless of the limits. Returns its number and writer.
     pub(super) fn create(
         &mut self,
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         table: Table,
-        used_ms: u64,
+        used_at_ms: u64,
     ) -> Result<(u64, Writer), PacksError> {
         let owner = table.owner;
-        let is_pinned = table.pin.is_some();
+        let is_evacuated = table.pin.is_some();
         let usage = Usage::of(&table);
         let number = self.next;
         self.next += 1;
         let [_, name] = self.file_names(number);
-        let writer = folder.create(&name).and_then(|file| Writer::new(file, table, used_ms));
+        let writer = directory.create(&name).and_then(|file| Writer::new(file, table, used_at_ms));
         let writer = writer.inspect_err(|_| self.trash.push(name))?;
-        *self.accounts.entry(owner).or_default().usage_mut(is_pinned) += usage;
-        self.writing.insert(number, Reservation { owner, is_pinned, usage });
+        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
+        self.writing.insert(number, Reservation { owner, is_pinned: is_evacuated, usage });
         Ok((number, writer))
     }
 
-    /// Adds a pack that was just written.
-    pub(super) fn commit(&mut self, number: u64, table: Table, used_ms: u64) {
+    /// Adds a bundle that was just written, in place of its reservation.
+    pub(super) fn commit(&mut self, number: u64, table: Table, used_at_ms: u64) {
         self.release(number);
-        let Some(folder) = self.folder.clone() else { return };
-        let found =
-            Metadata { table, used_ms: Some(used_ms), has_checksums: true, is_marked: false };
-        self.insert(&folder, number, found);
+        let Some(directory) = self.folder.clone() else { return };
+        let metadata =
+            Metadata { table, used_ms: Some(used_at_ms), has_checksums: true, is_marked: false };
+        self.insert(&directory, number, metadata);
     }
 
-    /// Ends the reservation of a pack that was being written, and returns whether there was one.
+    /// Releases the reservation of a bundle that was being written. Returns whether there was one.
     fn release(&mut self, number: u64) -> bool {
-        let Some(Reservation { owner, is_pinned, usage }) = self.writing.remove(&number) else {
+        let Some(Reservation { owner, is_pinned: is_evacuated, usage }) =
+            self.writing.remove(&number)
+        else {
             return false;
         };
-        *self.accounts.entry(owner).or_default().usage_mut(is_pinned) -= usage;
+        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) -= usage;
         true
     }
 
-    fn insert(&mut self, folder: &Arc<dyn Folder>, number: u64, found: Metadata) {
-        let Metadata { table, used_ms, has_checksums, is_marked } = found;
+    fn insert(&mut self, directory: &Arc<dyn Folder>, number: u64, metadata: Metadata) {
+        let Metadata { table, used_ms: used_at_ms, has_checksums, is_marked: is_marked_damaged } =
+            metadata;
         let owner = table.owner;
         let usage = Usage::of(&table);
-        let used_ms = used_ms.unwrap_or(self.opened_ms);
+        let used_at_ms = used_at_ms.unwrap_or(self.opened_ms);
         let [name, _] = self.file_names(number);
         let file =
-            PackFile::new(Arc::clone(folder), (number, name), table.data_bytes(), has_checksums);
+            PackFile::new(Arc::clone(directory), (number, name), table.data_bytes(), has_checksums);
         let mut hashes = Vec::new();
-        for (hash, place) in table.places().filter(|_| table.label.is_none()) {
-            self.entries.insert((owner, hash, number), Entry { place, used_ms });
+        for (hash, range) in table.places().filter(|_| table.label.is_none()) {
+            self.entries.insert((owner, hash, number), Entry { place: range, used_ms: used_at_ms });
             hashes.push(hash);
         }
-        let copy = table.label.zip(table.contents.first().copied());
-        let copy = copy.map(|(label, list)| OutputPack {
-            is_damaged: is_marked,
+        let label_and_list = table.label.zip(table.contents.first().copied());
+        let copy = label_and_list.map(|(label, list)| OutputPack {
+            is_damaged: is_marked_damaged,
             label,
             list,
             pin: table.pin,
         });
         let label = copy.as_ref().map(|copy| copy.label.clone());
         let file = Arc::new(file);
-        let pack = Pack { owner, usage, used_ms, noted_ms: used_ms, file, hashes, copy };
+        let bundle =
+            Pack { owner, usage, used_ms: used_at_ms, noted_ms: used_at_ms, file, hashes, copy };
         let account = self.accounts.entry(owner).or_default();
-        *account.usage_mut(pack.pin().is_some()) += usage;
-        match pack.pin() {
+        *account.usage_mut(bundle.pin().is_some()) += usage;
+        match bundle.pin() {
             Some(pin) => self.expiry.insert((pin.until_wall_ms, number)),
-            None => account.by_age.insert((used_ms / self.bounds.same_ms, Reverse(number))),
+            None => account.by_age.insert((used_at_ms / self.bounds.same_ms, Reverse(number))),
         };
-        self.packs.insert(number, pack);
+        self.packs.insert(number, bundle);
         if let Some(label) = label {
             self.set_label(label, number);
         }
     }
 
-    /// Of two copies of one output, the intact one stays, then the evacuated, then the later one.
+    /// Registers a bundle as the copy of an output. If the output already has a copy, one of the
+    /// two is removed: an intact copy is preferred, then an evacuated one, then the newer one.
     fn set_label(&mut self, label: Label, number: u64) {
-        let rank = |number: u64| {
-            let copy = self.packs.get(&number).and_then(|pack| pack.copy.as_ref());
+        let preference = |number: u64| {
+            let copy = self.packs.get(&number).and_then(|bundle| bundle.copy.as_ref());
             (copy.map(|copy| (!copy.is_damaged, copy.pin.is_some())), number)
         };
         match self.labels.get(&label).copied() {
-            Some(other) if rank(other) > rank(number) => self.detach(number),
-            other => {
-                other.into_iter().for_each(|other| self.detach(other));
+            Some(existing) if preference(existing) > preference(number) => self.detach(number),
+            existing => {
+                if let Some(existing) = existing {
+                    self.detach(existing);
+                }
                 self.labels.insert(label, number);
             }
         }
     }
 
-    /// Removes a pack, complete or not, and moves its file to the trash.
+    /// Removes a bundle, complete or not, from the index, and queues its files for deletion.
     pub(super) fn detach(&mut self, number: u64) {
         if self.release(number) {
-            // It has its final name if the last flush failed.
+            // Delete both names: the file already has its final name if only the last flush failed.
             let names = self.file_names(number);
             self.trash.extend(names);
         }
-        let Some(pack) = self.packs.remove(&number) else { return };
-        let account = self.accounts.entry(pack.owner).or_default();
-        *account.usage_mut(pack.pin().is_some()) -= pack.usage;
-        account.by_age.remove(&(pack.used_ms / self.bounds.same_ms, Reverse(number)));
-        if let Some(pin) = pack.pin() {
+        let Some(bundle) = self.packs.remove(&number) else { return };
+        let account = self.accounts.entry(bundle.owner).or_default();
+        *account.usage_mut(bundle.pin().is_some()) -= bundle.usage;
+        account.by_age.remove(&(bundle.used_ms / self.bounds.same_ms, Reverse(number)));
+        if let Some(pin) = bundle.pin() {
             self.expiry.remove(&(pin.until_wall_ms, number));
         }
-        if let Some(copy) = &pack.copy
+        if let Some(copy) = &bundle.copy
             && self.labels.get(&copy.label) == Some(&number)
         {
             self.labels.remove(&copy.label);
         }
-        for hash in &pack.hashes {
-            self.entries.remove(&(pack.owner, *hash, number));
-            self.whole.remove(&(pack.owner, *hash));
+        for hash in &bundle.hashes {
+            self.entries.remove(&(bundle.owner, *hash, number));
+            self.whole.remove(&(bundle.owner, *hash));
         }
-        self.layouts.retain(|(_, packs, _)| !packs.contains(&number));
-        if pack.copy.as_ref().is_some_and(|copy| copy.is_damaged) {
-            let record = self.record_name(number);
-            self.trash.push(record);
+        self.layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));
+        if bundle.copy.as_ref().is_some_and(|copy| copy.is_damaged) {
+            let record_name = self.record_name(number);
+            self.trash.push(record_name);
         }
-        self.trash.push(pack.file.name.clone());
+        self.trash.push(bundle.file.name.clone());
     }
 
     /// Removes the evacuated and unidentified copies whose retention period is over.
-    pub(super) fn expire(&mut self, wall_ms: u64) {
+    pub(super) fn expire(&mut self, now_wall_ms: u64) {
         let trash = &mut self.trash;
-        self.unidentified.retain(|name, until_ms| {
-            trash.extend((*until_ms < wall_ms).then(|| name.clone()));
-            *until_ms >= wall_ms
+        self.unidentified.retain(|name, expires_at_ms| {
+            if *expires_at_ms < now_wall_ms {
+                trash.push(name.clone());
+            }
+            *expires_at_ms >= now_wall_ms
         });
-        while let Some(&(until_ms, number)) = self.expiry.first()
-            && until_ms < wall_ms
+        while let Some(&(expires_at_ms, number)) = self.expiry.first()
+            && expires_at_ms < now_wall_ms
         {
             self.detach(number);
         }
     }
 
-    /// The packs that have a content. Reads use the first one.
+    /// The bundles that have a content, as (bundle number, entry). Reads use the first one.
     pub(super) fn entries(
         &self,
         owner: PrincipalId,
         hash: Hash,
     ) -> impl Iterator<Item = (u64, Entry)> {
-        let all = self.entries.range((owner, hash, 0)..=(owner, hash, u64::MAX));
-        all.map(|((_, _, number), entry)| (*number, *entry))
+        let entries = self.entries.range((owner, hash, 0)..=(owner, hash, u64::MAX));
+        entries.map(|((_, _, number), entry)| (*number, *entry))
     }
 
-    /// The pack from which a content is read, and its place there.
+    /// The bundle from which a content is read, and the content's byte range in it.
     pub(super) fn find(&self, owner: PrincipalId, hash: Hash) -> Option<(&Arc<PackFile>, Place)> {
         let (number, entry) = self.entries(owner, hash).next()?;
         Some((&self.packs.get(&number)?.file, entry.place))
     }
 
-    /// Like [`Index::find`], if the length matches too.
+    /// Like [`Index::find_by_hash`], but also requires the length to match.
     pub(super) fn locate(
         &self,
         owner: PrincipalId,
         content: &Content,
     ) -> Option<(&Arc<PackFile>, Place)> {
-        self.find(owner, content.sha256).filter(|(_, place)| place.len == content.len)
+        self.find(owner, content.sha256).filter(|(_, range)| range.len == content.len)
     }
 
     /// Marks contents as used.
-    pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[Content], wall_ms: u64) {
-        let mut used = BTreeSet::new();
+    pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[Content], now_wall_ms: u64) {
+        let mut used_bundles = BTreeSet::new();
         for Content { sha256, .. } in contents {
-            let mut all = self.entries.range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
-            if let Some(((_, _, number), entry)) = all.next() {
-                entry.used_ms = entry.used_ms.max(wall_ms);
-                used.insert(*number);
+            let mut entries =
+                self.entries.range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
+            if let Some(((_, _, number), entry)) = entries.next() {
+                entry.used_ms = entry.used_ms.max(now_wall_ms);
+                used_bundles.insert(*number);
             }
         }
-        let by_age = &mut self.accounts.entry(owner).or_default().by_age;
-        let same_ms = self.bounds.same_ms;
-        for number in used {
-            let Some(pack) = self.packs.get_mut(&number) else { continue };
-            by_age.remove(&(pack.used_ms / same_ms, Reverse(number)));
-            pack.used_ms = pack.used_ms.max(wall_ms);
-            by_age.insert((pack.used_ms / same_ms, Reverse(number)));
-            if pack.used_ms - pack.noted_ms >= NOTE_MS {
-                pack.noted_ms = pack.used_ms;
-                // If this fails, the pack only expires earlier after a restart.
-                let _ = pack.file.open().and_then(|file| pack::note_use(&*file, wall_ms));
+        let eviction_order = &mut self.accounts.entry(owner).or_default().by_age;
+        let granularity_ms = self.bounds.same_ms;
+        for number in used_bundles {
+            let Some(bundle) = self.packs.get_mut(&number) else { continue };
+            eviction_order.remove(&(bundle.used_ms / granularity_ms, Reverse(number)));
+            bundle.used_ms = bundle.used_ms.max(now_wall_ms);
+            eviction_order.insert((bundle.used_ms / granularity_ms, Reverse(number)));
+            if bundle.used_ms - bundle.noted_ms >= NOTE_MS {
+                bundle.noted_ms = bundle.used_ms;
+                // Ignore errors: the only effect is that the bundle expires earlier after a
+                // restart.
+                let _ = bundle.file.open().and_then(|file| pack::note_use(&*file, now_wall_ms));
             }
         }
     }
 
-    /// A stream that was read recently. For a copy, it must be in this pack.
-    pub(super) fn cached(&self, tree: TreeId, pack: Option<u64>) -> Option<Arc<Layout>> {
-        let (_, _, layout) = self.layouts.iter().find(|(other, packs, _)| {
-            *other == tree && pack.is_none_or(|pack| packs.contains(&pack))
+    /// The cached layout of a recently read tree. With `bundle_number`, only a layout that refers
+    /// to that bundle matches.
+    pub(super) fn cached(&self, tree: TreeId, bundle_number: Option<u64>) -> Option<Arc<Layout>> {
+        let (_, _, layout) = self.layouts.iter().find(|(cached_tree, bundle_numbers, _)| {
+            *cached_tree == tree
+                && bundle_number.is_none_or(|bundle_number| bundle_numbers.contains(&bundle_number))
         })?;
         Some(Arc::clone(layout))
     }
 
-    /// Remembers a stream until one of its packs is removed.
-    pub(super) fn cache(&mut self, tree: TreeId, packs: BTreeSet<u64>, layout: &Arc<Layout>) {
-        self.layouts.push_front((tree, packs, Arc::clone(layout)));
+    /// Caches the layout of a tree, at most until one of its bundles is removed.
+    pub(super) fn cache(
+        &mut self,
+        tree: TreeId,
+        bundle_numbers: BTreeSet<u64>,
+        layout: &Arc<Layout>,
+    ) {
+        self.layouts.push_front((tree, bundle_numbers, Arc::clone(layout)));
         self.layouts.truncate(OPEN_TREES_MAX);
     }
 }
 
-/// Deletes the files of removed packs.
-pub(super) fn delete(folder: &dyn Folder, names: Vec<String>) {
+/// Deletes the files of removed bundles.
+pub(super) fn delete(directory: &dyn Folder, names: Vec<String>) {
     for name in names {
-        match folder.remove(&name) {
+        match directory.remove(&name) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(name, %error, "cannot delete a pack"),

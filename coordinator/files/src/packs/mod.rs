@@ -1,18 +1,20 @@
 //! Job code and copies of outputs on a coordinator's disk, outside of the Raft log.
 //!
-//! One upload is one file, a pack: the file list, and the contents that were missing. So two
-//! thousand files cost one flush.
+//! Each upload is stored as one file, a *bundle*, so that two thousand files cost one flush. A
+//! bundle holds a file list and the *contents* (file data, identified by hash) that the coordinator
+//! lacked. A file list together with the contents that it names is a *tree*.
 //!
 //! **Invariants.**
-//! - A pack gets its name once all of it is on the disk and each hash was checked.
-//! - Reads are verified. Damaged data counts as missing. Damaged code is discarded; a damaged copy
-//!   stays until it is replaced, because it may be the last one.
+//! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
+//! - Reads are verified. Damaged data counts as missing. Damaged code is discarded; a damaged
+//!   output copy is kept until it is replaced, because it may be the last one.
 //! - Code is identified by owner and hash: an upload reveals nothing about another user's files.
-//! - The code of unfinished jobs stays. The rest is a cache with limits, which leaves free space
-//!   for the log. The user who stores the most is evicted first (docs/adr/0066).
-//! - An evacuated copy stays until it expires or its job is removed. One that does not fit is
+//! - The code of unfinished jobs is never evicted. The rest is a cache with limits, which leaves
+//!   free space for the Raft log. Eviction starts with the user who stores the most
+//!   (docs/adr/0066).
+//! - An evacuated copy is kept until it expires or its job is removed. One that does not fit is
 //!   refused (docs/adr/0064).
-//! - The data of packs is not read or written, and files are not deleted, under the index's lock.
+//! - Bundle data is not read or written, and files are not deleted, under the index lock.
 
 mod backup;
 mod code;
@@ -54,37 +56,38 @@ pub use upload::Upload;
 use yard_common::id::PrincipalId;
 use yard_runtime::digest::{Hash, hex};
 
-/// Names the files of a job: whose they are, and the hash of their list.
+/// Identifies a file tree, such as a job's code: its owner, and the hash of its file list.
 pub type TreeId = (PrincipalId, Hash);
 
-/// How much is kept.
+/// The settings and limits of a [`BundleStore`].
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// How names of files begin.
+    /// The prefix of the store's file names.
     prefix: &'static str,
-    /// Whether the packs are code, which a client can upload again. Otherwise they are copies.
+    /// Whether the store holds code, which a client can upload again, rather than output copies.
     is_code: bool,
-    /// The limits of all owners together, and of each one.
+    /// The limit for all owners together.
     all: Usage,
+    /// The limit for each owner.
     owner: Usage,
-    /// How long what was just used stays, whoever needs room.
+    /// How long data is protected from eviction after its last use.
     kept_ms: u64,
-    /// Uses within so long count as one.
+    /// The granularity of the eviction order: uses within one such interval count as simultaneous.
     same_ms: u64,
-    /// What is left free on the disk.
+    /// The disk space that must stay free.
     spared_bytes: u64,
-    /// The bytes of evacuated copies, which do not count against the other limits.
+    /// The limit on evacuated copies, which do not count against the other limits.
     evacuated_bytes: u64,
 }
 
 impl Bounds {
-    /// The same, with space for evacuated copies.
-    pub fn with_evacuated(self, evacuated_bytes: u64) -> Bounds {
-        Bounds { evacuated_bytes, ..self }
+    /// Returns these limits with the given space for evacuated copies.
+    pub fn with_evacuated(self, evacuated_bytes_max: u64) -> Bounds {
+        Bounds { evacuated_bytes: evacuated_bytes_max, ..self }
     }
 }
 
-/// Those of code, without which its jobs fail.
+/// The limits of the store for job code.
 pub const CODE: Bounds = Bounds {
     prefix: "code",
     is_code: true,
@@ -99,42 +102,44 @@ pub const CODE: Bounds = Bounds {
     spared_bytes: PACKS_SPARED_BYTES,
     evacuated_bytes: 0,
 };
-/// Those of copies of outputs, which share no contents: the oldest makes room for the next,
-/// unless its node is gone.
+/// The limits of the store for output copies. Copies share no contents, so the oldest is evicted
+/// for a new one, unless its node no longer serves the output.
 pub const OUTPUTS: Bounds =
     Bounds { prefix: "output", is_code: false, kept_ms: 0, same_ms: 1, ..CODE };
 
-/// Why an upload was not taken.
+/// Why an upload or another operation on the store failed.
 #[derive(Debug, Error)]
 pub enum PacksError {
-    /// The disk.
+    /// A disk operation failed.
     #[error("cannot access the disk: {0}")]
     Disk(#[from] io::Error),
-    /// There is no room for it.
+    /// The upload does not fit.
     #[error("not enough space: {0}")]
     Full(Shortage),
-    /// A content is another one than the list says.
+    /// A content does not match this hash from the file list.
     #[error("a file arrived damaged: its SHA-256 is not {}", hex(.0))]
     Damaged(Hash),
-    /// There is more or less of it than the list says.
+    /// The upload is longer or shorter than its file list declares.
     #[error("the size of the upload does not match its file list")]
     Length,
 }
 
-/// The packs of a member. Clones are the same ones.
+/// The bundles in one directory of a coordinator. Clones share the same store.
 #[derive(Clone)]
 pub struct Packs {
     env: Arc<dyn Env>,
     index: Arc<Mutex<Index>>,
     readers: Arc<Semaphore>,
-    /// Turns to write evacuated copies, so that many nodes do not delay the flushes of the log.
+    /// Limits concurrent writes of evacuated copies, so that many evacuating nodes do not delay the
+    /// flushes of the Raft log.
     writers: Arc<Semaphore>,
-    /// Held while packs are rewritten, so that each is rewritten only once.
+    /// Held while bundles are rewritten, so that each is rewritten only once.
     rewriting: Arc<Mutex<()>>,
     discarded: Arc<Notify>,
-    /// The parsed file lists of the trees that clients read last, from any coordinator.
+    /// The parsed file lists of the trees that clients read recently, whichever coordinator stores
+    /// them.
     pub file_lists: FileLists,
-    /// From where nodes read what many want at once.
+    /// Decides where each node downloads from when many nodes need the same code concurrently.
     pub sources: Sources,
 }
 
@@ -143,42 +148,48 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Packs {
-    /// Those of a folder, which is made when the first upload comes.
-    pub fn new(path: PathBuf, env: Arc<dyn Env>, bounds: Bounds) -> Packs {
-        let index = Arc::new(Mutex::new(Index::new(path, bounds)));
-        let readers = Arc::new(Semaphore::new(CODE_READERS_MAX));
-        let writers = Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX));
-        let (rewriting, discarded, file_lists, sources) = Default::default();
-        Packs { env, index, readers, writers, rewriting, discarded, file_lists, sources }
+    /// Creates a store for the directory at `path`, which is opened or created on first use.
+    pub fn new(path: PathBuf, env: Arc<dyn Env>, limits: Bounds) -> Packs {
+        Packs {
+            env,
+            index: Arc::new(Mutex::new(Index::new(path, limits))),
+            readers: Arc::new(Semaphore::new(CODE_READERS_MAX)),
+            writers: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
+            rewriting: Arc::default(),
+            discarded: Arc::default(),
+            file_lists: FileLists::default(),
+            sources: Sources::default(),
+        }
     }
 
-    /// Turns of agents that fetch.
+    /// The semaphore that limits concurrent code downloads by agents.
     pub fn readers(&self) -> Arc<Semaphore> {
         Arc::clone(&self.readers)
     }
 
-    /// Receives one notification whenever damage was found.
+    /// The signal that is notified whenever damage is detected.
     pub fn discarded(&self) -> Arc<Notify> {
         Arc::clone(&self.discarded)
     }
 
-    /// Runs work on a thread that may block.
+    /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Packs) -> Result<T, PacksError> + Send + 'static,
     ) -> Result<T, PacksError> {
-        let packs = self.clone();
-        run_blocking(&*self.env, move || work(&packs)).await
+        let store = self.clone();
+        run_blocking(&*self.env, move || work(&store)).await
     }
 
-    /// Works on the index, and then deletes the files of the packs that the work removed. Blocks.
+    /// Runs `work` with the locked index. Then releases the lock, and deletes the files of the
+    /// bundles that `work` removed. Blocks.
     fn locked<T>(&self, work: impl FnOnce(&mut Index, &Arc<dyn Folder>) -> T) -> io::Result<T> {
         let mut index = lock(&self.index);
-        let folder = index.open(&*self.env)?;
-        let result = work(&mut index, &folder);
+        let directory = index.open(&*self.env)?;
+        let result = work(&mut index, &directory);
         let trash = std::mem::take(&mut index.trash);
         drop(index);
-        index::delete(&*folder, trash);
+        index::delete(&*directory, trash);
         Ok(result)
     }
 }

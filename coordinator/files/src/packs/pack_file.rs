@@ -1,4 +1,5 @@
-//! Verified reads from one pack. All functions block.
+//! Verified reads from one bundle file. A *content* is the data of one file in the bundle. All file
+//! access blocks.
 
 use super::pack::{self, BLOCK_BYTES, CHECKSUM_BYTES, DATA_AT, Place, Verifier};
 use super::{PacksError, lock};
@@ -13,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use yard_runtime::archive::Content;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
-/// The error number of a disk that cannot read a sector.
+/// The `errno` for a sector that the disk cannot read.
 const EIO: i32 = 5;
 
 /// Why a read failed.
@@ -35,46 +36,45 @@ impl From<io::Error> for Fault {
     }
 }
 
-/// The file of a complete pack.
+/// The file of a completely written bundle.
 pub(super) struct PackFile {
     pub(super) number: u64,
     pub(super) name: String,
     folder: Arc<dyn Folder>,
-    /// The position after the last content.
+    /// The file offset after the last content.
     pub(super) data_end: u64,
     pub(super) has_checksums: bool,
-    /// For a pack without block checksums: the contents that were not hashed yet, by their end.
-    /// None: the table was not read yet.
+    /// For a bundle without block checksums: the contents that have not been hashed yet, by their
+    /// end offset. `None` until the table is read.
     unverified: Mutex<Option<BTreeMap<u64, (Hash, Place)>>>,
     verified: Mutex<Verified>,
 }
 
-/// The contents that [`PackFile::check_unless_recent`] has found intact.
+/// The contents that [`BundleFile::verify_unless_recent`] has found intact.
 #[derive(Default)]
 struct Verified {
-    /// The modification time of the file at the first of these checks, and the time of that check.
+    /// The modification time of the file when the cache was created.
     modified_ns: i128,
     since_ms: u64,
-    /// The position of each content.
+    /// The file offset of each verified content.
     positions: BTreeSet<u64>,
 }
 
 impl PackFile {
     pub(super) fn new(
-        folder: Arc<dyn Folder>,
+        directory: Arc<dyn Folder>,
         (number, name): (u64, String),
         data_bytes: u64,
         has_checksums: bool,
     ) -> PackFile {
         let data_end = DATA_AT.saturating_add(data_bytes);
-        let unverified = Mutex::new(None);
         PackFile {
             number,
             name,
-            folder,
+            folder: directory,
             data_end,
             has_checksums,
-            unverified,
+            unverified: Mutex::new(None),
             verified: Mutex::default(),
         }
     }
@@ -83,82 +83,94 @@ impl PackFile {
         self.folder.open(&self.name)
     }
 
-    /// Reads a range of the data.
-    pub(super) fn read(&self, place: Place) -> Result<Bytes, Fault> {
+    /// Reads and verifies a range of the data.
+    pub(super) fn read(&self, range: Place) -> Result<Bytes, Fault> {
         let file = self.open()?;
         if self.has_checksums {
-            return self.read_blocks(&*file, place);
+            return self.read_blocks(&*file, range);
         }
-        self.hash_once(&*file, place)?;
-        read_exact(&*file, place)
+        self.hash_once(&*file, range)?;
+        read_exact(&*file, range)
     }
 
-    /// Reads a file list.
-    pub(super) fn read_list(&self, hash: Hash, place: Place) -> Result<Bytes, Fault> {
-        let bytes = read_exact(&*self.open()?, place)?;
-        let mut found = Sha256::default();
-        found.update(&bytes);
-        if found.finish() == hash { Ok(bytes) } else { Err(mismatch(&hash)) }
+    /// Reads a file list, and checks it against its hash.
+    pub(super) fn read_list(&self, hash: Hash, range: Place) -> Result<Bytes, Fault> {
+        let bytes = read_exact(&*self.open()?, range)?;
+        let mut hasher = Sha256::default();
+        hasher.update(&bytes);
+        if hasher.finish() == hash { Ok(bytes) } else { Err(mismatch(&hash)) }
     }
 
-    /// Verifies the table and some contents.
+    /// Verifies the table of contents and the given contents.
     pub(super) fn check(&self, contents: &[(Hash, Place)]) -> Result<(), Fault> {
         let file = self.open()?;
         pack::read_table(&*file)?.ok_or_else(damaged_table)?;
         if !self.has_checksums {
-            return contents.iter().try_for_each(|(hash, at)| check_hash(&*file, *hash, *at));
+            return contents.iter().try_for_each(|(hash, range)| check_hash(&*file, *hash, *range));
         }
-        let blocks = contents.iter().filter(|(_, place)| place.len > 0);
-        let blocks: BTreeSet<u64> = blocks.flat_map(|(_, place)| blocks_of(*place)).collect();
+        let non_empty = contents.iter().filter(|(_, range)| range.len > 0);
+        let blocks: BTreeSet<u64> = non_empty.flat_map(|(_, range)| blocks_of(*range)).collect();
         blocks.into_iter().try_for_each(|block| {
+            // Reading one byte verifies its whole block.
             self.read_blocks(&*file, Place { at: DATA_AT + block * BLOCK_BYTES, len: 1 }).map(drop)
         })
     }
 
-    /// Like [`PackFile::check`], but skips what was verified recently if the file has not changed
-    /// since. Otherwise each job of a sweep would read all of its code.
+    /// Like [`BundleFile::verify`], but for a large bundle skips recently verified contents if the
+    /// file has not changed since. Otherwise each job of a parameter sweep would read all of its
+    /// code.
     pub(super) fn check_unless_recent(
         &self,
         contents: &[(Hash, Place)],
-        wall_ms: u64,
+        now_wall_ms: u64,
     ) -> Result<(), Fault> {
         let is_large = self.data_end - DATA_AT > ALWAYS_VERIFIED_BYTES_MAX;
-        let modified_ns = if is_large { self.open()?.modified_ns() } else { None };
-        let Some(modified_ns) = modified_ns else { return self.check(contents) };
-        // Held during the check, so that concurrent submissions read the data once.
-        let mut verified = lock(&self.verified);
-        if verified.modified_ns != modified_ns || verified.since_ms.abs_diff(wall_ms) >= VERIFIED_MS
+        let modified_at_ns = if is_large { self.open()?.modified_ns() } else { None };
+        let Some(modified_at_ns) = modified_at_ns else { return self.check(contents) };
+        // Hold the lock during verification, so that concurrent submissions read the data only
+        // once.
+        let mut cache = lock(&self.verified);
+        if cache.modified_ns != modified_at_ns
+            || cache.since_ms.abs_diff(now_wall_ms) >= VERIFIED_MS
         {
-            *verified = Verified { modified_ns, since_ms: wall_ms, positions: BTreeSet::new() };
+            *cache = Verified {
+                modified_ns: modified_at_ns,
+                since_ms: now_wall_ms,
+                positions: BTreeSet::new(),
+            };
         }
-        let mut due = contents.to_vec();
-        due.retain(|(_, place)| place.len > 0 && !verified.positions.contains(&place.at));
-        if !due.is_empty() {
-            self.check(&due)?;
-            verified.positions.extend(due.iter().map(|(_, place)| place.at));
+        let mut unverified = contents.to_vec();
+        unverified.retain(|(_, range)| range.len > 0 && !cache.positions.contains(&range.at));
+        if !unverified.is_empty() {
+            self.check(&unverified)?;
+            cache.positions.extend(unverified.iter().map(|(_, range)| range.at));
         }
         Ok(())
     }
 
-    /// Reads the blocks that hold a range, compares their checksums, and returns the range.
-    fn read_blocks(&self, file: &dyn File, place: Place) -> Result<Bytes, Fault> {
-        let blocks = blocks_of(place);
-        let at = DATA_AT + blocks.start * BLOCK_BYTES;
-        let end = self.data_end.min(DATA_AT + blocks.end * BLOCK_BYTES);
-        let data = read_exact(file, Place { at, len: end - at })?;
-        let sums = Place {
+    /// Reads and verifies the blocks that contain a range, and returns the bytes of the range.
+    fn read_blocks(&self, file: &dyn File, range: Place) -> Result<Bytes, Fault> {
+        let blocks = blocks_of(range);
+        let blocks_start = DATA_AT + blocks.start * BLOCK_BYTES;
+        let blocks_end = self.data_end.min(DATA_AT + blocks.end * BLOCK_BYTES);
+        let data = read_exact(file, Place { at: blocks_start, len: blocks_end - blocks_start })?;
+        let checksum_range = Place {
             at: self.data_end + blocks.start * CHECKSUM_BYTES,
             len: (blocks.end - blocks.start) * CHECKSUM_BYTES,
         };
-        let sums = read_exact(file, sums)?;
-        let mut pairs = data.chunks(BLOCK_BYTES as usize).zip(sums.chunks(CHECKSUM_BYTES as usize));
-        if let Some(bad) = pairs.position(|(data, sum)| crc32fast::hash(data).to_le_bytes() != sum)
-        {
-            let at = at + bad as u64 * BLOCK_BYTES;
-            return Err(Fault::Damaged(format!("the block at offset {at} has a wrong checksum")));
+        let checksums = read_exact(file, checksum_range)?;
+        let damaged_index = data
+            .chunks(BLOCK_BYTES as usize)
+            .zip(checksums.chunks(CHECKSUM_BYTES as usize))
+            .position(|(block, checksum)| crc32fast::hash(block).to_le_bytes() != checksum);
+        if let Some(damaged_index) = damaged_index {
+            let offset = blocks_start + damaged_index as u64 * BLOCK_BYTES;
+            return Err(Fault::Damaged(format!(
+                "the block at offset {offset} has a wrong checksum"
+            )));
         }
-        let start = (place.at - at) as usize;
-        Ok(data.slice(start..start + place.len as usize))
+        let start = (range.at - blocks_start) as usize;
+        Ok(data.slice(start..start + range.len as usize))
     }
 
     /// Hashes the contents that overlap a range, unless an earlier read has done so.
@@ -166,22 +178,25 @@ impl PackFile {
         let mut guard = lock(&self.unverified);
         if guard.is_none() {
             let (table, _) = pack::read(file)?.ok_or_else(damaged_table)?;
-            let hashed = |place: &Place| (1..=HASHED_ON_READ_BYTES_MAX).contains(&place.len);
-            let all = table.places().filter(|(_, place)| hashed(place));
-            *guard = Some(all.map(|(hash, place)| (place.at + place.len, (hash, place))).collect());
+            let should_hash =
+                |content: &Place| (1..=HASHED_ON_READ_BYTES_MAX).contains(&content.len);
+            let contents = table.places().filter(|(_, content)| should_hash(content));
+            let by_end =
+                contents.map(|(hash, content)| (content.at + content.len, (hash, content)));
+            *guard = Some(by_end.collect());
         }
-        let unverified = guard.get_or_insert_default();
-        while let Some((&end, &(hash, place))) = unverified.range(range.at + 1..).next()
-            && place.at < range.at + range.len
+        let unhashed = guard.get_or_insert_default();
+        while let Some((&end, &(hash, content))) = unhashed.range(range.at + 1..).next()
+            && content.at < range.at + range.len
         {
-            check_hash(file, hash, place)?;
-            unverified.remove(&end);
+            check_hash(file, hash, content)?;
+            unhashed.remove(&end);
         }
         Ok(())
     }
 }
 
-/// Verifies a whole pack, step by step.
+/// Verifies a whole bundle incrementally.
 pub(super) struct Scan {
     pack: Arc<PackFile>,
     file: Arc<dyn File>,
@@ -191,64 +206,66 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Verifies the table.
-    pub(super) fn begin(pack: Arc<PackFile>) -> Result<Scan, Fault> {
-        let file = pack.open()?;
+    /// Verifies the table of contents, and starts a scan of the data.
+    pub(super) fn begin(bundle: Arc<PackFile>) -> Result<Scan, Fault> {
+        let file = bundle.open()?;
         let (table, _) = pack::read(&*file)?.ok_or_else(damaged_table)?;
         let verifier = Verifier::default();
-        Ok(Scan { pack, file, contents: table.contents, verifier, at: DATA_AT })
+        Ok(Scan { pack: bundle, file, contents: table.contents, verifier, at: DATA_AT })
     }
 
-    /// Verifies the next bytes, and returns whether they were the last.
-    pub(super) fn step(&mut self, bytes: u64) -> Result<bool, Fault> {
-        let place = Place { at: self.at, len: bytes.min(self.pack.data_end - self.at) };
-        let data = if self.pack.has_checksums && place.len > 0 {
-            self.pack.read_blocks(&*self.file, place)?
+    /// Verifies up to `bytes_max` more bytes, and returns whether the scan is complete.
+    pub(super) fn step(&mut self, bytes_max: u64) -> Result<bool, Fault> {
+        let range = Place { at: self.at, len: bytes_max.min(self.pack.data_end - self.at) };
+        let data = if self.pack.has_checksums && range.len > 0 {
+            self.pack.read_blocks(&*self.file, range)?
         } else {
-            read_exact(&*self.file, place)?
+            read_exact(&*self.file, range)?
         };
-        self.at += place.len;
-        let fault = |error| match error {
+        self.at += range.len;
+        let to_fault = |error| match error {
             PacksError::Damaged(hash) => mismatch(&hash),
             PacksError::Disk(_) | PacksError::Full(_) | PacksError::Length => damaged_table(),
         };
-        self.verifier.take(&self.contents, &data).map_err(fault)?;
+        self.verifier.take(&self.contents, &data).map_err(to_fault)?;
         let is_done = self.at == self.pack.data_end;
         if is_done {
-            self.verifier.finish(&self.contents).map_err(fault)?;
+            self.verifier.finish(&self.contents).map_err(to_fault)?;
         }
         Ok(is_done)
     }
 }
 
-/// Compares a content with its hash.
-pub(super) fn check_hash(file: &dyn File, hash: Hash, place: Place) -> Result<(), Fault> {
-    let mut found = Sha256::default();
-    for piece in pieces(place) {
-        found.update(&read_exact(file, piece)?);
+/// Checks the content in `range` against its hash.
+pub(super) fn check_hash(file: &dyn File, hash: Hash, range: Place) -> Result<(), Fault> {
+    let mut hasher = Sha256::default();
+    for piece in pieces(range) {
+        hasher.update(&read_exact(file, piece)?);
     }
-    if found.finish() == hash { Ok(()) } else { Err(mismatch(&hash)) }
+    if hasher.finish() == hash { Ok(()) } else { Err(mismatch(&hash)) }
 }
 
 /// Splits a range into pieces that fit into memory.
-pub(super) fn pieces(place: Place) -> impl Iterator<Item = Place> {
-    let end = place.at + place.len;
-    let piece = move |at: u64| Place { at, len: (end - at).min(LOG_READ_BYTES_MAX as u64) };
-    (place.at..end).step_by(LOG_READ_BYTES_MAX).map(piece)
+pub(super) fn pieces(range: Place) -> impl Iterator<Item = Place> {
+    let end = range.at + range.len;
+    let piece_at =
+        move |offset: u64| Place { at: offset, len: (end - offset).min(LOG_READ_BYTES_MAX as u64) };
+    (range.at..end).step_by(LOG_READ_BYTES_MAX).map(piece_at)
 }
 
 /// Reads a range without verifying it.
-pub(super) fn read_exact(file: &dyn File, place: Place) -> Result<Bytes, Fault> {
-    let mut bytes = vec![0; usize::try_from(place.len).map_err(io::Error::other)?];
-    if file.read_at(place.at, &mut bytes)? < bytes.len() {
+pub(super) fn read_exact(file: &dyn File, range: Place) -> Result<Bytes, Fault> {
+    let mut bytes = vec![0; usize::try_from(range.len).map_err(io::Error::other)?];
+    if file.read_at(range.at, &mut bytes)? < bytes.len() {
         return Err(Fault::Damaged("the file is truncated".into()));
     }
     Ok(bytes.into())
 }
 
-fn blocks_of(place: Place) -> std::ops::Range<u64> {
-    let start = place.at - DATA_AT;
-    start / BLOCK_BYTES..(start + place.len).div_ceil(BLOCK_BYTES)
+/// The indexes of the blocks that overlap a range.
+fn blocks_of(range: Place) -> std::ops::Range<u64> {
+    let start = range.at - DATA_AT;
+    start / BLOCK_BYTES..(start + range.len).div_ceil(BLOCK_BYTES)
 }
 
 fn mismatch(hash: &Hash) -> Fault {

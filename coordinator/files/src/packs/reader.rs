@@ -1,4 +1,4 @@
-//! Reads stored contents as one stream.
+//! Reads stored file data, which may be spread over several bundles, as one stream.
 
 use super::Packs;
 use super::pack::Place;
@@ -9,21 +9,22 @@ use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
 
-/// Reads a stream from any offset, and verifies what it reads.
+/// Reads a stream from any offset, and verifies the data.
 pub struct Reader {
     pub(super) packs: Packs,
     pub(super) layout: Arc<Layout>,
 }
 
-/// Where the bytes of a stream are: a head in memory, then ranges of packs.
+/// Maps a stream to storage: a head in memory, followed by ranges of bundles.
 pub(super) struct Layout {
     head: Bytes,
     parts: Vec<Part>,
     len: u64,
 }
 
+/// A part of the stream that is contiguous in one bundle.
 struct Part {
-    /// Its offset in the stream.
+    /// The offset of the part in the stream.
     from: u64,
     pack: Arc<PackFile>,
     place: Place,
@@ -34,19 +35,20 @@ impl Layout {
         Layout { len: head.len() as u64, head: head.into(), parts: Vec::new() }
     }
 
-    /// Appends a range of a pack.
-    pub(super) fn push(&mut self, pack: &Arc<PackFile>, place: Place) {
+    /// Appends a range of a bundle to the stream.
+    pub(super) fn push(&mut self, bundle: &Arc<PackFile>, range: Place) {
         match self.parts.last_mut() {
-            _ if place.len == 0 => {}
-            // Most contents are stored in the order in which they are read.
-            Some(Part { pack: last, place: before, .. })
-                if last.number == pack.number && before.at + before.len == place.at =>
+            _ if range.len == 0 => {}
+            // Merge adjacent ranges: most files are stored in the order in which they are read.
+            Some(Part { pack: last_bundle, place: last_range, .. })
+                if last_bundle.number == bundle.number
+                    && last_range.at + last_range.len == range.at =>
             {
-                before.len += place.len;
+                last_range.len += range.len;
             }
-            _ => self.parts.push(Part { from: self.len, pack: Arc::clone(pack), place }),
+            _ => self.parts.push(Part { from: self.len, pack: Arc::clone(bundle), place: range }),
         }
-        self.len += place.len;
+        self.len += range.len;
     }
 }
 
@@ -61,11 +63,11 @@ impl Reader {
         self.len() == 0
     }
 
-    /// The next bytes from an offset on; empty: the end of the stream.
+    /// Reads the next bytes at `offset`. The result is empty at the end of the stream.
     ///
     /// # Errors
     /// `InvalidData` if the bytes are damaged: they count as missing from then on. `NotFound` if
-    /// their pack was removed or rewritten since the reader was created.
+    /// their bundle was removed or rewritten since the reader was created.
     pub async fn piece(self: &Arc<Self>, env: &dyn Env, offset: u64) -> io::Result<Bytes> {
         if let Some(bytes) = self.in_memory(offset) {
             return Ok(bytes);
@@ -74,26 +76,27 @@ impl Reader {
         run_blocking(env, move || reader.read(offset)).await
     }
 
-    /// Like [`Reader::piece`], but blocks.
+    /// Like [`ContentReader::read_piece`], but blocks.
     pub fn read(&self, offset: u64) -> io::Result<Bytes> {
         if let Some(bytes) = self.in_memory(offset) {
             return Ok(bytes);
         }
         let parts = &self.layout.parts;
-        let at = parts.partition_point(|part| part.from + part.place.len <= offset);
-        let part = parts.get(at).ok_or(io::ErrorKind::UnexpectedEof)?;
-        let skipped = offset - part.from;
-        let len = (part.place.len - skipped).min(LOG_READ_BYTES_MAX as u64);
-        let read = part.pack.read(Place { at: part.place.at + skipped, len });
-        read.map_err(|fault| self.packs.on_fault(&part.pack, fault))
+        let part_index = parts.partition_point(|part| part.from + part.place.len <= offset);
+        let part = parts.get(part_index).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let offset_in_part = offset - part.from;
+        let len = (part.place.len - offset_in_part).min(LOG_READ_BYTES_MAX as u64);
+        let result = part.pack.read(Place { at: part.place.at + offset_in_part, len });
+        result.map_err(|fault| self.packs.on_fault(&part.pack, fault))
     }
 
+    /// Serves a read that needs no disk access: in the head, or at the end of the stream.
     fn in_memory(&self, offset: u64) -> Option<Bytes> {
         if offset >= self.len() {
             return Some(Bytes::new());
         }
         let head = &self.layout.head;
-        let at = usize::try_from(offset).ok().filter(|at| *at < head.len())?;
-        Some(head.slice(at..head.len().min(at + LOG_READ_BYTES_MAX)))
+        let start = usize::try_from(offset).ok().filter(|start| *start < head.len())?;
+        Some(head.slice(start..head.len().min(start + LOG_READ_BYTES_MAX)))
     }
 }

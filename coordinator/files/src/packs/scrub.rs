@@ -1,4 +1,5 @@
-//! The scrub: verifies all packs slowly, so that damage is repaired before the data is needed.
+//! The scrub: a slow background pass that verifies all stored bundles, so that damage is repaired
+//! before the data is needed.
 
 use super::pack_file::{Fault, PackFile, Scan};
 use super::{Packs, PacksError};
@@ -7,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The delay of the first pass, which keeps it away from the start of the process.
+/// The delay before the first pass, so that it does not slow down the start of the process.
 pub(crate) const DELAY: Duration = Duration::from_secs(60);
 /// The pause between two passes.
 pub(crate) const PAUSE: Duration = Duration::from_secs(6 * 3_600);
-/// The pause after each step. Each pack takes at least one step.
+/// The pause after each step. Each bundle takes at least one step.
 pub(crate) const STEP_MS: u64 = 50;
 const STEP_BYTES: u64 = SCRUB_BYTES_PER_SECOND * STEP_MS / 1_000;
 
 impl Packs {
-    /// Verifies all packs again and again, and discards what is damaged. Never returns.
+    /// Verifies all bundles in an endless loop. Discards damaged code, and marks damaged copies.
     pub async fn scrub(&self) {
         sleep(DELAY).await;
         loop {
@@ -27,16 +28,16 @@ impl Packs {
         }
     }
 
-    /// Verifies the packs that exist now.
+    /// Makes one pass over the bundles that currently exist.
     async fn scrub_once(&self) -> Result<(), PacksError> {
-        let numbers = |packs: &Packs| {
-            Ok(packs.locked(|index, _| index.packs.keys().copied().collect::<Vec<u64>>())?)
+        let list_numbers = |store: &Packs| {
+            Ok(store.locked(|index, _| index.packs.keys().copied().collect::<Vec<u64>>())?)
         };
-        for number in self.blocking(numbers).await? {
+        for number in self.blocking(list_numbers).await? {
             let mut scan = None;
             loop {
-                let step = self.blocking(move |packs| packs.scrub_step(number, scan)).await;
-                scan = step.unwrap_or_else(|error| {
+                let step_result = self.blocking(move |store| store.scrub_step(number, scan)).await;
+                scan = step_result.unwrap_or_else(|error| {
                     tracing::warn!(number, %error, "cannot verify a pack");
                     None
                 });
@@ -49,19 +50,22 @@ impl Packs {
         Ok(())
     }
 
-    /// Begins or continues the scan of a pack. None: the scan is over.
+    /// Begins or continues the scan of a bundle. Returns `None` once the scan is over.
     fn scrub_step(&self, number: u64, scan: Option<Scan>) -> Result<Option<Scan>, PacksError> {
-        let found = self.locked(|index, _| Some(Arc::clone(&index.packs.get(&number)?.file)))?;
-        let Some(pack) = found else { return Ok(None) };
-        let scan = scan.map_or_else(|| Scan::begin(Arc::clone(&pack)), Ok);
-        let step = scan.and_then(|mut scan| Ok((!scan.step(STEP_BYTES)?).then_some(scan)));
-        Ok(self.unless_damaged(&pack, step)?.flatten())
+        let bundle = self.locked(|index, _| Some(Arc::clone(&index.packs.get(&number)?.file)))?;
+        let Some(bundle) = bundle else { return Ok(None) };
+        let scan = scan.map_or_else(|| Scan::begin(Arc::clone(&bundle)), Ok);
+        let step_result = scan.and_then(|mut scan| {
+            let is_complete = scan.step(STEP_BYTES)?;
+            Ok((!is_complete).then_some(scan))
+        });
+        Ok(self.unless_damaged(&bundle, step_result)?.flatten())
     }
 }
 
-/// Verifies a whole pack without pauses. Blocks.
-pub(super) fn verify(pack: &Arc<PackFile>) -> Result<(), Fault> {
-    let mut scan = Scan::begin(Arc::clone(pack))?;
+/// Verifies a whole bundle without pauses. Blocks.
+pub(super) fn verify(bundle: &Arc<PackFile>) -> Result<(), Fault> {
+    let mut scan = Scan::begin(Arc::clone(bundle))?;
     while !scan.step(STEP_BYTES)? {}
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Decides whether a pack fits, and which packs are evicted for it (docs/adr/0066).
+//! Decides whether a new bundle fits, and which bundles are evicted for it (docs/adr/0066). A
+//! *content* is the data of one file in a bundle.
 
 use super::index::{Index, Pack};
 use super::pack::{ENTRY_BYTES, Place, Table};
@@ -13,7 +14,7 @@ use std::ops::{Add, AddAssign, SubAssign};
 use yard_common::id::PrincipalId;
 use yard_runtime::digest::Hash;
 
-/// The totals of some packs, or limits on them.
+/// The totals of a set of bundles, or the limits on such totals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) packs: usize,
@@ -21,65 +22,65 @@ pub(super) struct Usage {
     pub(super) bytes: u64,
 }
 
-/// A limit that was reached.
+/// A limit that was reached, with its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// On the total size.
+    /// The maximum total size.
     Bytes(u64),
-    /// On the number of packs.
+    /// The maximum number of bundles.
     Packs(usize),
-    /// On the number of files in them.
+    /// The maximum number of files in all bundles.
     Files(usize),
 }
 
 /// How much of the space for evacuated copies one user may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// All of it.
+    /// The whole space.
     All,
-    /// Half of it.
+    /// Half of the space.
     Half,
 }
 
-/// Why a pack does not fit.
+/// Why a bundle does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
-    /// The owner's quota.
+    /// The owner's quota would be exceeded.
     Owner {
         /// The quota.
         limit: Limit,
-        /// Whether it is that of code, rather than of output copies.
+        /// Whether the quota is for code, rather than for output copies.
         is_code: bool,
     },
-    /// The limit of all users together.
+    /// The limit for all users together would be exceeded.
     All {
         /// The limit.
         limit: Limit,
-        /// Whether it is that of code, rather than of output copies.
+        /// Whether the limit is for code, rather than for output copies.
         is_code: bool,
     },
-    /// The bytes that must stay free on the disk.
+    /// The disk would have less than this many bytes free.
     Disk(u64),
-    /// The bytes of evacuated copies.
+    /// The total size of evacuated copies would exceed its limit.
     Evacuated {
         /// Bytes in use.
         used: u64,
-        /// The limit.
+        /// The limit, in bytes.
         max: u64,
     },
-    /// The number of evacuated copies, or of their files.
+    /// The number of evacuated copies, or of their files, would exceed its limit.
     EvacuatedFiles,
-    /// The owner's share of the space for evacuated copies.
+    /// The owner would exceed one user's share of the space for evacuated copies.
     EvacuatedShare(Limit),
 }
 
-/// The packs that make space for a new one.
+/// The numbers of the bundles to remove or compact, in order to free space.
 #[derive(Debug, Default)]
 #[must_use]
 pub(super) struct Plan {
-    /// Those with nothing in use.
+    /// Bundles in which no content is in use.
     pub(super) remove: Vec<u64>,
-    /// Those whose contents in use are first copied to a new pack.
+    /// Bundles that are removed after their contents in use are copied to a new bundle.
     pub(super) compact: Vec<u64>,
 }
 
@@ -88,12 +89,13 @@ pub(super) struct Plan {
 pub(super) struct Request {
     pub(super) owner: PrincipalId,
     pub(super) need: Usage,
-    /// The free bytes of the disk, and how many of them must stay free.
+    /// The free space of the disk.
     pub(super) free_bytes: u64,
+    /// The disk space that must stay free.
     pub(super) spared_bytes: u64,
 }
 
-/// A pack that can be evicted, and its contents that are in use.
+/// The number of a bundle that can be evicted, and the totals of its contents that are in use.
 type Candidate = (u64, Usage);
 
 impl Usage {
@@ -101,7 +103,7 @@ impl Usage {
         Usage { packs: 1, contents: table.contents.len(), bytes: table.bytes() }
     }
 
-    /// The first of these limits that is exceeded.
+    /// The first limit in `max` that these totals exceed.
     fn exceeds(self, max: Usage) -> Option<Limit> {
         if self.bytes > max.bytes {
             Some(Limit::Bytes(max.bytes))
@@ -112,7 +114,7 @@ impl Usage {
         }
     }
 
-    /// The total that a shortage is about.
+    /// The total that is relevant to a shortage: bundles, files or bytes.
     fn measure(self, shortage: Shortage) -> u64 {
         match shortage {
             Shortage::All { limit: Limit::Packs(_), .. } => self.packs as u64,
@@ -149,56 +151,66 @@ impl SubAssign for Usage {
 }
 
 impl Index {
-    /// The free bytes of the disk, without those that running uploads will take.
-    pub(super) fn free_bytes(&self, folder: &dyn Folder) -> io::Result<u64> {
-        let begun = self.writing.values().fold(Usage::default(), |sum, one| sum + one.usage);
-        Ok(folder.free_bytes()?.saturating_sub(begun.bytes))
+    /// The free space of the disk, minus the space reserved by uploads in progress.
+    pub(super) fn free_bytes(&self, directory: &dyn Folder) -> io::Result<u64> {
+        let reserved = self
+            .writing
+            .values()
+            .fold(Usage::default(), |sum, reservation| sum + reservation.usage);
+        Ok(directory.free_bytes()?.saturating_sub(reserved.bytes))
     }
 
     pub(super) fn request(
         &self,
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         owner: PrincipalId,
-        need: Usage,
+        required: Usage,
     ) -> io::Result<Request> {
-        let free_bytes = self.free_bytes(folder)?;
-        let spared_bytes = self.bounds.spared_bytes;
-        Ok(Request { owner, need, free_bytes, spared_bytes })
+        let free_bytes = self.free_bytes(directory)?;
+        let free_bytes_min = self.bounds.spared_bytes;
+        Ok(Request { owner, need: required, free_bytes, spared_bytes: free_bytes_min })
     }
 
-    /// Checks that a pack fits without eviction.
+    /// Checks that a bundle fits without eviction.
     pub(super) fn admit(
         &self,
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         owner: PrincipalId,
-        need: Usage,
+        required: Usage,
     ) -> Result<(), PacksError> {
-        let request = self.request(folder, owner, need)?;
+        let request = self.request(directory, owner, required)?;
         let shortage = shortage(&self.bounds, &self.usage_with(&request), &request);
         shortage.map_or(Ok(()), |shortage| Err(PacksError::Full(shortage)))
     }
 
-    /// Checks that an evacuated copy fits. Nothing is evicted for one.
+    /// Checks that an evacuated copy fits. Nothing is evicted for such a copy.
     pub(super) fn admit_pinned(
         &self,
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         owner: PrincipalId,
-        need: Usage,
+        required: Usage,
         share: Share,
     ) -> Result<(), PacksError> {
-        let used = self.accounts.values().fold(Usage::default(), |sum, one| sum + one.pinned);
-        let own = self.accounts.get(&owner).map(|account| account.pinned).unwrap_or_default();
+        let used =
+            self.accounts.values().fold(Usage::default(), |sum, account| sum + account.pinned);
+        let owner_used =
+            self.accounts.get(&owner).map(|account| account.pinned).unwrap_or_default();
         let contents = self.bounds.all.contents;
         let bytes = self.bounds.evacuated_bytes;
         let max = Usage { packs: EVACUATED_PACKS_MAX, contents, bytes };
-        let half = Usage { packs: max.packs / 2, contents: contents / 2, bytes: bytes / 2 };
-        let beyond_share = (own + need).exceeds(half).filter(|_| share == Share::Half);
-        let shortage = match ((used + need).exceeds(max), beyond_share) {
-            (Some(Limit::Bytes(max)), _) => Shortage::Evacuated { used: used.bytes, max },
+        let half_max = Usage { packs: max.packs / 2, contents: contents / 2, bytes: bytes / 2 };
+        let exceeded_share =
+            (owner_used + required).exceeds(half_max).filter(|_| share == Share::Half);
+        let shortage = match ((used + required).exceeds(max), exceeded_share) {
+            (Some(Limit::Bytes(bytes_max)), _) => {
+                Shortage::Evacuated { used: used.bytes, max: bytes_max }
+            }
             (Some(Limit::Packs(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
             (None, Some(limit)) => Shortage::EvacuatedShare(limit),
             (None, None) => {
-                if self.free_bytes(folder)?.saturating_sub(need.bytes) >= EVACUATED_SPARED_BYTES {
+                if self.free_bytes(directory)?.saturating_sub(required.bytes)
+                    >= EVACUATED_SPARED_BYTES
+                {
                     return Ok(());
                 }
                 Shortage::Disk(EVACUATED_SPARED_BYTES)
@@ -207,43 +219,47 @@ impl Index {
         Err(PacksError::Full(shortage))
     }
 
-    /// Contents that were used since this time are not evicted.
+    /// Returns the cutoff for eviction: contents used at or after this time are protected.
     ///
-    /// The code of unfinished jobs is marked as used regularly, so the time is never after the last
-    /// such refresh. It is not before the start of the process, either: a pack's file has only one
-    /// time of use, which would protect all of its contents.
-    pub(super) fn protected_since(&self, wall_ms: u64) -> u64 {
-        let since_ms = wall_ms.saturating_sub(self.bounds.kept_ms).max(self.opened_ms).min(wall_ms);
-        if self.bounds.is_code { since_ms.min(self.refreshed_ms) } else { since_ms }
+    /// The code of unfinished jobs is marked as used periodically, so the cutoff is never after the
+    /// last such refresh. Otherwise it is not before the directory was scanned: a bundle's file
+    /// records only one time of use, which would protect all of its contents after a restart.
+    pub(super) fn protected_since(&self, now_wall_ms: u64) -> u64 {
+        let since_wall_ms =
+            now_wall_ms.saturating_sub(self.bounds.kept_ms).max(self.opened_ms).min(now_wall_ms);
+        if self.bounds.is_code { since_wall_ms.min(self.refreshed_ms) } else { since_wall_ms }
     }
 
-    /// Chooses packs until the request fits. Fails, and so evicts nothing, if it cannot fit.
-    pub(super) fn plan(&self, mut request: Request, since_ms: u64) -> Result<Plan, Shortage> {
+    /// Chooses bundles to evict until the request fits. Fails, so that nothing is evicted, if the
+    /// request cannot fit.
+    pub(super) fn plan(&self, mut request: Request, since_wall_ms: u64) -> Result<Plan, Shortage> {
         let mut usage = self.usage_with(&request);
         let mut plan = Plan::default();
-        let mut queues = BTreeMap::new();
-        let mut compacting = BTreeSet::new();
+        let mut candidates_by_owner = BTreeMap::new();
+        let mut compacting_owners = BTreeSet::new();
         while let Some(shortage) = shortage(&self.bounds, &usage, &request) {
-            let merges = matches!(
+            let should_merge = matches!(
                 shortage,
                 Shortage::Owner { limit: Limit::Packs(_), .. }
                     | Shortage::All { limit: Limit::Packs(_), .. }
             );
-            let next = |owner: PrincipalId| {
-                let queue =
-                    queues.entry(owner).or_insert_with(|| self.candidates(owner, since_ms, merges));
-                Some((owner, queue.next()?))
+            let next_candidate = |owner: PrincipalId| {
+                let candidates = candidates_by_owner
+                    .entry(owner)
+                    .or_insert_with(|| self.candidates(owner, since_wall_ms, should_merge));
+                Some((owner, candidates.next()?))
             };
-            let victim = victims(&self.bounds, &usage, request.owner, shortage);
-            let (owner, (number, live)) = victim.into_iter().find_map(next).ok_or(shortage)?;
-            let mut freed = self.packs.get(&number).map(|pack| pack.usage).unwrap_or_default();
-            freed -= live;
-            if live.contents == 0 {
+            let victim_owners = victims(&self.bounds, &usage, request.owner, shortage);
+            let (owner, (number, live_usage)) =
+                victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
+            let mut freed = self.packs.get(&number).map(|bundle| bundle.usage).unwrap_or_default();
+            freed -= live_usage;
+            if live_usage.contents == 0 {
                 plan.remove.push(number);
             } else {
                 plan.compact.push(number);
-                // The contents that stay need one new pack.
-                freed.packs -= usize::from(compacting.insert(owner));
+                // All of an owner's compacted contents are counted as one new bundle.
+                freed.packs -= usize::from(compacting_owners.insert(owner));
             }
             *usage.entry(owner).or_default() -= freed;
             request.free_bytes = request.free_bytes.saturating_add(freed.bytes);
@@ -251,61 +267,67 @@ impl Index {
         Ok(plan)
     }
 
-    /// The usage of each owner, once the request is granted.
+    /// The usage of each owner after the request is granted.
     fn usage_with(&self, request: &Request) -> BTreeMap<PrincipalId, Usage> {
-        let all = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
-        let mut usage: BTreeMap<PrincipalId, Usage> = all.collect();
+        let current = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
+        let mut usage: BTreeMap<PrincipalId, Usage> = current.collect();
         *usage.entry(request.owner).or_default() += request.need;
         usage
     }
 
-    /// An owner's packs in the order of eviction: the unused ones from the oldest, and then those
-    /// of which the least is in use. With `merges`, even packs that are entirely in use: to combine
-    /// them lowers the number of packs.
+    /// An owner's bundles in eviction order: first the unused ones, oldest first; then the partly
+    /// used ones, least used first. With `should_merge`, also includes bundles that are entirely in
+    /// use, because merging them lowers the number of bundles.
     fn candidates(
         &self,
         owner: PrincipalId,
-        since_ms: u64,
-        merges: bool,
+        since_wall_ms: u64,
+        should_merge: bool,
     ) -> impl Iterator<Item = Candidate> {
-        let packs = move || {
-            let ages = self.accounts.get(&owner).into_iter().flat_map(|account| &account.by_age);
-            ages.filter_map(move |(_, Reverse(number))| self.packs.get(number))
+        let owner_bundles = move || {
+            let eviction_order =
+                self.accounts.get(&owner).into_iter().flat_map(|account| &account.by_age);
+            eviction_order.filter_map(move |(_, Reverse(number))| self.packs.get(number))
         };
-        let is_unused = move |pack: &&Pack| match &pack.copy {
-            Some(copy) => pack.used_ms < since_ms && self.serving.contains(&copy.label.node),
-            None => self.in_use(pack, since_ms).next().is_none(),
+        let is_unused = move |bundle: &&Pack| match &bundle.copy {
+            Some(copy) => bundle.used_ms < since_wall_ms && self.serving.contains(&copy.label.node),
+            None => self.in_use(bundle, since_wall_ms).next().is_none(),
         };
-        let unused = packs().filter(is_unused).map(|pack| (pack.file.number, Usage::default()));
+        let unused =
+            owner_bundles().filter(is_unused).map(|bundle| (bundle.file.number, Usage::default()));
         let partly_used = move || {
-            let mut found = Vec::new();
-            for pack in packs() {
-                let live = self.in_use(pack, since_ms).fold(Usage::default(), |sum, (_, place)| {
-                    sum + Usage { packs: 0, contents: 1, bytes: place.len + ENTRY_BYTES }
-                });
-                if live.contents > 0 && (merges || live.contents < pack.usage.contents) {
-                    let per_mille = live.bytes.saturating_mul(1_000) / pack.usage.bytes;
-                    found.push((per_mille, pack.file.number, live));
+            let mut candidates = Vec::new();
+            for bundle in owner_bundles() {
+                let live_usage =
+                    self.in_use(bundle, since_wall_ms).fold(Usage::default(), |sum, (_, range)| {
+                        sum + Usage { packs: 0, contents: 1, bytes: range.len + ENTRY_BYTES }
+                    });
+                if live_usage.contents > 0
+                    && (should_merge || live_usage.contents < bundle.usage.contents)
+                {
+                    let live_per_mille =
+                        live_usage.bytes.saturating_mul(1_000) / bundle.usage.bytes;
+                    candidates.push((live_per_mille, bundle.file.number, live_usage));
                 }
             }
-            found.sort_by_key(|(per_mille, ..)| *per_mille);
-            found.into_iter().map(|(_, number, live)| (number, live))
+            candidates.sort_by_key(|(live_per_mille, ..)| *live_per_mille);
+            candidates.into_iter().map(|(_, number, live_usage)| (number, live_usage))
         };
         unused.chain(std::iter::once_with(partly_used).flatten())
     }
 
-    /// The contents that are read from this pack, and were used since a time. A content that is
-    /// stored twice is read from only one pack.
+    /// The contents that are read from this bundle and were used since the given time. A content
+    /// that is stored twice is read from only one bundle.
     pub(super) fn in_use<'a>(
         &'a self,
-        pack: &'a Pack,
-        since_ms: u64,
+        bundle: &'a Pack,
+        since_wall_ms: u64,
     ) -> impl Iterator<Item = (Hash, Place)> {
-        pack.hashes.iter().filter_map(move |hash| {
-            let mut entries = self.entries(pack.owner, *hash);
-            let (_, first) = entries.next().filter(|(number, _)| *number == pack.file.number)?;
-            let is_used =
-                first.used_ms >= since_ms || entries.any(|(_, other)| other.used_ms >= since_ms);
+        bundle.hashes.iter().filter_map(move |hash| {
+            let mut entries = self.entries(bundle.owner, *hash);
+            let (_, first) = entries.next().filter(|(number, _)| *number == bundle.file.number)?;
+            let is_used = first.used_ms >= since_wall_ms
+                || entries.any(|(_, other)| other.used_ms >= since_wall_ms);
             is_used.then_some((*hash, first.place))
         })
     }
@@ -313,25 +335,28 @@ impl Index {
 
 /// The first limit that this usage exceeds.
 fn shortage(
-    bounds: &Bounds,
+    limits: &Bounds,
     usage: &BTreeMap<PrincipalId, Usage>,
     request: &Request,
 ) -> Option<Shortage> {
-    let is_code = bounds.is_code;
-    if let Some(limit) = usage.get(&request.owner).and_then(|own| own.exceeds(bounds.owner)) {
+    let is_code = limits.is_code;
+    if let Some(limit) =
+        usage.get(&request.owner).and_then(|owner_usage| owner_usage.exceeds(limits.owner))
+    {
         return Some(Shortage::Owner { limit, is_code });
     }
-    let all = usage.values().fold(Usage::default(), |sum, one| sum + *one);
-    if let Some(limit) = all.exceeds(bounds.all) {
+    let total = usage.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
+    if let Some(limit) = total.exceeds(limits.all) {
         return Some(Shortage::All { limit, is_code });
     }
-    let is_short = request.free_bytes < request.spared_bytes.saturating_add(request.need.bytes);
-    is_short.then_some(Shortage::Disk(request.spared_bytes))
+    let is_disk_short =
+        request.free_bytes < request.spared_bytes.saturating_add(request.need.bytes);
+    is_disk_short.then_some(Shortage::Disk(request.spared_bytes))
 }
 
-/// The owners whose packs may be evicted, from the one who stores the most.
+/// The owners whose bundles may be evicted, starting with the one who stores the most.
 fn victims(
-    bounds: &Bounds,
+    limits: &Bounds,
     usage: &BTreeMap<PrincipalId, Usage>,
     requester: PrincipalId,
     shortage: Shortage,
@@ -339,13 +364,16 @@ fn victims(
     if matches!(shortage, Shortage::Owner { .. }) {
         return vec![requester];
     }
-    let stored = |owner: &PrincipalId| usage.get(owner).map_or(0, |own| own.measure(shortage));
+    let stored_amount = |owner: &PrincipalId| {
+        usage.get(owner).map_or(0, |owner_usage| owner_usage.measure(shortage))
+    };
     let mut owners: Vec<PrincipalId> = usage.keys().copied().collect();
-    // Unused code can be uploaded again. A copy is not given up for a user who stores more.
+    // Any owner's unused code may be evicted, since it can be uploaded again. Another user's output
+    // copies are evicted only if that user stores more than the requester.
     owners.retain(|owner| {
-        bounds.is_code || *owner == requester || stored(owner) > stored(&requester)
+        limits.is_code || *owner == requester || stored_amount(owner) > stored_amount(&requester)
     });
-    owners.sort_by_key(|owner| (Reverse(stored(owner)), *owner != requester));
+    owners.sort_by_key(|owner| (Reverse(stored_amount(owner)), *owner != requester));
     owners
 }
 
@@ -378,14 +406,18 @@ impl fmt::Display for Shortage {
             Shortage::All { limit, is_code: false } => {
                 write!(f, "output copies fill the coordinator's limit of {limit}")
             }
-            Shortage::Disk(max) => {
-                write!(f, "less than {} MiB of a coordinator's disk would be free", max >> 20)
+            Shortage::Disk(free_bytes_min) => {
+                write!(
+                    f,
+                    "less than {} MiB of a coordinator's disk would be free",
+                    free_bytes_min >> 20
+                )
             }
-            Shortage::Evacuated { used, max } => write!(
+            Shortage::Evacuated { used: used_bytes, max: bytes_max } => write!(
                 f,
                 "it would exceed evacuated_mib = {} in coordinator.toml ({} MiB are in use)",
-                max >> 20,
-                used >> 20
+                bytes_max >> 20,
+                used_bytes >> 20
             ),
             Shortage::EvacuatedFiles => f.write_str("it holds the maximum number of files"),
             Shortage::EvacuatedShare(limit @ Limit::Bytes(_)) => write!(
