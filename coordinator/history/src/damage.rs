@@ -1,8 +1,8 @@
 //! Finds and repairs damaged records.
 //!
-//! A query skips a damaged record, and notes its row. A scrub verifies the records that no query
-//! reads, and their index entries. The row stays until an intact copy replaces it, because its key
-//! says what to fetch from a peer.
+//! A query skips a damaged record, and remembers its row. A background scrub also verifies the
+//! records that no query reads, and their index entries. A damaged row is kept until an intact copy
+//! replaces it, because its key identifies the record to fetch from another coordinator.
 
 use crate::database::{Reader, Result, Writer, clamp, lock};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
@@ -41,53 +41,60 @@ impl DamagedRows {
 }
 
 impl Reader<'_> {
-    /// Verifies some records after a sequence number. Returns where to continue; None: at the end.
+    /// Verifies one batch of the records after `after_seq`. Returns the sequence number after which
+    /// to continue, or `None` at the end.
     pub fn scrub(&self, after_seq: i64) -> Result<Option<i64>> {
         let sql =
             "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq";
         let mut query = self.connection.prepare_cached(sql)?;
         let mut rows = query.query([after_seq])?;
-        let mut bytes = 0;
+        let mut scanned_bytes = 0;
         while let Some(row) = rows.next()? {
             let seq = row.get(1)?;
             if !self.is_sound(row)? {
                 self.damaged.insert(seq);
             }
-            bytes += row.get::<_, usize>(3)?;
-            if bytes >= SCRUB_STEP_BYTES_MAX {
+            // Column 3 is the size of the body.
+            scanned_bytes += row.get::<_, usize>(3)?;
+            if scanned_bytes >= SCRUB_STEP_BYTES_MAX {
                 return Ok(Some(seq));
             }
         }
         Ok(None)
     }
 
-    /// Names the damaged records. Forgets those that were repaired or deleted.
+    /// Builds the request that fetches the damaged records from a peer. Also stops tracking rows
+    /// that were repaired or deleted.
     pub fn damaged_records(&self) -> Result<FetchHistoryRequest> {
-        let mut wanted = FetchHistoryRequest::default();
+        let mut request = FetchHistoryRequest::default();
         for seq in self.damaged.all() {
             let sql = "SELECT body, seq, key FROM records WHERE seq = ?";
-            let check = |row: &Row<'_>| Ok((self.is_sound(row)?, row.get::<_, String>(2).ok()));
-            match self.rows(sql, [seq], check)?.pop() {
-                None | Some((true, _)) => _ = lock(&self.damaged.0).remove(&seq),
-                Some((false, Some(key))) => wanted.keys.push(key),
-                Some((false, None)) => wanted.recordings.extend(self.recording_at(seq)?),
+            let inspect_row =
+                |row: &Row<'_>| Ok((self.is_sound(row)?, row.get::<_, String>(2).ok()));
+            match self.rows(sql, [seq], inspect_row)?.pop() {
+                Some((is_valid, key)) if !is_valid => match key {
+                    Some(key) => request.keys.push(key),
+                    // A batch of metrics has no key, so request its whole recording.
+                    None => request.recordings.extend(self.recording_at(seq)?),
+                },
+                None | Some(_) => _ = lock(&self.damaged.0).remove(&seq),
             }
         }
-        wanted.recordings.dedup();
-        Ok(wanted)
+        request.recordings.dedup();
+        Ok(request)
     }
 
-    /// The intact copies of records that a peer has asked for, up to the size of a page.
-    pub fn fetch(&self, wanted: &FetchHistoryRequest) -> Result<Vec<HistoryRecord>> {
-        let keyed = wanted.keys.iter().map(|key| self.record(key));
-        let metrics = wanted.recordings.iter().map(|identity| self.whole_recording(identity));
+    /// Returns intact copies of the records that a peer requests, up to the size of a page.
+    pub fn fetch(&self, request: &FetchHistoryRequest) -> Result<Vec<HistoryRecord>> {
+        let keyed_records = request.keys.iter().map(|key| self.record(key));
+        let recordings = request.recordings.iter().map(|identity| self.whole_recording(identity));
         let mut records = Vec::new();
-        let mut bytes = 0;
-        for record in keyed.chain(metrics) {
+        let mut page_bytes = 0;
+        for record in keyed_records.chain(recordings) {
             let Some(record) = record? else { continue };
-            bytes += record.encoded_len();
+            page_bytes += record.encoded_len();
             records.push(record);
-            if bytes >= CHANGE_PAGE_BYTES_MAX {
+            if page_bytes >= CHANGE_PAGE_BYTES_MAX {
                 break;
             }
         }
@@ -95,24 +102,25 @@ impl Reader<'_> {
     }
 
     /// The damaged rows whose body is intact, so that only their other columns or their index
-    /// entries are wrong.
+    /// entries are wrong. Returns (sequence number, record) pairs.
     pub fn misindexed_records(&self) -> Result<Vec<(i64, HistoryRecord)>> {
-        let mut found = Vec::new();
+        let mut misindexed = Vec::new();
         for seq in self.damaged.all() {
             let sql = "SELECT body FROM records WHERE seq = ? AND recording IS NULL";
             let record = self.rows(sql, [seq], |row| Ok(decode(row)))?.pop().flatten();
             let Some(record) = record.filter(|record| !record.key.is_empty()) else { continue };
-            // If another row has the key, this body has overwritten that of a different record.
+            // If another row has this key, the body was copied over a different record, which is
+            // lost.
             let sql = "SELECT 1 FROM records WHERE key = ? AND seq != ?";
             if !self.exists(sql, params![record.key, seq])? {
-                found.push((seq, record));
+                misindexed.push((seq, record));
             }
         }
-        Ok(found)
+        Ok(misindexed)
     }
 
-    /// Whether a row that starts with `body, seq, key` is intact, and agrees with the columns by
-    /// which queries find it.
+    /// Whether the record in a row of `body, seq, key` is intact, and matches the columns by which
+    /// queries find it.
     fn is_sound(&self, row: &Row<'_>) -> Result<bool> {
         let Some(record) = self.intact(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
@@ -122,8 +130,8 @@ impl Reader<'_> {
                 "SELECT 1 FROM audit WHERE (seq, position, user, object) = (?, ?, ?, ?)",
                 params![seq, audit::position(entry.wall_ms, &record.key), entry.user, entry.object],
             )?,
-            Some(What::Job(stored)) => {
-                let Some(job) = jobs::summary(stored) else { return Ok(true) };
+            Some(What::Job(job_record)) => {
+                let Some(job) = jobs::summary(job_record) else { return Ok(true) };
                 self.exists(
                     "SELECT 1 FROM jobs
                      WHERE (id, seq, scope, owner, queue, experiment, name, state)
@@ -131,7 +139,7 @@ impl Reader<'_> {
                     params![
                         job.id,
                         seq,
-                        stored.scope,
+                        job_record.scope,
                         job.owner,
                         job.queue,
                         job.experiment,
@@ -152,7 +160,7 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Replaces damaged records by the result of a peer's [`Reader::fetch`].
+    /// Replaces damaged records with the result of a peer's [`Reader::fetch`].
     pub fn repair(&self, copies: &[HistoryRecord]) -> Result<()> {
         copies.iter().try_for_each(|record| match &record.what {
             Some(What::Metrics(batch)) => self.repair_recording(record, batch),
@@ -160,7 +168,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Stores the [`Reader::misindexed_records`] again.
+    /// Repairs the [`Reader::misindexed_records`] by storing them again.
     pub fn reindex(&self) -> Result<()> {
         self.misindexed_records()?.iter().try_for_each(|(seq, record)| {
             self.delete_damaged(*seq, record.version, record)?;
@@ -168,18 +176,22 @@ impl Writer<'_> {
         })
     }
 
-    /// Deletes a damaged row of some version, before an intact copy is stored.
+    /// Deletes a damaged row that held `damaged_version` of a record, before `copy` is stored.
     pub(crate) fn delete_damaged(
         &self,
         seq: i64,
-        version: i64,
+        damaged_version: i64,
         copy: &HistoryRecord,
     ) -> Result<()> {
         self.run("DELETE FROM records WHERE seq = ?", [seq])?;
         match &copy.what {
-            // The daily sums still include the damaged record.
-            Some(What::Usage(record)) if version == copy.version => self.sum_usage(record, -1),
-            Some(What::Usage(record)) => self.sum_usage(&usage::at_version(record, version), -1),
+            // The daily sums still include the damaged record, so subtract it.
+            Some(What::Usage(record)) if damaged_version == copy.version => {
+                self.sum_usage(record, -1)
+            }
+            Some(What::Usage(record)) => {
+                self.sum_usage(&usage::at_version(record, damaged_version), -1)
+            }
             _ => Ok(()),
         }
     }

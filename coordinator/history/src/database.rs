@@ -19,13 +19,13 @@ pub(crate) type Result<T> = std::result::Result<T, HistoryError>;
 /// Why the database cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// From SQLite.
+    /// SQLite reported an error.
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
-    /// From the file system.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A later version has written it.
+    /// A later version of the coordinator wrote the database, with this schema version.
     #[error("its schema is {0}, and this version supports only {SCHEMA_VERSION}")]
     Schema(i64),
 }
@@ -40,12 +40,12 @@ impl HistoryError {
     }
 }
 
-/// The disk space for metrics.
+/// The disk quotas for metrics.
 #[derive(Clone, Copy, Debug)]
 pub struct Quotas {
-    /// For one job.
+    /// The quota of one job.
     pub job_bytes: u64,
-    /// For all jobs of one user.
+    /// The quota of all jobs of one user together.
     pub user_bytes: u64,
 }
 
@@ -57,7 +57,7 @@ impl Default for Quotas {
 
 /// An open database.
 pub struct Database {
-    /// None: the writer's connection also serves reads.
+    /// The file that readers open. If `None`, the writer's connection also serves reads.
     path: Option<PathBuf>,
     writer: Mutex<Connection>,
     readers: Mutex<Vec<Connection>>,
@@ -65,13 +65,13 @@ pub struct Database {
     damaged: DamagedRows,
 }
 
-/// A transaction that sees one state of the database.
+/// A read transaction, which sees a consistent snapshot of the database.
 pub struct Reader<'a> {
     pub(crate) connection: &'a Connection,
     pub(crate) damaged: &'a DamagedRows,
 }
 
-/// A transaction that may write.
+/// A transaction that can also write.
 pub struct Writer<'a> {
     reader: Reader<'a>,
     pub(crate) quotas: Quotas,
@@ -86,30 +86,31 @@ impl<'a> Deref for Writer<'a> {
 }
 
 impl Database {
-    /// Opens the database in an existing directory, or one in memory. A new one gets `id`, which
-    /// must be random.
+    /// Opens the database in an existing directory, or in memory if `directory` is `None`. A new
+    /// database is identified by `id`, which must be random.
     pub fn open(directory: Option<&Path>, id: u64, quotas: Quotas) -> Result<Database> {
         let path = directory.map(|directory| directory.join(FILE));
         if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
-            // SQLite gives its other files the same mode.
+            // Create the file here to restrict its mode. SQLite gives its other files the same
+            // mode.
             File::options().append(true).create(true).mode(0o600).open(path)?;
         }
         let writer =
             connect(path.as_deref().unwrap_or(Path::new(":memory:")), OpenFlags::default())?;
-        // A sequence number that a peer has seen must survive a power failure.
+        // Sync fully: a sequence number that a peer has seen must survive a power failure.
         writer.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON;
              PRAGMA cache_size = -16384; PRAGMA journal_size_limit = 16777216",
         )?;
         let database = Database::new(path, writer, quotas);
-        // A database that another process has locked can still be opened and read.
+        // Write only if needed, so that a database locked by another process can still be opened.
         if !database.reader(&lock(&database.writer)).is_current()? {
             database.write(|db| db.migrate(id))?;
         }
         Ok(database)
     }
 
-    /// Opens the database of a stopped coordinator for reading. None: the directory has none.
+    /// Opens the database of a stopped coordinator read-only. Returns `None` if there is none.
     pub fn open_existing(directory: &Path) -> Result<Option<Database>> {
         let path = directory.join(FILE);
         if !path.try_exists()? {
@@ -121,12 +122,13 @@ impl Database {
         Ok(has_schema.then_some(database))
     }
 
-    /// How many damaged records were found, and are not known to be repaired.
+    /// The number of damaged records that were found, and are not known to be repaired.
     pub fn damaged_records(&self) -> usize {
         self.damaged.len()
     }
 
-    /// Runs a transaction. It is durable when this returns, or has no effect if `work` fails.
+    /// Runs `work` in a write transaction, which is durable when this returns. Rolls it back if
+    /// `work` fails.
     pub fn write<T>(&self, work: impl FnOnce(&Writer<'_>) -> Result<T>) -> Result<T> {
         let mut connection = lock(&self.writer);
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -135,22 +137,29 @@ impl Database {
         Ok(value)
     }
 
-    /// Runs queries.
+    /// Runs `work` in a read transaction.
     pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
         let Some(path) = &self.path else { return work(&self.reader(&lock(&self.writer))) };
-        let idle = lock(&self.readers).pop();
-        let mut connection = idle.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
+        let idle_connection = lock(&self.readers).pop();
+        let mut connection =
+            idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
         let value = work(&self.reader(&*connection.transaction()?))?;
-        let mut readers = lock(&self.readers);
-        if readers.len() < IDLE_READERS_MAX {
-            readers.push(connection);
+        let mut idle_readers = lock(&self.readers);
+        if idle_readers.len() < IDLE_READERS_MAX {
+            idle_readers.push(connection);
         }
         Ok(value)
     }
 
     fn new(path: Option<PathBuf>, writer: Connection, quotas: Quotas) -> Database {
-        let damaged = DamagedRows::default();
-        Database { path, writer: writer.into(), readers: Mutex::default(), quotas, damaged }
+        let damaged_rows = DamagedRows::default();
+        Database {
+            path,
+            writer: writer.into(),
+            readers: Mutex::default(),
+            quotas,
+            damaged: damaged_rows,
+        }
     }
 
     fn reader<'a>(&'a self, connection: &'a Connection) -> Reader<'a> {
@@ -161,20 +170,21 @@ impl Database {
 impl Reader<'_> {
     /// The size of the data. The file does not shrink, but reuses the space of deleted records.
     pub fn used_bytes(&self) -> Result<u64> {
-        let pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
-        Ok((pragma("PRAGMA page_count")? - pragma("PRAGMA freelist_count")?)
-            * pragma("PRAGMA page_size")?)
+        let read_pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        Ok((read_pragma("PRAGMA page_count")? - read_pragma("PRAGMA freelist_count")?)
+            * read_pragma("PRAGMA page_size")?)
     }
 
     /// The size of the file, including the space of deleted records.
     pub fn file_bytes(&self) -> Result<u64> {
-        let pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
-        Ok(pragma("PRAGMA page_count")? * pragma("PRAGMA page_size")?)
+        let read_pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        Ok(read_pragma("PRAGMA page_count")? * read_pragma("PRAGMA page_size")?)
     }
 
     fn is_current(&self) -> Result<bool> {
-        let extension = "SELECT 1 FROM sqlite_schema WHERE name = 'gaps'";
-        Ok(self.schema_version()? > 0 && self.value::<bool>(extension, [])?.is_some())
+        // `extension.sql` creates the table `gaps`, and does not change the schema version.
+        let find_extension_sql = "SELECT 1 FROM sqlite_schema WHERE name = 'gaps'";
+        Ok(self.schema_version()? > 0 && self.value::<bool>(find_extension_sql, [])?.is_some())
     }
 
     fn schema_version(&self) -> Result<i64> {
@@ -184,7 +194,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The first column of the first row. None: there is no row, or the value is NULL.
+    /// The first column of a query's first row. Returns `None` if there is no row, or it is NULL.
     pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
         Ok(self
             .connection
@@ -210,6 +220,7 @@ impl Writer<'_> {
             self.connection.execute_batch(include_str!("schema.sql"))?;
         }
         self.connection.execute_batch(include_str!("extension.sql"))?;
+        // The cursor of member 0 stores the id of this database.
         self.run("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])
     }
 
@@ -219,7 +230,7 @@ impl Writer<'_> {
     }
 }
 
-/// A number from a request, within the range of SQLite's integers.
+/// Converts a number to an SQLite integer, saturating at `i64::MAX`.
 pub(crate) fn clamp(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

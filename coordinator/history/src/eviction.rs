@@ -1,4 +1,5 @@
-//! The size limit: evicts the oldest metrics and job records of the user who has the most.
+//! Enforces the database's size limit: evicts the oldest metrics and job records of the user who
+//! stores the most.
 //!
 //! **Invariants.** Audit and usage records are never evicted. Each eviction leaves a tombstone,
 //! which explains the loss to readers and keeps peers from sending the same data again. Tombstones
@@ -15,28 +16,29 @@ use yard_common::id::JobId;
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{EvictedJob, HistoryRecord};
 
-/// Job records and metrics may always use the limit divided by this. Otherwise a long audit log
-/// would leave no space for the metrics of running jobs.
+/// Job records and metrics may always use the size limit divided by this number. Otherwise a long
+/// audit log would leave no space for the metrics of running jobs.
 const GUARANTEED_SHARE_DIVISOR: u64 = 4;
 
-/// The bytes of job records and of metrics, in separate rows for each owner. Texts sort after the
-/// ids of jobs in `quotas`.
+/// A subquery for the bytes of each owner's job records and metrics, in separate rows. The column
+/// `quotas.holder` has both job ids and owner names; `>= ''` selects the names, because SQLite
+/// sorts text after integers.
 const EVICTABLE: &str = "(SELECT owner, bytes FROM job_bytes
                           UNION ALL SELECT holder, bytes FROM quotas WHERE holder >= '')";
 
-/// Numbers of evictions.
+/// Counts of evicted data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Evicted {
-    /// Job records.
+    /// The number of evicted job records.
     pub jobs: u64,
-    /// Jobs whose metrics were evicted.
+    /// The number of jobs whose metrics were evicted.
     pub metrics: u64,
 }
 
-/// All that a database has evicted.
+/// The evictions over the lifetime of a database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionTotals {
-    /// The numbers.
+    /// The total counts.
     pub evicted: Evicted,
     /// The cluster time of the last eviction.
     pub last_ms: u64,
@@ -52,8 +54,8 @@ fn metrics_key(job: JobId) -> String {
     format!("evicted/metrics/{job}")
 }
 
-fn tombstone(key: String, what: What, cluster_ms: u64) -> HistoryRecord {
-    HistoryRecord { key, version: clamp(cluster_ms), cluster_ms, what: Some(what) }
+fn tombstone(key: String, payload: What, cluster_ms: u64) -> HistoryRecord {
+    HistoryRecord { key, version: clamp(cluster_ms), cluster_ms, what: Some(payload) }
 }
 
 impl Reader<'_> {
@@ -62,21 +64,21 @@ impl Reader<'_> {
         if self.used_bytes()? <= bytes_max {
             return Ok(false);
         }
-        let evictable = self.value(&format!("SELECT sum(bytes) FROM {EVICTABLE}"), [])?;
-        Ok(evictable > Some(clamp(bytes_max / GUARANTEED_SHARE_DIVISOR)))
+        let evictable_bytes = self.value(&format!("SELECT sum(bytes) FROM {EVICTABLE}"), [])?;
+        Ok(evictable_bytes > Some(clamp(bytes_max / GUARANTEED_SHARE_DIVISOR)))
     }
 
-    /// All that this database has evicted.
+    /// The evictions over the lifetime of this database.
     pub fn eviction_totals(&self) -> Result<EvictionTotals> {
-        let totals = |row: &Row<'_>| {
-            let evicted = Evicted { jobs: row.get(0)?, metrics: row.get(1)? };
-            Ok(EvictionTotals { evicted, last_ms: row.get(2)?, bytes_max: row.get(3)? })
+        let parse_row = |row: &Row<'_>| {
+            let counts = Evicted { jobs: row.get(0)?, metrics: row.get(1)? };
+            Ok(EvictionTotals { evicted: counts, last_ms: row.get(2)?, bytes_max: row.get(3)? })
         };
-        Ok(self.rows("SELECT * FROM evictions", [], totals)?.pop().unwrap_or_default())
+        Ok(self.rows("SELECT * FROM evictions", [], parse_row)?.pop().unwrap_or_default())
     }
 
-    /// When the last evicted job finished that a search might have found, in milliseconds since
-    /// 1970. An empty `owner` matches all.
+    /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a search
+    /// with these filters might have found. An empty `owner` matches all owners.
     pub fn last_evicted_end(
         &self,
         scopes: &Scopes,
@@ -88,10 +90,11 @@ impl Reader<'_> {
         let values = params![owner, clamp(ended_wall_ms.start), clamp(ended_wall_ms.end)];
         let periods: Vec<(String, u64)> =
             self.rows(sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
-        Ok(periods.iter().filter(|(scope, _)| scopes.contains(scope)).map(|(_, end)| *end).max())
+        let visible = periods.iter().filter(|(scope, _)| scopes.contains(scope));
+        Ok(visible.map(|(_, last_ended_wall_ms)| *last_ended_wall_ms).max())
     }
 
-    /// The tombstone of a job's record.
+    /// The tombstone of a job's record, if the record was evicted.
     pub(crate) fn evicted_job(&self, job: JobId) -> Result<Option<EvictedJob>> {
         match self.record(&job_key(job))?.and_then(|record| record.what) {
             Some(What::EvictedJob(job)) => Ok(Some(job)),
@@ -99,7 +102,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether this is a job record from before the eviction of that job.
+    /// Whether `record` is a job record that predates the eviction of that job.
     pub(crate) fn is_evicted_job(&self, record: &HistoryRecord) -> Result<bool> {
         let Some(What::Job(job)) = &record.what else { return Ok(false) };
         let Some(job) = jobs::summary(job) else { return Ok(false) };
@@ -111,27 +114,29 @@ impl Reader<'_> {
         Ok(self.version(&metrics_key(job))? >= Some(clamp(cluster_ms)))
     }
 
-    /// Whether a job's metrics were evicted, and this database has none from before that.
+    /// Whether a job's metrics were evicted, and this database has none from before the eviction.
     pub(crate) fn lacks_evicted_metrics(&self, job: JobId) -> Result<bool> {
-        let Some(evicted_ms) = self.version(&metrics_key(job))? else { return Ok(false) };
+        let Some(evicted_at_ms) = self.version(&metrics_key(job))? else { return Ok(false) };
         let sql = "SELECT 1 FROM recordings WHERE job = ? AND +cluster_ms <= ?";
-        Ok(self.value::<bool>(sql, [clamp(job.0), evicted_ms])?.is_none())
+        Ok(self.value::<bool>(sql, [clamp(job.0), evicted_at_ms])?.is_none())
     }
 }
 
 impl Writer<'_> {
-    /// Evicts until the database fits in `bytes_max`, or [`EVICTIONS_MAX`] is reached. Returns what
-    /// each owner has lost.
+    /// Evicts until the database fits in `bytes_max`, or [`EVICTIONS_MAX`] is reached. Returns the
+    /// eviction counts by owner.
     pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, Evicted>> {
-        let largest = format!("SELECT owner FROM {EVICTABLE} GROUP BY 1 ORDER BY sum(bytes) DESC");
-        let mut losses: BTreeMap<String, Evicted> = BTreeMap::new();
+        let largest_owner_sql =
+            format!("SELECT owner FROM {EVICTABLE} GROUP BY 1 ORDER BY sum(bytes) DESC");
+        let mut counts_by_owner: BTreeMap<String, Evicted> = BTreeMap::new();
         for _ in 0..EVICTIONS_MAX {
             if !self.needs_eviction(bytes_max)? {
                 break;
             }
-            let Some(owner) = self.value::<String>(&largest, [])? else { break };
+            let Some(owner) = self.value::<String>(&largest_owner_sql, [])? else { break };
             let Some(evicted) = self.evict_oldest(&owner, now_ms)? else {
-                // Damage has changed the length of a record, so the owner's sums were wrong.
+                // The owner has nothing left, so its byte sums are wrong: damage changed the length
+                // of a record. Reset the sums.
                 self.run("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
                 self.run("UPDATE quotas SET bytes = 0 WHERE holder = ?", [&owner])?;
                 continue;
@@ -141,42 +146,46 @@ impl Writer<'_> {
                  SET jobs = jobs + ?, metrics = metrics + ?, cluster_ms = ?, bytes_max = ?",
                 [evicted.jobs, evicted.metrics, now_ms, bytes_max].map(clamp),
             )?;
-            let loss = losses.entry(owner).or_default();
-            loss.jobs += evicted.jobs;
-            loss.metrics += evicted.metrics;
+            let owner_counts = counts_by_owner.entry(owner).or_default();
+            owner_counts.jobs += evicted.jobs;
+            owner_counts.metrics += evicted.metrics;
         }
-        Ok(losses)
+        Ok(counts_by_owner)
     }
 
-    /// Evicts the metrics of an owner's oldest finished job or, if it has none, its record. The
-    /// metrics of unfinished jobs go last. None: the owner has nothing.
+    /// Evicts the metrics of an owner's oldest finished job or, if that job has none, its record.
+    /// The metrics of unfinished jobs are evicted last. Returns `None` if the owner has no data.
     fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<Evicted>> {
-        let oldest = match self.value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])? {
+        let oldest_job_id = match self.value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])? {
             None => self.value("SELECT min(job) FROM recordings WHERE owner = ?", [owner])?,
-            finished => finished,
+            finished_job_id => finished_job_id,
         };
-        let Some(job) = oldest.map(JobId) else { return Ok(None) };
-        // The clock of the coordinator that received a record may be slightly ahead.
+        let Some(job) = oldest_job_id.map(JobId) else { return Ok(None) };
+        // The tombstone must not predate the data, even if the clock of the coordinator that
+        // received the data was slightly ahead.
         let sql = "SELECT max(+cluster_ms) FROM recordings WHERE job = ?";
-        if let Some(started_ms) = self.value::<u64>(sql, [job.0])? {
+        if let Some(recorded_at_ms) = self.value::<u64>(sql, [job.0])? {
             self.delete_metrics(job)?;
-            let what = What::EvictedMetricsJobId(job.0);
-            self.put_one(&tombstone(metrics_key(job), what, now_ms.max(started_ms)))?;
+            let payload = What::EvictedMetricsJobId(job.0);
+            self.put_one(&tombstone(metrics_key(job), payload, now_ms.max(recorded_at_ms)))?;
             return Ok(Some(Evicted { jobs: 0, metrics: 1 }));
         }
         let sql = "SELECT scope, ended_ms, cluster_ms, seq FROM jobs JOIN records USING (seq)
                    WHERE id = ?";
-        let columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?));
-        let found: Option<(String, u64, u64, i64)> = self.rows(sql, [job.0], columns)?.pop();
-        let Some((scope, ended_wall_ms, ended_ms, seq)) = found else { return Ok(None) };
+        let parse_row = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?));
+        let job_row: Option<(String, u64, u64, i64)> = self.rows(sql, [job.0], parse_row)?.pop();
+        let Some((scope, ended_wall_ms, ended_at_ms, seq)) = job_row else { return Ok(None) };
         self.run("DELETE FROM records WHERE seq = ?", [seq])?;
         let evicted = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
-        // The tombstone of another coordinator may already be stored.
+        // Index here too: `put_one` does nothing if another coordinator's tombstone is already
+        // stored.
         self.index_evicted_job(&evicted, now_ms)?;
-        self.put_one(&tombstone(job_key(job), What::EvictedJob(evicted), now_ms.max(ended_ms)))?;
+        self.put_one(&tombstone(job_key(job), What::EvictedJob(evicted), now_ms.max(ended_at_ms)))?;
         Ok(Some(Evicted { jobs: 1, metrics: 0 }))
     }
 
+    /// Extends the period in which the owner's evicted jobs finished, unless this database still
+    /// has a record for the job.
     pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
         if self.version(&jobs::key(JobId(job.job_id)))?.is_some() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Finished jobs, and their experiments.
+//! Stores and searches the records of finished jobs, and summarizes their experiments.
 
 use crate::DAY_MS;
 use crate::database::{Reader, Result, Writer, clamp};
@@ -12,10 +12,11 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
-/// The version of a removal, which replaces any record of its job.
+/// The version of a removal record. It is the highest, so it replaces any record of its job.
 pub(crate) const REMOVED: i64 = i64::MAX;
 
-/// The workspaces that a query covers, as [`scope`] names them. None: all, even deleted ones.
+/// The workspaces that a query covers, as named by [`workspace_scope`]. `None` covers all
+/// workspaces, even deleted ones.
 #[derive(Clone, Debug, Default)]
 pub struct Scopes(pub Option<BTreeSet<String>>);
 
@@ -23,36 +24,37 @@ impl Scopes {
     /// Whether the query covers this workspace.
     #[must_use]
     pub fn contains(&self, scope: &str) -> bool {
-        self.0.as_ref().is_none_or(|all| all.contains(scope))
+        self.0.as_ref().is_none_or(|scopes| scopes.contains(scope))
     }
 }
 
 /// A search for jobs.
 #[derive(Clone, Debug)]
 pub struct Search {
-    /// The filters, other than `workspace`, `mine` and `ended_within_ms`.
+    /// The filters. `workspace`, `mine` and `ended_within_ms` are ignored here.
     pub request: v1::ListJobsRequest,
-    /// The workspaces.
+    /// The workspaces to search.
     pub scopes: Scopes,
-    /// The ids that are searched.
+    /// The range of job ids to search.
     pub ids: Range<u64>,
-    /// The size of the page.
+    /// The maximum number of results.
     pub rows_max: usize,
 }
 
 /// Why the history does not have the record of a job that once existed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// It was evicted for space.
+    /// The record was evicted to free space.
     Evicted,
     /// The copy in this database is damaged.
     Damaged,
 }
 
-/// Experiments by name and scope.
+/// Experiment summaries by (name, workspace scope).
 pub type Experiments = BTreeMap<(String, String), v1::ExperimentSummary>;
 
-/// Identifies a workspace for all time: names are reused, and after a restore so are ids.
+/// Returns a *scope*, which identifies a workspace permanently by its id and name. Neither suffices
+/// alone: names are reused, and after a restore so are ids.
 #[must_use]
 pub fn scope(state: &State, id: WorkspaceId) -> String {
     format!("{id}/{}", state.workspaces.get(id).map_or("", |workspace| &workspace.name))
@@ -70,15 +72,16 @@ pub fn key(job: JobId) -> String {
     format!("job/{job}")
 }
 
-/// The record of a finished job. If a restore makes it run again, the later end counts.
+/// Builds the history record of a finished job. If a restore makes the job run again, the record
+/// with the later finish time wins.
 #[must_use]
 pub fn finished(job: JobRecord) -> HistoryRecord {
-    let (id, ended) =
-        summary(&job).map(|it| (it.id, it.ended.unwrap_or_default())).unwrap_or_default();
+    let (id, ended_at) =
+        summary(&job).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
     HistoryRecord {
         key: key(JobId(id)),
-        version: clamp(ended.wall_ms),
-        cluster_ms: ended.cluster_ms,
+        version: clamp(ended_at.wall_ms),
+        cluster_ms: ended_at.cluster_ms,
         what: Some(What::Job(job)),
     }
 }
@@ -94,7 +97,7 @@ pub fn removed(job: JobId, cluster_ms: u64) -> HistoryRecord {
     }
 }
 
-/// The job in a record.
+/// The summary of the job in a record.
 #[must_use]
 pub fn summary(record: &JobRecord) -> Option<&v1::Job> {
     record.details.as_ref()?.job.as_ref()
@@ -104,7 +107,7 @@ impl Writer<'_> {
     pub(crate) fn index_job(&self, seq: i64, record: &JobRecord) -> Result<()> {
         let Some(job) = summary(record) else { return Ok(()) };
         let id = job.id;
-        let ended_ms = job.ended.unwrap_or_default().wall_ms;
+        let ended_wall_ms = job.ended.unwrap_or_default().wall_ms;
         self.run(
             "INSERT INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
@@ -116,7 +119,7 @@ impl Writer<'_> {
                 job.experiment,
                 job.name,
                 job.state,
-                clamp(ended_ms)
+                clamp(ended_wall_ms)
             ],
         )?;
         for label in &record.labels {
@@ -124,7 +127,7 @@ impl Writer<'_> {
         }
         let sql = "INSERT INTO job_days VALUES (?1, ?2, ?2) ON CONFLICT
                    DO UPDATE SET first_job = min(first_job, ?2), last_job = max(last_job, ?2)";
-        self.run(sql, [ended_ms / DAY_MS, id])
+        self.run(sql, [ended_wall_ms / DAY_MS, id])
     }
 }
 
@@ -135,8 +138,8 @@ impl Reader<'_> {
         Ok(job.filter(|job| scopes.contains(&job.scope)))
     }
 
-    /// Why [`Reader::job`] has found nothing. None: the job is unknown, was removed, or is in
-    /// another workspace.
+    /// Why [`Reader::job`] found no record. Returns `None` if the job is unknown, was removed, or
+    /// is in another workspace.
     pub fn absence(&self, id: JobId, scopes: &Scopes) -> Result<Option<Absence>> {
         let scope: Option<String> =
             self.value("SELECT scope FROM jobs WHERE id = ?", [clamp(id.0)])?;
@@ -152,7 +155,8 @@ impl Reader<'_> {
             .map(|_| Absence::Evicted))
     }
 
-    /// Whether a finished job of the state should be recorded again.
+    /// Whether a finished job that is still in the cluster's state must be recorded again: its
+    /// record is damaged, or is missing without having been evicted.
     pub fn lacks_job(&self, id: JobId) -> Result<bool> {
         match self.value("SELECT seq FROM records WHERE key = ?", [key(id)])? {
             Some(seq) => Ok(self.damaged.contains(seq)),
@@ -160,74 +164,79 @@ impl Reader<'_> {
         }
     }
 
-    /// One page of jobs.
+    /// Returns one page of the jobs that match a search.
     pub fn search(&self, search: &Search) -> Result<Vec<v1::Job>> {
         let Search { request, ids, rows_max, .. } = search;
-        let period = [request.ended_since_wall_ms, request.ended_until_wall_ms.unwrap_or(u64::MAX)];
-        let bound = |sql| {
-            self.value::<u64>(sql, period.map(|ms| ms / DAY_MS)).map(Option::unwrap_or_default)
-        };
-        let first = bound("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
-        let end = bound("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
-        let bounds = [first.max(ids.start), end.min(ids.end), period[0], period[1]];
+        let since_wall_ms = request.ended_since_wall_ms;
+        let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
+        // Narrow the ids to those of the jobs that finished on these days.
+        let days = [since_wall_ms / DAY_MS, until_wall_ms / DAY_MS];
+        let query_id = |sql| self.value::<u64>(sql, days).map(Option::unwrap_or_default);
+        let first_id = query_id("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
+        let end_id = query_id("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
+        let bounds = [first_id.max(ids.start), end_id.min(ids.end), since_wall_ms, until_wall_ms];
         let mut values = bounds.map(|number| Value::from(clamp(number))).to_vec();
         let sql = search_sql(search, &mut values);
-        let found = self.records(&sql, params_from_iter(values), *rows_max)?;
-        Ok(found.into_iter().filter_map(|record| job_in(record)?.details?.job).collect())
+        let records = self.records(&sql, params_from_iter(values), *rows_max)?;
+        Ok(records.into_iter().filter_map(|record| job_in(record)?.details?.job).collect())
     }
 
-    /// The experiments after a name. It stops at the first new name beyond `rows_max` rows.
+    /// Summarizes the experiments whose names sort after `after_name`. Once there are more than
+    /// `rows_max` summaries, stops at the next new name.
     pub fn experiments(
         &self,
         scopes: &Scopes,
-        after: &str,
+        after_name: &str,
         rows_max: usize,
     ) -> Result<Experiments> {
         let sql = "SELECT experiment, scope, state, id FROM jobs WHERE experiment > ? ORDER BY 1";
         let mut query = self.connection.prepare_cached(sql)?;
-        let mut found = Experiments::new();
-        let mut rows = query.query([after])?;
+        let mut experiments = Experiments::new();
+        let mut rows = query.query([after_name])?;
         while let Some(row) = rows.next()? {
-            let (name, scope): (String, String) = (row.get(0)?, row.get(1)?);
-            if found.len() > rows_max && found.keys().next_back().is_some_and(|last| last.0 != name)
-            {
+            let name: String = row.get(0)?;
+            let scope: String = row.get(1)?;
+            let is_new_name =
+                experiments.keys().next_back().is_some_and(|(last_name, _)| *last_name != name);
+            if experiments.len() > rows_max && is_new_name {
                 break;
             }
             if scopes.contains(&scope) {
-                let experiment = found.entry((name, scope)).or_default();
+                let state: i32 = row.get(2)?;
+                let job_id: u64 = row.get(3)?;
+                let experiment = experiments.entry((name, scope)).or_default();
                 experiment.jobs += 1;
-                experiment.failed_jobs +=
-                    u64::from(row.get::<_, i32>(2)? == v1::JobState::Failed as i32);
-                experiment.last_job_id = experiment.last_job_id.max(row.get(3)?);
+                experiment.failed_jobs += u64::from(state == v1::JobState::Failed as i32);
+                experiment.last_job_id = experiment.last_job_id.max(job_id);
             }
         }
-        Ok(found)
+        Ok(experiments)
     }
 }
 
-/// Builds a search from constant fragments, and appends the filters' values to `values`.
+/// Builds the SQL of a search from constant fragments, and appends the filters' values to `values`.
 ///
 /// The filter that is usually the most selective chooses the index. Each index is ordered by id
 /// within a value, so a page needs no sorting.
 fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) -> String {
-    let text = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
+    let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();
     let filters = [
-        ("label", request.labels.first().and_then(text)),
-        ("name", text(&request.name)),
-        ("experiment", text(&request.experiment)),
-        ("owner", text(&request.owner)),
+        ("label", request.labels.first().and_then(text_filter)),
+        ("name", text_filter(&request.name)),
+        ("experiment", text_filter(&request.experiment)),
+        ("owner", text_filter(&request.owner)),
         ("state", (!states.is_empty()).then(|| states.into_iter().map(Value::from).collect())),
-        ("queue", text(&request.queue)),
-        ("scope", scopes.0.clone().map(|all| all.into_iter().map(Value::from).collect())),
+        ("queue", text_filter(&request.queue)),
+        ("scope", scopes.0.clone().map(|names| names.into_iter().map(Value::from).collect())),
     ];
     let mut conditions = String::new();
-    let mut index = None;
-    for (column, allowed) in filters {
-        let Some(allowed) = allowed else { continue };
-        index = index.or((allowed.len() == 1).then_some(column));
-        conditions += &format!(" AND {column} IN ({})", vec!["?"; allowed.len()].join(","));
-        values.extend(allowed);
+    let mut index_column = None;
+    for (column, allowed_values) in filters {
+        let Some(allowed_values) = allowed_values else { continue };
+        index_column = index_column.or((allowed_values.len() == 1).then_some(column));
+        conditions += &format!(" AND {column} IN ({})", vec!["?"; allowed_values.len()].join(","));
+        values.extend(allowed_values);
     }
     for label in request.labels.iter().skip(1) {
         conditions += " AND EXISTS (SELECT 1 FROM labels WHERE label = ? AND job = id)";
@@ -237,7 +246,7 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
         conditions += " AND instr(lower(name || char(10) || experiment), lower(?))";
         values.push(request.search.clone().into());
     }
-    let (tables, id) = match index {
+    let (tables, id_column) = match index_column {
         Some("label") => ("labels CROSS JOIN jobs ON id = job".into(), "job"),
         Some(column) => (format!("jobs INDEXED BY jobs_{column}"), "id"),
         None => ("jobs NOT INDEXED".into(), "id"),
@@ -245,8 +254,8 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
     let order = if request.newest_first { "DESC" } else { "ASC" };
     format!(
         "SELECT body, seq, key FROM {tables} CROSS JOIN records USING (seq)
-         WHERE {id} >= ? AND {id} < ? AND ended_ms >= ? AND ended_ms < ? {conditions}
-         ORDER BY {id} {order}"
+         WHERE {id_column} >= ? AND {id_column} < ? AND ended_ms >= ? AND ended_ms < ? {conditions}
+         ORDER BY {id_column} {order}"
     )
 }
 

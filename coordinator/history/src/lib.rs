@@ -1,16 +1,16 @@
 //! The history database of a coordinator: finished jobs, metrics, usage and audit records
-//! (docs/adr/0072). It is SQLite, and all calls block.
+//! (docs/adr/0072). It is stored in SQLite, and all calls block.
 //!
-//! Everything is a *record*. Storing records is idempotent and independent of their order, and
-//! each change gets a sequence number. Replication, backup and restore all read the changes of one
-//! database, and store them in another. The other tables are indexes of the records.
+//! Every item is stored as a *record*. Storing records is idempotent and independent of their
+//! order, and each change gets a sequence number. Replication, backup and restore all read the
+//! changes of one database, and store them in another. All other tables are indexes of the records.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `database`, `schema.sql`, `extension.sql` | connections, transactions and the schema |
 //! | `records` | storing records, reading changes, and retention |
 //! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
-//! | [`progress`] | the log entries that are recorded, and the gaps among them |
+//! | [`progress`] | the Raft log entries that are recorded, and the gaps among them |
 //! | [`eviction`] | the size limit |
 //! | [`damage`] | finding and repairing damaged records |
 //! | [`limits`] | the limits that this crate enforces |
@@ -31,5 +31,5 @@ pub mod usage;
 
 pub use database::{Database, HistoryError, Quotas, Reader, Writer};
 
-/// The milliseconds of a day.
+/// The length of a day in milliseconds.
 pub const DAY_MS: u64 = 86_400_000;

@@ -1,4 +1,5 @@
-//! Which entries of the Raft log have their audit and usage records in the database.
+//! Tracks which entries of the Raft log have their audit and usage records in the database. The
+//! *checkpoint* here is the last entry that the recorder has processed.
 //!
 //! **Invariant:** each entry up to the checkpoint is recorded, or is in a gap. A gap shrinks only
 //! by entries whose records were copied from another coordinator.
@@ -9,21 +10,23 @@ use yard_common::id::{Incarnation, LogIndex};
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
-/// How far versions before 0.11.0 let their checkpoint trail the stored records, in entries.
+/// How many entries the checkpoint of versions before 0.11.0 could lag behind the stored records.
 const LEGACY_CHECKPOINT_LAG: u64 = 256;
 
-/// Log entries that were compacted before this coordinator recorded them.
+/// Raft log entries that were compacted before this coordinator recorded them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The entries.
+    /// The range of entries.
     pub entries: LogRange,
-    /// The time of the last one.
+    /// The time of the last entry.
     pub until: Stamp,
 }
 
 impl Reader<'_> {
-    /// The log entry up to which the recorder has finished. A restore starts a new log.
+    /// The last log entry that the recorder has processed. Each incarnation has its own log, so the
+    /// checkpoint is 0 after a restore.
     pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
+        // The row of member -1 stores the checkpoint, with its incarnation in `database_id`.
         let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
         Ok(LogIndex(self.value(sql, [incarnation.0])?.unwrap_or(0)))
     }
@@ -32,48 +35,51 @@ impl Reader<'_> {
     pub fn gaps(&self, incarnation: Incarnation) -> Result<Vec<Gap>> {
         let sql =
             "SELECT after, through, cluster_ms, wall_ms FROM gaps WHERE incarnation = ? ORDER BY 1";
-        let gap = |row: &Row<'_>| {
+        let parse_row = |row: &Row<'_>| {
             Ok(Gap {
                 entries: LogRange { after: row.get(0)?, through: row.get(1)? },
                 until: Stamp { cluster_ms: row.get(2)?, wall_ms: row.get(3)? },
             })
         };
-        self.rows(sql, [incarnation.0], gap)
+        self.rows(sql, [incarnation.0], parse_row)
     }
 
-    /// The entries whose audit and usage records a reader of all changes receives.
+    /// The ranges of entries whose audit and usage records a peer has once it has copied all
+    /// changes of this database.
     pub fn recorded(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
-        // A damaged record does not say from which entry it came.
-        let is_derived = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
-        if self.damaged_records()?.keys.iter().any(is_derived) {
+        // A damaged record cannot be traced to its log entry, so no range is known to be complete.
+        let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
+        if self.damaged_records()?.keys.iter().any(is_from_log) {
             return Ok(Vec::new());
         }
-        let all = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };
+        let processed = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };
         let gaps: Vec<LogRange> = self.gaps(incarnation)?.iter().map(|gap| gap.entries).collect();
-        Ok(subtract(all, &gaps))
+        Ok(subtract(processed, &gaps))
     }
 }
 
 impl Writer<'_> {
     /// Sets [`Reader::checkpoint`].
     pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
+        // The row of member -2 marks the checkpoint of an earlier version, which this one replaces.
         self.run("DELETE FROM cursors WHERE member = -2", [])?;
         self.run("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
 
-    /// Stores a gap, before the checkpoint passes it.
+    /// Stores a gap. Call this before the checkpoint passes the gap.
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
         let LogRange { after, through } = gap.entries;
-        // Earlier versions stored records without advancing their checkpoint, or had none.
-        let is_legacy =
+        // Earlier versions stored records without advancing their checkpoint, or had no checkpoint,
+        // so an apparent gap after such a version is not a real one.
+        let has_legacy_checkpoint =
             self.value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
-        if is_legacy && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {
+        if has_legacy_checkpoint && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {
             return Ok(());
         }
         self.insert_gap(incarnation, gap)
     }
 
-    /// Removes entries from the gaps, after their records were copied.
+    /// Removes the `recorded` ranges from the gaps, after their records were copied from a peer.
     pub fn fill_gaps(&self, incarnation: Incarnation, recorded: &[LogRange]) -> Result<()> {
         let gaps = self.gaps(incarnation)?;
         self.run("DELETE FROM gaps WHERE incarnation = ?", [incarnation.0])?;
@@ -85,21 +91,31 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn insert_gap(&self, incarnation: Incarnation, Gap { entries, until }: Gap) -> Result<()> {
-        let values =
-            [incarnation.0.into(), entries.after, entries.through, until.cluster_ms, until.wall_ms];
+    fn insert_gap(
+        &self,
+        incarnation: Incarnation,
+        Gap { entries, until: last_entry_at }: Gap,
+    ) -> Result<()> {
+        let values = [
+            incarnation.0.into(),
+            entries.after,
+            entries.through,
+            last_entry_at.cluster_ms,
+            last_entry_at.wall_ms,
+        ];
         self.run("INSERT INTO gaps VALUES (?, ?, ?, ?, ?)", values.map(clamp))
     }
 }
 
-/// The parts of a range that are in none of the others.
+/// The parts of `range` that are not covered by any of `others`.
 #[must_use]
 pub fn subtract(range: LogRange, others: &[LogRange]) -> Vec<LogRange> {
     let mut parts = vec![range];
     for other in others {
         let split = |part: LogRange| {
-            let before = LogRange { through: part.through.min(other.after), ..part };
-            [before, LogRange { after: part.after.max(other.through), ..part }]
+            let part_before = LogRange { through: part.through.min(other.after), ..part };
+            let part_after = LogRange { after: part.after.max(other.through), ..part };
+            [part_before, part_after]
         };
         parts =
             parts.into_iter().flat_map(split).filter(|part| part.after < part.through).collect();

@@ -1,7 +1,7 @@
-//! Stores records, lists the changes, and deletes what has expired.
+//! Stores records, lists changes for replication, and deletes expired records.
 //!
 //! **Invariant:** a record that adds nothing gets no sequence number, so coordinators that copy
-//! each other's changes come to rest.
+//! each other's changes converge and stop sending.
 
 use crate::database::{Reader, Result, Writer, clamp};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
@@ -11,26 +11,26 @@ use yard_common::id::{JobId, MemberId};
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
-/// Appends a checksum, which SQLite does not have.
+/// Appends a CRC-32, because SQLite does not checksum its data.
 pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }
 
-/// The verified bytes in the first column.
+/// The blob in a row's first column, without its checksum. Returns `None` if the checksum is wrong.
 pub(crate) fn unseal<'a>(row: &'a Row<'_>) -> Option<&'a [u8]> {
-    let (bytes, sum) = row.get_ref(0).ok()?.as_blob().ok()?.split_last_chunk()?;
-    (crc32fast::hash(bytes).to_le_bytes() == *sum).then_some(bytes)
+    let (bytes, checksum) = row.get_ref(0).ok()?.as_blob().ok()?.split_last_chunk()?;
+    (crc32fast::hash(bytes).to_le_bytes() == *checksum).then_some(bytes)
 }
 
-/// The record in the first column. None: its checksum is wrong.
+/// Decodes the record in a row's first column. Returns `None` if it is damaged.
 pub(crate) fn decode(row: &Row<'_>) -> Option<HistoryRecord> {
     HistoryRecord::decode(unseal(row)?).ok()
 }
 
 impl Reader<'_> {
-    /// The record in a row that starts with `body, seq, key`. None: it is damaged, and is now noted
-    /// for repair.
+    /// Decodes the record in a row that starts with `body, seq, key`. If the record is damaged,
+    /// registers the row for repair and returns `None`.
     pub(crate) fn intact(&self, row: &Row<'_>) -> Result<Option<HistoryRecord>> {
         let key = row.get_ref(2)?.as_str().unwrap_or_default();
         let record = decode(row).filter(|record| record.key == key);
@@ -40,8 +40,8 @@ impl Reader<'_> {
         Ok(record)
     }
 
-    /// The first intact records of a query for `body, seq, key`. A `LIMIT` would count damaged
-    /// rows, and the shorter page would seem to be the last.
+    /// The first `rows_max` intact records of a query for `body, seq, key`. An SQL `LIMIT` would
+    /// count damaged rows too, and the shorter page would then look like the last one.
     pub(crate) fn records(
         &self,
         sql: &str,
@@ -64,36 +64,38 @@ impl Reader<'_> {
         Ok(self.records("SELECT body, seq, key FROM records WHERE key = ?", [key], 1)?.pop())
     }
 
-    /// The position after the last change.
+    /// The cursor after the last change in this database.
     pub fn head(&self) -> Result<HistoryCursor> {
         let sequence = self.value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
+        // The cursor of member 0 stores the id of this database.
         Ok(HistoryCursor { sequence, ..self.cursor(MemberId(0))? })
     }
 
-    /// How far the changes of another coordinator were copied.
+    /// How far the changes of another coordinator have been copied.
     pub fn cursor(&self, member: MemberId) -> Result<HistoryCursor> {
-        let convert =
+        let parse_row =
             |row: &Row<'_>| Ok(HistoryCursor { database_id: row.get(0)?, sequence: row.get(1)? });
         let sql = "SELECT database_id, seq FROM cursors WHERE member = ?";
-        Ok(self.rows(sql, [member.0], convert)?.pop().unwrap_or_default())
+        Ok(self.rows(sql, [member.0], parse_row)?.pop().unwrap_or_default())
     }
 
-    /// A cursor's position in this database.
+    /// Returns `cursor` if it is valid for this database, and otherwise a cursor before the first
+    /// change.
     pub(crate) fn resolve(&self, cursor: HistoryCursor) -> Result<HistoryCursor> {
         let head = self.head()?;
         let is_valid = cursor.database_id == head.database_id && cursor.sequence <= head.sequence;
         Ok(if is_valid { cursor } else { HistoryCursor { sequence: 0, ..head } })
     }
 
-    /// The records that were added or changed after a cursor.
-    pub fn changes(&self, after: HistoryCursor) -> Result<HistoryPage> {
-        let mut next = self.resolve(after)?;
+    /// One page of the records that were added or changed after a cursor.
+    pub fn changes(&self, after_cursor: HistoryCursor) -> Result<HistoryPage> {
+        let mut next_cursor = self.resolve(after_cursor)?;
         let mut page = HistoryPage::default();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         let mut query = self.connection.prepare_cached(
             "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq",
         )?;
-        let mut rows = query.query([next.sequence])?;
+        let mut rows = query.query([next_cursor.sequence])?;
         while !page.has_more
             && let Some(row) = rows.next()?
         {
@@ -101,10 +103,12 @@ impl Reader<'_> {
                 Some(record) => page.records.push(record),
                 None => page.damaged += 1,
             }
-            (next.sequence, bytes) = (row.get(1)?, bytes + row.get::<_, usize>(3)?);
-            page.has_more = bytes >= CHANGE_PAGE_BYTES_MAX;
+            next_cursor.sequence = row.get(1)?;
+            let body_bytes: usize = row.get(3)?;
+            page_bytes += body_bytes;
+            page.has_more = page_bytes >= CHANGE_PAGE_BYTES_MAX;
         }
-        Ok(HistoryPage { next: Some(next), ..page })
+        Ok(HistoryPage { next: Some(next_cursor), ..page })
     }
 
     /// The version of the record with this key.
@@ -114,35 +118,38 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Stores the records that are new.
+    /// Stores the records that are new, or newer than the stored version.
     pub fn put(&self, records: &[HistoryRecord]) -> Result<()> {
         records.iter().try_for_each(|record| self.put_one(record))
     }
 
     pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
-        // A kind of a later version stays on the coordinators that know it.
-        let HistoryRecord { key, version, cluster_ms, what: Some(what) } = record else {
+        // Skip a kind of record from a later version. The coordinators that know the kind keep it.
+        let HistoryRecord { key, version, cluster_ms, what: Some(payload) } = record else {
             return Ok(());
         };
-        if let What::Metrics(batch) = what {
+        if let What::Metrics(batch) = payload {
             return self.add_metrics(record, batch);
         }
         let sql = "SELECT seq, version FROM records WHERE key = ?";
-        let stored = self.rows(sql, [key], |row| Ok((row.get(0)?, row.get(1).unwrap_or(0))))?.pop();
-        match stored {
-            Some((_, stored)) if stored > *version => return Ok(()),
-            Some((seq, stored)) if stored == *version && !self.damaged.contains(seq) => {
+        let parse_row = |row: &Row<'_>| Ok((row.get(0)?, row.get(1).unwrap_or(0)));
+        let existing: Option<(i64, i64)> = self.rows(sql, [key], parse_row)?.pop();
+        match existing {
+            Some((_, stored_version)) if stored_version > *version => return Ok(()),
+            Some((seq, stored_version))
+                if stored_version == *version && !self.damaged.contains(seq) =>
+            {
                 return Ok(());
             }
             Some(_) if self.record(key)?.is_some() => self.delete(key)?,
-            Some((seq, stored)) => self.delete_damaged(seq, stored, record)?,
+            Some((seq, stored_version)) => self.delete_damaged(seq, stored_version, record)?,
             None if self.is_evicted_job(record)? => return Ok(()),
             None => {}
         }
         let sql = "INSERT INTO records (key, version, cluster_ms, body) VALUES (?, ?, ?, ?)";
         self.run(sql, params![key, version, clamp(*cluster_ms), seal(record.encode_to_vec())])?;
         let seq = self.connection.last_insert_rowid();
-        match what {
+        match payload {
             What::Job(job) => self.index_job(seq, job),
             What::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
             What::Audit(audit) => self.index_audit(seq, key, audit),
@@ -152,7 +159,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Notes how far the changes of another coordinator were copied.
+    /// Records how far the changes of another coordinator have been copied.
     pub fn set_cursor(&self, member: MemberId, cursor: HistoryCursor) -> Result<()> {
         self.run(
             "REPLACE INTO cursors VALUES (?, ?, ?)",
@@ -160,22 +167,24 @@ impl Writer<'_> {
         )
     }
 
-    /// Deletes some of the records from before a cluster time. Metrics stay as long as their job is
-    /// in the history, or `is_current`. Returns whether more may have expired.
-    pub fn expire(&self, before_ms: u64, is_current: impl Fn(JobId) -> bool) -> Result<bool> {
-        let limits = params![clamp(before_ms), EXPIRED_RECORDS_MAX];
-        let keys: Vec<String> =
-            self.rows("SELECT key FROM records WHERE cluster_ms < ? LIMIT ?", limits, |row| {
-                Ok(row.get(0)?)
-            })?;
+    /// Deletes one batch of the records from before a cluster time. Metrics are kept while their
+    /// job is in the history, or `is_in_state` returns true for it. Returns whether more records
+    /// may have expired.
+    pub fn expire(&self, cutoff_at_ms: u64, is_in_state: impl Fn(JobId) -> bool) -> Result<bool> {
+        let cutoff_and_limit = params![clamp(cutoff_at_ms), EXPIRED_RECORDS_MAX];
+        let keys: Vec<String> = self.rows(
+            "SELECT key FROM records WHERE cluster_ms < ? LIMIT ?",
+            cutoff_and_limit,
+            |row| Ok(row.get(0)?),
+        )?;
         keys.iter().try_for_each(|key| self.delete(key))?;
         let sql = "SELECT DISTINCT job FROM recordings INDEXED BY recordings_age
                    WHERE cluster_ms < ? AND job NOT IN (SELECT id FROM jobs) LIMIT ?";
-        let mut jobs = self.rows(sql, limits, |row| Ok(JobId(row.get(0)?)))?;
-        jobs.retain(|job| !is_current(*job));
+        let mut jobs = self.rows(sql, cutoff_and_limit, |row| Ok(JobId(row.get(0)?)))?;
+        jobs.retain(|job| !is_in_state(*job));
         jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
-        self.run("DELETE FROM gaps WHERE cluster_ms < ?", [clamp(before_ms)])?;
-        self.run("DELETE FROM evicted_periods WHERE cluster_ms < ?", [clamp(before_ms)])?;
+        self.run("DELETE FROM gaps WHERE cluster_ms < ?", [clamp(cutoff_at_ms)])?;
+        self.run("DELETE FROM evicted_periods WHERE cluster_ms < ?", [clamp(cutoff_at_ms)])?;
         Ok(!keys.is_empty() || !jobs.is_empty())
     }
 

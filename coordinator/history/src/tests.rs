@@ -1,4 +1,4 @@
-//! Whole databases: searches, replication, quotas and retention.
+//! Tests of whole databases: searches, replication, quotas and retention.
 
 mod damage;
 mod eviction;
@@ -37,11 +37,11 @@ fn job(id: u64) -> HistoryRecord {
     })
 }
 
-/// Batches of ten values each. The value of step 77 is the maximum.
+/// Metric batches with ten consecutive steps each. Step 77 has the maximum value.
 fn batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
     let mut recorder = Recorder::default();
-    let batch = |number: u64| {
-        for step in 10 * number..10 * number + 10 {
+    let batch = |batch_index: u64| {
+        for step in 10 * batch_index..10 * batch_index + 10 {
             let values = vec![("loss".into(), if step == 77 { 1e9 } else { step as f64 })];
             recorder.record(Report { values, ..Report::default() }, 0);
         }
@@ -67,11 +67,11 @@ fn audit(number: u64) -> HistoryRecord {
     HistoryRecord { key, version: 0, cluster_ms: number, what: Some(What::Audit(record)) }
 }
 
-/// The numbers of the newest audit records.
+/// The numbers of the newest audit records, newest first.
 fn audited(database: &Database, rows_max: usize) -> Vec<u64> {
     let request = v1::AuditRequest { user: "ann".into(), ..Default::default() };
-    let found = database.read(|db| db.audit(&request, rows_max)).unwrap();
-    found.iter().map(|(_, record)| record.wall_ms).collect()
+    let records = database.read(|db| db.audit(&request, rows_max)).unwrap();
+    records.iter().map(|(_, record)| record.wall_ms).collect()
 }
 
 fn execute(database: &Database, sql: &str) {
@@ -80,7 +80,8 @@ fn execute(database: &Database, sql: &str) {
 
 fn read(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
     let request = v1::ReadMetricsRequest { job_id, cursor: cursor.into(), ..Default::default() };
-    database.read(|db| db.series(&request, 0, 1_000)).unwrap().0
+    let (response, _) = database.read(|db| db.series(&request, 0, 1_000)).unwrap();
+    response
 }
 
 fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
@@ -88,7 +89,7 @@ fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
-/// Returns how many records were sent.
+/// Copies one page of changes, and returns how many records were sent.
 fn copy(from: &Database, to: &Database) -> usize {
     let cursor = to.read(|db| db.cursor(MemberId(1))).unwrap();
     let page = from.read(|db| db.changes(cursor)).unwrap();
@@ -100,32 +101,37 @@ fn copy(from: &Database, to: &Database) -> usize {
 #[test]
 fn every_combination_of_filters_finds_what_a_scan_finds() {
     let database = database(1, &(0..500).map(job).collect::<Vec<_>>());
+    // Each bit enables one option: owner, experiment, state, label `a`, label `b`, period,
+    // workspaces, and newest first.
     for bits in 0..256 {
-        let has = |bit: usize| bits >> bit & 1 == 1;
-        let text = |bit, text: &str| has(bit).then(|| text.to_string());
+        let has_bit = |bit: usize| bits >> bit & 1 == 1;
+        let text_if = |bit, text: &str| has_bit(bit).then(|| text.to_string());
         let request = v1::ListJobsRequest {
-            owner: text(0, "u'0").unwrap_or_default(),
-            experiment: text(1, "e0").unwrap_or_default(),
-            states: Vec::from_iter(has(2).then_some(JobState::Failed.into())),
-            labels: text(3, "a=0").into_iter().chain(text(4, "b=0")).collect(),
-            ended_since_wall_ms: if has(5) { 401 * DAY_MS / 4 } else { 0 },
-            ended_until_wall_ms: has(5).then_some(450 * DAY_MS / 4),
-            newest_first: has(7),
+            owner: text_if(0, "u'0").unwrap_or_default(),
+            experiment: text_if(1, "e0").unwrap_or_default(),
+            states: Vec::from_iter(has_bit(2).then_some(JobState::Failed.into())),
+            labels: text_if(3, "a=0").into_iter().chain(text_if(4, "b=0")).collect(),
+            ended_since_wall_ms: if has_bit(5) { 401 * DAY_MS / 4 } else { 0 },
+            ended_until_wall_ms: has_bit(5).then_some(450 * DAY_MS / 4),
+            newest_first: has_bit(7),
             ..Default::default()
         };
-        let scopes = Scopes(has(6).then(|| ["2/w".into(), "3/w".into()].into()));
-        let passes = |id: &u64| {
-            let divisors = [2, 3, 5, 7, 4].map(|by| id.is_multiple_of(by)).into_iter();
-            let all = divisors.chain([(401..450).contains(&(id ^ 9)), [2, 3].contains(&(id % 11))]);
-            all.enumerate().all(|(bit, passes)| passes || !has(bit))
+        let scopes = Scopes(has_bit(6).then(|| ["2/w".into(), "3/w".into()].into()));
+        let passes_filters = |id: &u64| {
+            // Whether the job matches each filter, in the order of the bits.
+            let by_divisor = [2, 3, 5, 7, 4].map(|divisor| id.is_multiple_of(divisor));
+            let is_in_period = (401..450).contains(&(id ^ 9));
+            let is_in_scope = [2, 3].contains(&(id % 11));
+            let matches = by_divisor.into_iter().chain([is_in_period, is_in_scope]);
+            matches.enumerate().all(|(bit, is_match)| is_match || !has_bit(bit))
         };
-        let mut expected: Vec<u64> = (3..490).filter(passes).collect();
-        expected.sort_by_key(|id| if has(7) { !id } else { *id });
+        let mut expected: Vec<u64> = (3..490).filter(passes_filters).collect();
+        expected.sort_by_key(|id| if has_bit(7) { !id } else { *id });
         expected.truncate(9);
-        let found =
+        let matching_jobs =
             database.read(|db| db.search(&Search { request, scopes, ids: 3..490, rows_max: 9 }));
         assert_eq!(
-            found.unwrap().iter().map(|job| job.id).collect::<Vec<_>>(),
+            matching_jobs.unwrap().iter().map(|job| job.id).collect::<Vec<_>>(),
             expected,
             "{bits:b}"
         );
@@ -134,48 +140,56 @@ fn every_combination_of_filters_finds_what_a_scan_finds() {
 
 #[test]
 fn databases_with_different_gaps_converge_and_come_to_rest() {
-    let all = batches(1, 0, 200);
-    let a = database(1, &[&all[..90], &batches(2, 0, 1), &[job(2), usage("u", 1, 1.0)]].concat());
-    let b = database(2, &[&all[80..], &[jobs::removed(JobId(2), 0), usage("u", 2, 3.0)]].concat());
-    let sent = [(); 3].map(|()| copy(&a, &b) + copy(&b, &a));
-    assert!(sent[0] > 0 && sent[2] == 0, "{sent:?}");
-    for one in [a, b] {
-        assert!(read(&one, 1, "").series[0].points.iter().map(|it| it.step).eq(0..2_000));
-        assert!(read(&one, 2, "").series.is_empty());
-        assert_eq!(one.read(|db| db.job(JobId(2), &Scopes(None))).unwrap(), None);
-        assert_eq!(gpu_hours(&one, &[usage("u", 0, 50.0), usage("running", 0, 0.5)]), [3.5]);
+    let all_batches = batches(1, 0, 200);
+    let first = database(
+        1,
+        &[&all_batches[..90], &batches(2, 0, 1), &[job(2), usage("u", 1, 1.0)]].concat(),
+    );
+    let second = database(
+        2,
+        &[&all_batches[80..], &[jobs::removed(JobId(2), 0), usage("u", 2, 3.0)]].concat(),
+    );
+    let sent_per_round = [(); 3].map(|()| copy(&first, &second) + copy(&second, &first));
+    assert!(sent_per_round[0] > 0 && sent_per_round[2] == 0, "{sent_per_round:?}");
+    for replica in [first, second] {
+        assert!(read(&replica, 1, "").series[0].points.iter().map(|point| point.step).eq(0..2_000));
+        assert!(read(&replica, 2, "").series.is_empty());
+        assert_eq!(replica.read(|db| db.job(JobId(2), &Scopes(None))).unwrap(), None);
+        assert_eq!(gpu_hours(&replica, &[usage("u", 0, 50.0), usage("running", 0, 0.5)]), [3.5]);
     }
 }
 
 #[test]
 fn a_cursor_gives_the_new_points_or_in_another_database_all() {
-    let all = batches(1, 0, 3);
-    let first = database(1, &all[..2]);
+    let all_batches = batches(1, 0, 3);
+    let first = database(1, &all_batches[..2]);
     let cursor = read(&first, 1, "").cursor;
-    first.write(|db| db.put(&all)).unwrap();
-    let count = |database| read(database, 1, &cursor).series[0].points.len();
-    assert_eq!([count(&first), count(&database(2, &all))], [10, 30]);
+    first.write(|db| db.put(&all_batches)).unwrap();
+    let point_count = |database| read(database, 1, &cursor).series[0].points.len();
+    assert_eq!([point_count(&first), point_count(&database(2, &all_batches))], [10, 30]);
 }
 
 #[test]
 fn a_quota_downsamples_first_and_reports_what_it_drops() {
     for (job_bytes, user_bytes) in [(8_000, u64::MAX), (u64::MAX, 8_000)] {
         let database = Database::open(None, 1, Quotas { job_bytes, user_bytes }).unwrap();
-        let add = |job, task| database.write(|db| db.put(&batches(job, task, 9))).unwrap();
-        (0..6).for_each(|task| add(1, task));
-        let found = read(&database, 1, "");
+        let add_metrics = |job, task| database.write(|db| db.put(&batches(job, task, 9))).unwrap();
+        (0..6).for_each(|task| add_metrics(1, task));
+        let response = read(&database, 1, "");
         assert!(
-            found.series.len() == 6 && found.warnings.is_empty() && found.series[0].downsampled
+            response.series.len() == 6
+                && response.warnings.is_empty()
+                && response.series[0].downsampled
         );
         assert_eq!(
-            found.series[0].points.iter().map(|it| it.step).collect::<Vec<_>>(),
+            response.series[0].points.iter().map(|point| point.step).collect::<Vec<_>>(),
             [0, 77, 89]
         );
-        (6..40).for_each(|task| add(1, task));
-        let found = read(&database, 1, "");
-        assert!(found.series.len() < 40 && found.warnings[0].contains("quota"));
+        (6..40).for_each(|task| add_metrics(1, task));
+        let response = read(&database, 1, "");
+        assert!(response.series.len() < 40 && response.warnings[0].contains("quota"));
         database.write(|db| db.put(&[jobs::removed(JobId(1), 0)])).unwrap();
-        add(2, 0);
+        add_metrics(2, 0);
         assert_eq!(read(&database, 2, "").series[0].points.len(), 90);
     }
 }

@@ -1,4 +1,5 @@
-//! Words a command for the audit log. It names fields one by one, so that no secret gets in.
+//! Turns a command into an audit record. Each recorded field is selected explicitly, so that no
+//! secret reaches the audit log.
 
 use crate::limits::AUDIT_TEXT_BYTES_MAX;
 use yard_common::id::{JobId, WorkspaceId};
@@ -12,7 +13,8 @@ use yard_core::sharing::SharingCommand;
 use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
 
-/// The record of a command, given the state before it. None: the cluster did it on its own.
+/// Builds the audit record of a command, given the state before it was applied. Returns `None` for
+/// commands that the cluster issues on its own.
 #[must_use]
 pub fn describe(
     state: &State,
@@ -20,15 +22,16 @@ pub fn describe(
     command: &Command,
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
-    let raises_level = matches!(command, Command::Cluster(Cluster::RaiseFeatureLevel(_)));
+    let is_level_raise = matches!(command, Command::Cluster(Cluster::RaiseFeatureLevel(_)));
     let user = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
         (Actor::Bearer, Ok(Reply::Login(user) | Reply::Session { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }
         (Actor::Bearer, _) => "(token)".into(),
-        // The leader proposes it for an administrator, whom the log does not name.
-        (Actor::Leader, _) if raises_level && envelope.request.is_some() => "(admin)".into(),
+        // The leader proposes the raise on behalf of an administrator, whom the Raft log does not
+        // name.
+        (Actor::Leader, _) if is_level_raise && envelope.request.is_some() => "(admin)".into(),
         (Actor::Leader | Actor::Node(_), _) => return None,
     };
     let record = match command {
@@ -73,40 +76,45 @@ fn in_workspace(state: &State, workspace: WorkspaceId) -> String {
 }
 
 fn job(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
-    let on = |action, job: &JobId, detail: &str| record(action, &format!("job {job}"), detail);
+    let job_record =
+        |action, job: &JobId, detail: &str| record(action, &format!("job {job}"), detail);
     match command {
-        JobCommand::Submit(new) => match (reply, format!("name: {}", new.plan.name)) {
-            (Some(Reply::Job(job)), name) => on("submit", job, &name),
-            (_, name) => record("submit", "job", &name),
-        },
-        JobCommand::Replace { job, .. } => on("replace", job, ""),
+        JobCommand::Submit(submission) => {
+            match (reply, format!("name: {}", submission.plan.name)) {
+                (Some(Reply::Job(job)), name) => job_record("submit", job, &name),
+                (_, name) => record("submit", "job", &name),
+            }
+        }
+        JobCommand::Replace { job, .. } => job_record("replace", job, ""),
         JobCommand::Adjust { job, change: Adjust { priority, time_limit_ms, running_max } } => {
             let changes = [
-                priority.map(|it| format!("priority: {it}")),
-                time_limit_ms.map(|ms| format!("time limit: {}s", ms / 1_000)),
-                running_max.map(|it| format!("max running: {it}")),
+                priority.map(|priority| format!("priority: {priority}")),
+                time_limit_ms.map(|limit_ms| format!("time limit: {}s", limit_ms / 1_000)),
+                running_max.map(|running_max| format!("max running: {running_max}")),
             ];
-            on("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
+            job_record("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
         }
-        JobCommand::Cancel { job, tasks: None, reason } => on("cancel", job, &because(reason)),
-        JobCommand::Cancel { job, reason, .. } => on("cancel-tasks", job, &because(reason)),
-        JobCommand::Requeue { job, .. } => on("requeue", job, ""),
-        JobCommand::Hold { job, reason } => on("hold", job, &because(reason)),
-        JobCommand::Release(job) => on("release", job, ""),
-        JobCommand::Suspend { job, reason } => on("suspend", job, &because(reason)),
-        JobCommand::Resume(job) => on("resume", job, ""),
+        JobCommand::Cancel { job, tasks: None, reason } => {
+            job_record("cancel", job, &because(reason))
+        }
+        JobCommand::Cancel { job, reason, .. } => job_record("cancel-tasks", job, &because(reason)),
+        JobCommand::Requeue { job, .. } => job_record("requeue", job, ""),
+        JobCommand::Hold { job, reason } => job_record("hold", job, &because(reason)),
+        JobCommand::Release(job) => job_record("release", job, ""),
+        JobCommand::Suspend { job, reason } => job_record("suspend", job, &because(reason)),
+        JobCommand::Resume(job) => job_record("resume", job, ""),
         JobCommand::Interact { job, interaction, .. } => match interaction {
-            Interaction::Exec => on("exec", job, ""),
-            Interaction::Forward(port) => on("forward", job, &format!("port: {port}")),
-            Interaction::Checkpoint => on("checkpoint", job, ""),
+            Interaction::Exec => job_record("exec", job, ""),
+            Interaction::Forward(port) => job_record("forward", job, &format!("port: {port}")),
+            Interaction::Checkpoint => job_record("checkpoint", job, ""),
         },
-        JobCommand::AdvanceSearch { job, .. } => on("sample", job, ""),
-        JobCommand::Remove(job) => on("remove", job, ""),
+        JobCommand::AdvanceSearch { job, .. } => job_record("sample", job, ""),
+        JobCommand::Remove(job) => job_record("remove", job, ""),
     }
 }
 
-fn roles(state: &State, grants: &[Grant], unix: Option<&str>) -> String {
-    let role = |grant: &Grant| {
+fn roles(state: &State, grants: &[Grant], unix_account: Option<&str>) -> String {
+    let describe_grant = |grant: &Grant| {
         let name = match grant.role {
             Role::Viewer => "viewer",
             Role::User => "user",
@@ -115,8 +123,12 @@ fn roles(state: &State, grants: &[Grant], unix: Option<&str>) -> String {
         };
         grant.workspace.map_or(name.into(), |id| format!("{name} {}", in_workspace(state, id)))
     };
-    let login = unix.map(|login| format!("; Unix account: {login}")).unwrap_or_default();
-    format!("roles: {}{login}", grants.iter().map(role).collect::<Vec<String>>().join(", "))
+    let account_suffix =
+        unix_account.map(|account| format!("; Unix account: {account}")).unwrap_or_default();
+    format!(
+        "roles: {}{account_suffix}",
+        grants.iter().map(describe_grant).collect::<Vec<String>>().join(", ")
+    )
 }
 
 fn portal(state: &State, command: &PortalCommand, reply: Option<&Reply>) -> Option<AuditRecord> {
@@ -124,7 +136,8 @@ fn portal(state: &State, command: &PortalCommand, reply: Option<&Reply>) -> Opti
         PortalCommand::SignIn(user) => {
             let detail =
                 format!("{}; {}", user.subject, roles(state, &user.grants, user.unix.as_deref()));
-            // The name from the identity provider may be that of another user.
+            // Prefer the name in the state: the identity provider's name may belong to another
+            // user.
             let name = match reply {
                 Some(Reply::Login(id)) if state.principals.get(*id).is_some() => {
                     &*state.principals[*id].name
@@ -134,19 +147,19 @@ fn portal(state: &State, command: &PortalCommand, reply: Option<&Reply>) -> Opti
             let link = user.link.as_ref().map(|link| format!("; linked by token {}", link.id));
             Some(record("sign-in", &format!("user {name}"), &(detail + &link.unwrap_or_default())))
         }
-        PortalCommand::LinkSubject(user, subject, roles) => {
-            let detail = format!("{}, linked to {subject}", sso(Some(*roles)));
+        PortalCommand::LinkSubject(user, subject, role_source) => {
+            let detail = format!("{}, linked to {subject}", sso(Some(*role_source)));
             Some(record("set", &state.name_of(Object::User(*user)), &detail))
         }
-        PortalCommand::SetSso(user, roles) => {
-            Some(record("set", &state.name_of(Object::User(*user)), sso(*roles)))
+        PortalCommand::SetSso(user, role_source) => {
+            Some(record("set", &state.name_of(Object::User(*user)), sso(*role_source)))
         }
         PortalCommand::SetWebhooks(_) | PortalCommand::Acknowledge(..) => None,
     }
 }
 
-fn sso(roles: Option<RoleSource>) -> &'static str {
-    match roles {
+fn sso(role_source: Option<RoleSource>) -> &'static str {
+    match role_source {
         None => "no single sign-on",
         Some(RoleSource::Groups) => "single sign-on with the roles of groups",
         Some(RoleSource::Local) => "single sign-on with local roles",
@@ -154,18 +167,19 @@ fn sso(roles: Option<RoleSource>) -> &'static str {
 }
 
 fn access(state: &State, command: &Access) -> AuditRecord {
-    let on = |action, object, detail: &str| record(action, &state.name_of(object), detail);
+    let object_record =
+        |action, object, detail: &str| record(action, &state.name_of(object), detail);
     match command {
         Access::AddUser { name, unix, grants } => {
             record("create", &format!("user {name}"), &roles(state, grants, unix.as_deref()))
         }
         Access::SetUser { user, unix, grants } => {
-            on("set", Object::User(*user), &roles(state, grants, unix.as_deref()))
+            object_record("set", Object::User(*user), &roles(state, grants, unix.as_deref()))
         }
         Access::DisableUser { user, disabled } => {
-            on(if *disabled { "disable" } else { "enable" }, Object::User(*user), "")
+            object_record(if *disabled { "disable" } else { "enable" }, Object::User(*user), "")
         }
-        Access::RevokeUser(user) => on("revoke", Object::User(*user), ""),
+        Access::RevokeUser(user) => object_record("revoke", Object::User(*user), ""),
         Access::AddToken { token, scope, .. } => {
             let object = match *scope {
                 Scope::Join(pool) => Object::Pool(pool),
@@ -175,10 +189,10 @@ fn access(state: &State, command: &Access) -> AuditRecord {
                 Scope::Member => Object::Cluster,
                 Scope::Renew(node) => Object::Node(node),
             };
-            on("invite", object, &format!("token {token}"))
+            object_record("invite", object, &format!("token {token}"))
         }
-        Access::DropToken(token) => on("remove", Object::Token(*token), ""),
-        Access::RedeemLogin { token, .. } => on("login", Object::Token(*token), ""),
+        Access::DropToken(token) => object_record("remove", Object::Token(*token), ""),
+        Access::RedeemLogin { token, .. } => object_record("login", Object::Token(*token), ""),
         Access::Revoke { serial, reason, .. } => {
             let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
             record("revoke", &format!("certificate {serial}"), &because(reason))
@@ -198,50 +212,56 @@ fn access(state: &State, command: &Access) -> AuditRecord {
 }
 
 fn holder(state: &State, command: &Holder) -> AuditRecord {
-    let on = |action, object| record(action, &state.name_of(object), "");
+    let object_record = |action, object| record(action, &state.name_of(object), "");
     match command {
         Holder::AddWorkspace(name) => record("create", &format!("workspace {name}"), ""),
-        Holder::RemoveWorkspace(id) => on("remove", Object::Workspace(*id)),
+        Holder::RemoveWorkspace(id) => object_record("remove", Object::Workspace(*id)),
         Holder::AddPool(name, _) => record("create", &format!("pool {name}"), ""),
-        Holder::SetPool(id, _) => on("set", Object::Pool(*id)),
-        Holder::SetSetup(id, _) => on("set-setup", Object::Pool(*id)),
-        Holder::RemovePool(id) => on("remove", Object::Pool(*id)),
+        Holder::SetPool(id, _) => object_record("set", Object::Pool(*id)),
+        Holder::SetSetup(id, _) => object_record("set-setup", Object::Pool(*id)),
+        Holder::RemovePool(id) => object_record("remove", Object::Pool(*id)),
         Holder::AddQueue(name, _) => record("create", &format!("queue {name}"), ""),
-        Holder::SetQueue(id, _) => on("set", Object::Queue(*id)),
-        Holder::RemoveQueue(id) => on("remove", Object::Queue(*id)),
+        Holder::SetQueue(id, _) => object_record("set", Object::Queue(*id)),
+        Holder::RemoveQueue(id) => object_record("remove", Object::Queue(*id)),
         Holder::SetLimit(scope, _) => match *scope {
-            LimitScope::Queue(id) | LimitScope::EachOwner(id) => on("set-quota", Object::Queue(id)),
-            LimitScope::Workspace(id) => on("set-quota", Object::Workspace(id)),
-            LimitScope::Owner(id) => on("set-quota", Object::User(id)),
+            LimitScope::Queue(id) | LimitScope::EachOwner(id) => {
+                object_record("set-quota", Object::Queue(id))
+            }
+            LimitScope::Workspace(id) => object_record("set-quota", Object::Workspace(id)),
+            LimitScope::Owner(id) => object_record("set-quota", Object::User(id)),
         },
         Holder::SetSetting(name, _) => record("set", &format!("setting {name}"), ""),
         Holder::AddMount { workspace, name, .. } => {
             record("create", &format!("volume {name}"), &in_workspace(state, *workspace))
         }
-        Holder::SetMount(id, _) => on("set", Object::Mount(*id)),
-        Holder::RemoveMount(id) => on("remove", Object::Mount(*id)),
+        Holder::SetMount(id, _) => object_record("set", Object::Mount(*id)),
+        Holder::RemoveMount(id) => object_record("remove", Object::Mount(*id)),
     }
 }
 
 fn node(state: &State, command: &NodeCommand) -> Option<AuditRecord> {
-    let on =
+    let node_record =
         |action, node, detail: &str| record(action, &state.name_of(Object::Node(node)), detail);
     Some(match command {
         NodeCommand::Join { token, name, .. } => {
             record("join", &format!("node {name}"), &format!("token {token}"))
         }
         NodeCommand::Maintenance { node, .. } | NodeCommand::GoesDown { node, .. } => {
-            on("start-maintenance", *node, "")
+            node_record("start-maintenance", *node, "")
         }
-        NodeCommand::Back(node) => on("end-maintenance", *node, ""),
-        NodeCommand::Drain { node, plan } => on("drain", *node, &because(&plan.reason)),
-        NodeCommand::DrainGpu { node, gpu, .. } => on("drain", *node, &format!("GPU {gpu}")),
-        NodeCommand::Undrain(node) => on("undrain", *node, ""),
-        NodeCommand::UndrainGpu { node, gpu } => on("undrain", *node, &format!("GPU {gpu}")),
-        NodeCommand::ConfirmDead(node) => on("confirm-dead", *node, ""),
-        NodeCommand::Remove(node) => on("remove", *node, ""),
-        NodeCommand::Check(node) => on("check", *node, ""),
-        NodeCommand::Notice { node, .. } => on("notice", *node, ""),
+        NodeCommand::Back(node) => node_record("end-maintenance", *node, ""),
+        NodeCommand::Drain { node, plan } => node_record("drain", *node, &because(&plan.reason)),
+        NodeCommand::DrainGpu { node, gpu, .. } => {
+            node_record("drain", *node, &format!("GPU {gpu}"))
+        }
+        NodeCommand::Undrain(node) => node_record("undrain", *node, ""),
+        NodeCommand::UndrainGpu { node, gpu } => {
+            node_record("undrain", *node, &format!("GPU {gpu}"))
+        }
+        NodeCommand::ConfirmDead(node) => node_record("confirm-dead", *node, ""),
+        NodeCommand::Remove(node) => node_record("remove", *node, ""),
+        NodeCommand::Check(node) => node_record("check", *node, ""),
+        NodeCommand::Notice { node, .. } => node_record("notice", *node, ""),
         NodeCommand::Update { .. }
         | NodeCommand::Suspect { .. }
         | NodeCommand::Lost(_)
@@ -269,12 +289,12 @@ fn cluster(command: &Cluster) -> Option<AuditRecord> {
 }
 
 fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
-    let on = |action, object| record(action, &state.name_of(object), "");
+    let object_record = |action, object| record(action, &state.name_of(object), "");
     Some(match command {
         ProvisionCommand::AddService { name, .. } => {
             record("create", &format!("service {name}"), "")
         }
-        ProvisionCommand::RemoveService(id) => on("remove", Object::Service(*id)),
+        ProvisionCommand::RemoveService(id) => object_record("remove", Object::Service(*id)),
         ProvisionCommand::Configure { pool, create, settings, .. } => {
             let action = if create.is_some() { "create" } else { "set" };
             record(
@@ -283,11 +303,15 @@ fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
                 &format!("machines: {} to {}", settings.min, settings.max),
             )
         }
-        ProvisionCommand::Drain { machine, .. } => on("drain", Object::Machine(*machine)),
-        ProvisionCommand::Keep(machine) => on("undrain", Object::Machine(*machine)),
-        ProvisionCommand::Delete { machine, .. } => on("remove", Object::Machine(*machine)),
-        ProvisionCommand::Reboot(machine, _) => on("reboot", Object::Machine(*machine)),
-        ProvisionCommand::Forget(machine) => on("forget", Object::Machine(*machine)),
+        ProvisionCommand::Drain { machine, .. } => {
+            object_record("drain", Object::Machine(*machine))
+        }
+        ProvisionCommand::Keep(machine) => object_record("undrain", Object::Machine(*machine)),
+        ProvisionCommand::Delete { machine, .. } => {
+            object_record("remove", Object::Machine(*machine))
+        }
+        ProvisionCommand::Reboot(machine, _) => object_record("reboot", Object::Machine(*machine)),
+        ProvisionCommand::Forget(machine) => object_record("forget", Object::Machine(*machine)),
         ProvisionCommand::SetBudget(key, settings) => {
             let period = match key.period {
                 BudgetPeriod::Day => "day",
@@ -303,8 +327,8 @@ fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
             }
         }
         ProvisionCommand::DeleteUnknown(id, name) => {
-            let details = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
-            record("remove", &format!("machine {name}"), &details)
+            let detail = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
+            record("remove", &format!("machine {name}"), &detail)
         }
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::AcknowledgeAlert(..)
@@ -320,9 +344,13 @@ fn sharing(state: &State, command: &SharingCommand) -> Option<AuditRecord> {
             let detail = format!("weight: {}", share.weight);
             record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
         }
-        SharingCommand::Reserve(new) => {
-            let detail = format!("{}; nodes: {}", in_workspace(state, new.workspace), new.nodes);
-            record("create", &format!("reservation {}", new.name), &detail)
+        SharingCommand::Reserve(reservation) => {
+            let detail = format!(
+                "{}; nodes: {}",
+                in_workspace(state, reservation.workspace),
+                reservation.nodes
+            );
+            record("create", &format!("reservation {}", reservation.name), &detail)
         }
         SharingCommand::Unreserve(name) => record("remove", &format!("reservation {name}"), ""),
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => return None,

@@ -10,7 +10,8 @@ use yard_proto::internal::HistoryRecord;
 use yard_proto::internal::history_record::What;
 use yard_proto::v1;
 
-/// Sorts by time, and is the same on all coordinators, so that any of them can serve the next page.
+/// The pagination key of an audit record. It sorts by time, and is the same on all coordinators, so
+/// that any of them can serve the next page.
 pub(crate) fn position(wall_ms: u64, key: &str) -> String {
     format!("{wall_ms:016x}{key}")
 }
@@ -25,32 +26,36 @@ impl Writer<'_> {
 }
 
 impl Reader<'_> {
-    /// Records with their page keys, newest first.
+    /// Lists the matching audit records, newest first, each with its pagination key.
     pub fn audit(
         &self,
         request: &v1::AuditRequest,
         rows_max: usize,
     ) -> Result<Vec<(String, v1::AuditRecord)>> {
-        let (index, condition) = match (request.object.is_empty(), request.user.is_empty()) {
+        let (index_column, condition) = match (request.object.is_empty(), request.user.is_empty()) {
             (false, _) => ("object", "object = ?1 AND ?2 IN ('', user)"),
             (true, false) => ("user", "user = ?2"),
             (true, true) => ("position", "true"),
         };
         let sql = format!(
-            "SELECT body, seq, key FROM audit INDEXED BY audit_{index}
+            "SELECT body, seq, key FROM audit INDEXED BY audit_{index_column}
              CROSS JOIN records USING (seq)
              WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC"
         );
-        let after =
-            request.page.as_ref().map(|page| page.after_key.clone()).filter(|it| !it.is_empty());
-        let end = after.unwrap_or_else(|| position(request.until_wall_ms.unwrap_or(u64::MAX), ""));
-        let start = position(request.since_wall_ms, "");
-        let found =
-            self.records(&sql, params![request.object, request.user, start, end], rows_max)?;
-        let with_position = |HistoryRecord { key, what, .. }| match what {
+        let after_key =
+            request.page.as_ref().map(|page| page.after_key.clone()).filter(|key| !key.is_empty());
+        let end_key =
+            after_key.unwrap_or_else(|| position(request.until_wall_ms.unwrap_or(u64::MAX), ""));
+        let start_key = position(request.since_wall_ms, "");
+        let records = self.records(
+            &sql,
+            params![request.object, request.user, start_key, end_key],
+            rows_max,
+        )?;
+        let with_page_key = |HistoryRecord { key, what, .. }| match what {
             Some(What::Audit(record)) => Some((position(record.wall_ms, &key), record)),
             _ => None,
         };
-        Ok(found.into_iter().filter_map(with_position).collect())
+        Ok(records.into_iter().filter_map(with_page_key).collect())
     }
 }

@@ -1,5 +1,7 @@
-//! Stores metrics. A batch is appended as a record of its own, so that its cost does not depend on
-//! the length of its series. From time to time, a recording's batches are compacted into one.
+//! Stores metrics. A recording (the metrics of one attempt on one node) arrives in batches. Each
+//! batch is appended as a separate record, so that its cost does not depend on the length of its
+//! series. The batches since the last compaction are the recording's *tail*; once the tail is
+//! large, all batches are compacted into one.
 
 mod read;
 mod repair;
@@ -17,34 +19,35 @@ use yard_metrics::recording::Recording;
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
-/// The points per series at each level. A quota raises the level of the oldest recordings.
+/// The maximum points per series at each downsampling level. When a quota is exceeded, the level of
+/// the oldest recordings is raised.
 const LEVEL_POINTS: [usize; 3] = [SERIES_POINTS_MAX, 256, SERIES_POINTS_MIN];
-/// A recording is compacted after this many batches, once they are a quarter of its size.
+/// A tail of this many batches is compacted if it is at least a quarter of the recording's size.
 const TAIL_BATCHES: u64 = 64;
-/// A tail of this size is compacted in any case.
+/// A tail of this size is always compacted.
 const TAIL_BYTES: u64 = 1 << 20;
-/// What the rows and index entries of a recording count toward a quota.
+/// The bytes charged to a quota for the rows and index entries of a recording.
 const OVERHEAD_BYTES: usize = 256;
-/// Recordings that one batch downsamples for a quota. Later batches continue the work.
+/// How many recordings one batch may downsample for a quota. Later batches continue the work.
 const SHRINKS_PER_BATCH: usize = 8;
 
-/// Some batches of a recording, merged.
+/// The result of merging batches of a recording.
 #[derive(Default)]
 struct Merged {
     recording: Recording,
-    /// The last of their records, and its sequence number.
+    /// The record of the last intact batch, and its sequence number.
     last: Option<(HistoryRecord, i64)>,
     /// The sequence numbers of the merged batches.
     intact: Vec<i64>,
-    /// Those of the batches that were skipped.
+    /// The sequence numbers of the damaged batches, which were skipped.
     damaged: Vec<i64>,
 }
 
 impl Reader<'_> {
-    fn merge_batches(&self, recording: i64, after_seq: i64) -> Result<Merged> {
+    fn merge_batches(&self, recording_id: i64, after_seq: i64) -> Result<Merged> {
         let mut merged = Merged::default();
         let sql = "SELECT body, seq, key FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
-        self.rows(sql, [recording, after_seq], |row| {
+        self.rows(sql, [recording_id, after_seq], |row| {
             let seq = row.get(1)?;
             let record = self.intact(row)?.unwrap_or_default();
             if let Some(What::Metrics(batch)) = &record.what {
@@ -59,8 +62,8 @@ impl Reader<'_> {
         Ok(merged)
     }
 
-    /// The last points of a recording, from a row that starts with `latest, id`. If that column is
-    /// damaged, they are derived from the batches again.
+    /// The last point of each series of a recording, from a row that starts with the columns
+    /// `latest, id`. If `latest` is damaged, recomputes the points from the batches.
     fn latest_in(&self, row: &Row<'_>) -> Result<Recording> {
         if let Some(latest) = unseal(row).and_then(Recording::from_bytes) {
             return Ok(latest);
@@ -81,12 +84,12 @@ impl Reader<'_> {
 
 impl Writer<'_> {
     pub(crate) fn add_metrics(&self, record: &HistoryRecord, batch: &MetricBatch) -> Result<()> {
-        // A node that lost power may have left an incomplete file.
-        let Some(new) = Recording::from_bytes(&batch.recording) else { return Ok(()) };
+        // Ignore an undecodable batch: a node that lost power may have left an incomplete file.
+        let Some(incoming) = Recording::from_bytes(&batch.recording) else { return Ok(()) };
         let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
-        let (mut latest, id) = match self.recording_of(batch)? {
-            Some((latest, _)) if latest.covers(&new) => return Ok(()),
-            Some(found) => found,
+        let (mut latest, recording_id) = match self.recording_of(batch)? {
+            Some((latest, _)) if latest.covers(&incoming) => return Ok(()),
+            Some(existing) => existing,
             None if self.are_evicted_metrics(JobId(batch.job_id), record.cluster_ms)? => {
                 return Ok(());
             }
@@ -99,24 +102,28 @@ impl Writer<'_> {
                 (Recording::default(), self.connection.last_insert_rowid())
             }
         };
-        latest.merge(new);
+        latest.merge(incoming);
         latest.keep_last();
         let body = seal(record.encode_to_vec());
-        self.run("INSERT INTO records (recording, body) VALUES (?, ?)", params![id, body])?;
+        self.run(
+            "INSERT INTO records (recording, body) VALUES (?, ?)",
+            params![recording_id, body],
+        )?;
         let sql = "UPDATE recordings SET latest = ?2, tail_batches = tail_batches + 1,
                    tail_bytes = tail_bytes + ?3,
                    bytes = bytes + ?3 + length(?2) - coalesce(length(latest), -?4) WHERE id = ?1
                    RETURNING tail_bytes >= ?5 OR tail_batches >= ?6 AND 4 * tail_bytes >= bytes";
         let values = params![
-            id,
+            recording_id,
             seal(latest.to_bytes()),
             body.len(),
             OVERHEAD_BYTES,
             TAIL_BYTES,
             TAIL_BATCHES
         ];
-        if self.value(sql, values)? == Some(true) {
-            self.compact(id)?;
+        let is_compaction_due = self.value(sql, values)? == Some(true);
+        if is_compaction_due {
+            self.compact(recording_id)?;
         }
         self.apply_quotas(batch).map(drop)
     }
@@ -126,7 +133,8 @@ impl Writer<'_> {
         self.run("DELETE FROM quotas WHERE holder = ?", [job.0])
     }
 
-    /// Whether a job gets another recording.
+    /// Makes space for a new recording of the batch's job, and returns whether it may be stored. If
+    /// the quota does not allow it, records that the job's metrics were dropped.
     fn admit(&self, batch: &MetricBatch) -> Result<bool> {
         if self.version(&jobs::key(JobId(batch.job_id)))? == Some(jobs::REMOVED) {
             return Ok(false);
@@ -142,25 +150,26 @@ impl Writer<'_> {
         Ok(fits)
     }
 
-    /// Downsamples old recordings while a quota is exceeded. False: none can shrink any further.
+    /// Downsamples old recordings while a quota is exceeded. Returns false if a quota is still
+    /// exceeded and no recording can be downsampled further.
     fn apply_quotas(&self, batch: &MetricBatch) -> Result<bool> {
         let quotas: [(&str, &dyn ToSql, u64); 2] = [
             ("job", &batch.job_id, self.quotas.job_bytes),
             ("owner", &batch.owner, self.quotas.user_bytes),
         ];
-        for (column, holder, bytes_max) in quotas {
+        for (column, job_or_owner, bytes_max) in quotas {
             for _ in 0..SHRINKS_PER_BATCH {
-                if self.value("SELECT bytes FROM quotas WHERE holder = ?", [holder])?
-                    <= Some(clamp(bytes_max))
-                {
+                let used_bytes =
+                    self.value("SELECT bytes FROM quotas WHERE holder = ?", [job_or_owner])?;
+                if used_bytes <= Some(clamp(bytes_max)) {
                     break;
                 }
                 let sql = format!(
                     "UPDATE recordings SET level = level + 1 WHERE id = (SELECT id FROM recordings
                      WHERE {column} = ? AND level < ? ORDER BY level, id LIMIT 1) RETURNING id"
                 );
-                match self.value(&sql, params![holder, LEVEL_POINTS.len() - 1])? {
-                    Some(id) => self.compact(id)?,
+                match self.value(&sql, params![job_or_owner, LEVEL_POINTS.len() - 1])? {
+                    Some(recording_id) => self.compact(recording_id)?,
                     None => return Ok(false),
                 }
             }
@@ -168,25 +177,30 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// The result takes the sequence number of the last batch, so a peer that lacks any of the
-    /// batches gets it. Damaged batches stay until they are repaired.
-    fn compact(&self, id: i64) -> Result<()> {
-        let Merged { mut recording, last, intact, .. } = self.merge_batches(id, 0)?;
-        let Some((mut record, seq)) = last else { return Ok(()) };
-        let level = self.value("SELECT level FROM recordings WHERE id = ?", [id])?.unwrap_or(0);
+    /// Merges a recording's batches into one, downsampled to its level. The result takes the
+    /// sequence number of the last batch, so that a peer that lacks any of the batches receives it.
+    /// Damaged batches are kept until they are repaired.
+    fn compact(&self, recording_id: i64) -> Result<()> {
+        let Merged { mut recording, last: last_batch, intact: intact_seqs, .. } =
+            self.merge_batches(recording_id, 0)?;
+        let Some((mut record, seq)) = last_batch else { return Ok(()) };
+        let level =
+            self.value("SELECT level FROM recordings WHERE id = ?", [recording_id])?.unwrap_or(0);
         recording.downsample(LEVEL_POINTS[usize::min(level, LEVEL_POINTS.len() - 1)]);
         if let Some(What::Metrics(batch)) = &mut record.what {
             batch.recording = recording.to_bytes().into();
         }
         let body = seal(record.encode_to_vec());
-        intact.iter().try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
+        intact_seqs
+            .iter()
+            .try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
         self.run(
             "INSERT INTO records (seq, recording, body) VALUES (?, ?, ?)",
-            params![seq, id, body],
+            params![seq, recording_id, body],
         )?;
         let sql =
             "UPDATE recordings SET bytes = length(latest) + ?, tail_batches = 0, tail_bytes = 0
                    WHERE id = ?";
-        self.run(sql, params![body.len() + OVERHEAD_BYTES, id])
+        self.run(sql, params![body.len() + OVERHEAD_BYTES, recording_id])
     }
 }

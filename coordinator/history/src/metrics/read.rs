@@ -1,4 +1,4 @@
-//! Reads the series and the latest values of tasks.
+//! Reads the metric series and the latest metric values of tasks.
 
 use crate::database::{Reader, Result, clamp};
 use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
@@ -12,26 +12,26 @@ use yard_metrics::series::{Point, Series, drop_superseded};
 use yard_proto::internal::HistoryCursor;
 use yard_proto::v1;
 
-/// A task, as the position of a page.
+/// Identifies a task, such as the one at which a page starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskKey {
-    /// Its job.
+    /// The job's id.
     pub job: u64,
-    /// Its index.
+    /// The task's index.
     pub task: u32,
 }
 
-/// The last point of a series, and where the rest is.
+/// The last point of a series, and the recording that holds the whole series.
 struct Source {
     rank: u32,
     recording: i64,
     last: Point,
 }
 
-/// What is known of a task without reading its series.
+/// A task's metrics as far as they are known without reading its full series.
 #[derive(Default)]
 struct Overview {
-    /// By name and attempt, the series of the lowest rank.
+    /// The series of the lowest rank, for each (metric name, attempt).
     sources: BTreeMap<(String, u32), Source>,
     total_steps: Option<u64>,
     warnings: BTreeSet<String>,
@@ -39,76 +39,83 @@ struct Overview {
 }
 
 impl Reader<'_> {
-    /// A page of series, starting at a task. Also returns the first task of the next page.
+    /// Reads a page of series, starting at `first_task`. Also returns the first task of the next
+    /// page.
     pub fn series(
         &self,
         request: &v1::ReadMetricsRequest,
-        first: u32,
+        first_task: u32,
         tasks_max: usize,
     ) -> Result<(v1::ReadMetricsResponse, Option<u32>)> {
         let job = request.job_id;
         let head = self.head()?;
-        let after = self.resolve(parse_cursor(&request.cursor).unwrap_or_default())?;
-        let range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
-        let mut tasks = self.tasks(TaskKey { job, task: first.max(range.first) }, tasks_max + 1)?;
-        tasks.retain(|task| task - range.first < range.len);
+        let after_cursor = self.resolve(parse_cursor(&request.cursor).unwrap_or_default())?;
+        let task_range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
+        let mut tasks =
+            self.tasks(TaskKey { job, task: first_task.max(task_range.first) }, tasks_max + 1)?;
+        tasks.retain(|task| task - task_range.first < task_range.len);
         let mut series = Vec::new();
         let mut warnings = BTreeSet::new();
-        let mut points = 0;
-        let mut next = None;
-        for (count, task) in tasks.into_iter().enumerate() {
-            if count == tasks_max || points >= PAGE_POINTS_MAX {
-                next = Some(task);
+        let mut point_count = 0;
+        let mut next_task = None;
+        for (task_count, task) in tasks.into_iter().enumerate() {
+            if task_count == tasks_max || point_count >= PAGE_POINTS_MAX {
+                next_task = Some(task);
                 break;
             }
             let mut overview = self.overview(TaskKey { job, task }, request)?;
-            for one in self.task_series(&mut overview, request, after.sequence)? {
-                // A name takes as much space as a few points.
-                points += one.points.len() + 4;
-                series.push(v1::MetricSeries { task, ..one });
+            for task_series in self.task_series(&mut overview, request, after_cursor.sequence)? {
+                // Count the name as four points, which take about as much space.
+                point_count += task_series.points.len() + 4;
+                series.push(v1::MetricSeries { task, ..task_series });
             }
             warnings.append(&mut overview.warnings);
         }
         let warnings =
             self.loss_warnings(job)?.into_iter().chain(warnings).take(2 * WARNINGS_MAX).collect();
         let cursor = format!("{}.{}", head.database_id, head.sequence);
-        Ok((v1::ReadMetricsResponse { series, warnings, cursor, ..Default::default() }, next))
+        Ok((v1::ReadMetricsResponse { series, warnings, cursor, ..Default::default() }, next_task))
     }
 
-    /// A page of the latest values of some jobs. Also returns the start of the next page.
+    /// Reads a page of the latest values of `jobs`. Also returns the start of the next page.
     pub fn latest(
         &self,
         jobs: &BTreeSet<u64>,
-        first: TaskKey,
+        first_task: TaskKey,
         tasks_max: usize,
     ) -> Result<(v1::LatestMetricsResponse, Option<TaskKey>)> {
         let mut response = v1::LatestMetricsResponse::default();
-        let mut values = 0;
-        let mut count = 0;
-        for &job in jobs.range(first.job..) {
+        let mut value_count = 0;
+        let mut task_count = 0;
+        for &job in jobs.range(first_task.job..) {
             response.warnings.extend(self.loss_warnings(job)?);
-            let from = if job == first.job { first } else { TaskKey { job, task: 0 } };
-            for task in self.tasks(from, tasks_max + 1)? {
+            let start = if job == first_task.job { first_task } else { TaskKey { job, task: 0 } };
+            for task in self.tasks(start, tasks_max + 1)? {
                 let key = TaskKey { job, task };
-                if count == tasks_max || values >= PAGE_VALUES_MAX {
+                if task_count == tasks_max || value_count >= PAGE_VALUES_MAX {
                     return Ok((response, Some(key)));
                 }
                 let latest = self.overview(key, &v1::ReadMetricsRequest::default())?.latest(key);
-                let size = latest.values.len() + latest.warnings.len() + latest.packages.len();
-                (count, values) = (count + 1, values + size);
-                response.tasks.extend((size > 0).then_some(latest));
+                let entry_count =
+                    latest.values.len() + latest.warnings.len() + latest.packages.len();
+                task_count += 1;
+                value_count += entry_count;
+                if entry_count > 0 {
+                    response.tasks.push(latest);
+                }
             }
         }
         Ok((response, None))
     }
 
-    fn tasks(&self, from: TaskKey, limit: usize) -> Result<Vec<u32>> {
+    /// The indexes of a job's tasks that have metrics, from `start` on.
+    fn tasks(&self, start: TaskKey, limit: usize) -> Result<Vec<u32>> {
         let sql =
             "SELECT DISTINCT task FROM recordings WHERE job = ? AND task >= ? ORDER BY 1 LIMIT ?";
-        self.rows(sql, params![clamp(from.job), from.task, limit], |row| Ok(row.get(0)?))
+        self.rows(sql, params![clamp(start.job), start.task, limit], |row| Ok(row.get(0)?))
     }
 
-    /// Says which metrics of a job were dropped for a quota, or evicted.
+    /// Warnings about metrics of a job that were dropped because of a quota, or evicted.
     fn loss_warnings(&self, job: u64) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         let sql = "SELECT has_dropped FROM quotas WHERE holder = ?";
@@ -129,6 +136,8 @@ impl Reader<'_> {
 
     fn overview(&self, key: TaskKey, request: &v1::ReadMetricsRequest) -> Result<Overview> {
         let mut overview = Overview::default();
+        // Attempt 0 selects all attempts. System metrics are read only if the request names
+        // metrics.
         let sql = "SELECT latest, id, attempt FROM recordings WHERE job = ? AND task = ?
                    AND ? IN (0, attempt) AND is_system <= ? ORDER BY attempt, rank";
         self.rows(
@@ -136,17 +145,22 @@ impl Reader<'_> {
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
                 let latest = self.latest_in(row)?;
-                let recording = row.get(1)?;
+                let recording_id = row.get(1)?;
                 let attempt = row.get(2)?;
-                for (key, series) in latest.series {
-                    let Some(&last) = series.points.last().filter(|_| is_wanted(request, &key))
+                for (series_key, series) in latest.series {
+                    let Some(&last_point) =
+                        series.points.last().filter(|_| is_wanted(request, &series_key))
                     else {
                         continue;
                     };
-                    let rank = key.rank;
-                    let key = (key.name, attempt);
-                    if overview.sources.get(&key).is_none_or(|known| rank < known.rank) {
-                        overview.sources.insert(key, Source { rank, recording, last });
+                    let rank = series_key.rank;
+                    let source_key = (series_key.name, attempt);
+                    if overview.sources.get(&source_key).is_none_or(|existing| rank < existing.rank)
+                    {
+                        overview.sources.insert(
+                            source_key,
+                            Source { rank, recording: recording_id, last: last_point },
+                        );
                     }
                     if overview.sources.len() > PAGE_VALUES_MAX {
                         overview.sources.pop_last();
@@ -168,6 +182,7 @@ impl Reader<'_> {
         Ok(overview)
     }
 
+    /// Reads the series in `overview`, limited to the points stored after `after_seq`.
     fn task_series(
         &self,
         overview: &mut Overview,
@@ -176,36 +191,38 @@ impl Reader<'_> {
     ) -> Result<Vec<v1::MetricSeries>> {
         let mut sources: Vec<_> = overview.sources.iter().collect();
         sources.sort_by_key(|(_, source)| source.recording);
-        let recordings = || sources.chunk_by(|a, b| a.1.recording == b.1.recording);
-        let budget = PAGE_POINTS_MAX / recordings().count().max(1);
+        let by_recording =
+            || sources.chunk_by(|(_, left), (_, right)| left.recording == right.recording);
+        let points_per_recording_max = PAGE_POINTS_MAX / by_recording().count().max(1);
+        // By metric name, then by (attempt, rank).
         let mut by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
-        for sources in recordings() {
-            let merged = self.merge_batches(sources[0].1.recording, after_seq)?;
+        for sources in by_recording() {
+            let (_, first_source) = sources[0];
+            let merged = self.merge_batches(first_source.recording, after_seq)?;
             if !merged.damaged.is_empty() {
                 let warning = "some values are missing, because their records are damaged";
                 overview.warnings.insert(warning.into());
             }
-            let mut stored = merged.recording;
-            let keys = || {
-                sources
-                    .iter()
-                    .map(|((name, _), it)| SeriesKey { name: name.clone(), rank: it.rank })
+            let mut recording = merged.recording;
+            let keys = sources
+                .iter()
+                .map(|((name, _), source)| SeriesKey { name: name.clone(), rank: source.rank });
+            let selected: Vec<Series> =
+                keys.map(|key| recording.series.remove(&key).unwrap_or_default()).collect();
+            let point_count: usize = selected.iter().map(|series| series.points.len()).sum();
+            let points_per_series_max = if point_count <= points_per_recording_max {
+                usize::MAX
+            } else {
+                SERIES_POINTS_MAX.min(points_per_recording_max / sources.len())
             };
-            let found: Vec<Series> =
-                keys().map(|key| stored.series.remove(&key).unwrap_or_default()).collect();
-            let fits = found.iter().map(|series| series.points.len()).sum::<usize>() <= budget;
-            for (((name, attempt), source), mut series) in sources.iter().zip(found) {
-                series.downsample(if fits {
-                    usize::MAX
-                } else {
-                    SERIES_POINTS_MAX.min(budget / sources.len())
-                });
+            for (((name, attempt), source), mut series) in sources.iter().zip(selected) {
+                series.downsample(points_per_series_max);
                 by_name.entry(name).or_default().insert((*attempt, source.rank), series);
             }
-            overview.warnings.extend(stored.warnings);
+            overview.warnings.extend(recording.warnings);
         }
         let steps = request.first_step..=request.last_step.unwrap_or(u64::MAX);
-        let mut all = Vec::new();
+        let mut all_series = Vec::new();
         for (name, mut attempts) in by_name {
             drop_superseded(attempts.values_mut());
             for ((attempt, rank), mut series) in attempts {
@@ -213,15 +230,15 @@ impl Reader<'_> {
                 if request.points_max > 0 {
                     series.downsample(request.points_max as usize);
                 }
-                let convert = |Point { index, step, wall_ms, value }| v1::MetricPoint {
+                let to_proto = |Point { index, step, wall_ms, value }| v1::MetricPoint {
                     index,
                     step,
                     wall_ms,
                     value,
                 };
                 let downsampled = series.is_downsampled;
-                let points = series.points.into_iter().map(convert).collect();
-                all.push(v1::MetricSeries {
+                let points = series.points.into_iter().map(to_proto).collect();
+                all_series.push(v1::MetricSeries {
                     task: 0,
                     attempt,
                     rank,
@@ -231,27 +248,34 @@ impl Reader<'_> {
                 });
             }
         }
-        all.retain(|series| !series.points.is_empty());
-        Ok(all)
+        all_series.retain(|series| !series.points.is_empty());
+        Ok(all_series)
     }
 }
 
 impl Overview {
     fn latest(mut self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
-        let recency = self.sources.iter().map(|((_, attempt), it)| (*attempt, it.last.step));
-        let (newest, step) = recency.max().unwrap_or_default();
+        let attempt_steps =
+            self.sources.iter().map(|((_, attempt), source)| (*attempt, source.last.step));
+        let (newest_attempt, step) = attempt_steps.max().unwrap_or_default();
         let mut values: Vec<v1::MetricValue> = Vec::new();
-        for ((name, attempt), Source { last, .. }) in self.sources {
+        for ((name, attempt), Source { last: last_point, .. }) in self.sources {
+            // The sources are sorted by attempt within a name, so the latest attempt's value wins.
             values.pop_if(|earlier| earlier.name == name);
-            values.push(v1::MetricValue { name, value: last.value, step: last.step, attempt });
+            values.push(v1::MetricValue {
+                name,
+                value: last_point.value,
+                step: last_point.step,
+                attempt,
+            });
         }
-        let ahead = values.iter().filter(|it| it.step > step).take(WARNINGS_MAX);
-        self.warnings.extend(ahead.map(|v1::MetricValue { name, step, attempt, .. }| {
-            format!(
+        let ahead_of_attempt = values.iter().filter(|value| value.step > step).take(WARNINGS_MAX);
+        for v1::MetricValue { name, step, attempt, .. } in ahead_of_attempt {
+            self.warnings.insert(format!(
                 "{name} of {job}[{task}] is from step {step} of attempt {attempt}, which attempt \
-                 {newest} has not reached"
-            )
-        }));
+                 {newest_attempt} has not reached"
+            ));
+        }
         let warnings = self.warnings.into_iter().collect();
         let packages = self.packages;
         v1::TaskMetrics {
@@ -267,14 +291,14 @@ impl Overview {
 }
 
 fn is_wanted(request: &v1::ReadMetricsRequest, SeriesKey { name, rank }: &SeriesKey) -> bool {
-    let matches = |wanted: &String| {
-        wanted.strip_suffix('*').map_or(wanted == name, |prefix| name.starts_with(prefix))
+    let matches = |pattern: &String| {
+        pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
     };
     let is_named = match &request.names[..] {
         [] => !name.starts_with(SYSTEM_PREFIX),
         names => names.iter().any(matches),
     };
-    is_named && request.rank.is_none_or(|wanted| wanted == *rank)
+    is_named && request.rank.is_none_or(|requested_rank| requested_rank == *rank)
 }
 
 fn parse_cursor(text: &str) -> Option<HistoryCursor> {

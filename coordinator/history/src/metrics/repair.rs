@@ -1,4 +1,4 @@
-//! Replaces damaged batches of a recording by the copy of another coordinator.
+//! Replaces the damaged metric batches of a recording with a copy from another coordinator.
 
 use super::Merged;
 use crate::database::{Reader, Result, Writer};
@@ -11,11 +11,12 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, MetricBatch};
 
 impl Reader<'_> {
-    /// Identifies the recording to which a row of `records` belongs.
+    /// Identifies the recording to which a row of `records` belongs. The result is a `MetricBatch`
+    /// with only its identifying fields set.
     pub(crate) fn recording_at(&self, seq: i64) -> Result<Option<MetricBatch>> {
         let sql = "SELECT job, task, attempt, rank, is_system
                    FROM records JOIN recordings ON id = recording WHERE seq = ?";
-        let identity = |row: &Row<'_>| {
+        let parse_row = |row: &Row<'_>| {
             Ok(MetricBatch {
                 job_id: row.get(0)?,
                 task: row.get(1)?,
@@ -25,14 +26,14 @@ impl Reader<'_> {
                 ..MetricBatch::default()
             })
         };
-        Ok(self.rows(sql, [seq], identity)?.pop())
+        Ok(self.rows(sql, [seq], parse_row)?.pop())
     }
 
-    /// All intact batches of a recording, as one record.
+    /// Merges all intact batches of a recording into one record.
     pub(crate) fn whole_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
-        let Some((_, id)) = self.recording_of(identity)? else { return Ok(None) };
-        let Merged { mut recording, last, .. } = self.merge_batches(id, 0)?;
-        let Some((mut record, _)) = last else { return Ok(None) };
+        let Some((_, recording_id)) = self.recording_of(identity)? else { return Ok(None) };
+        let Merged { mut recording, last: last_batch, .. } = self.merge_batches(recording_id, 0)?;
+        let Some((mut record, _)) = last_batch else { return Ok(None) };
         recording.downsample(SERIES_POINTS_MAX);
         if let Some(What::Metrics(batch)) = &mut record.what {
             batch.recording = recording.to_bytes().into();
@@ -42,24 +43,31 @@ impl Reader<'_> {
 }
 
 impl Writer<'_> {
-    /// Deletes the damaged batches of a recording, if this copy has all that they held.
+    /// Replaces the damaged batches of a recording with `copy`, the batch in `record`. Does nothing
+    /// unless the copy and the intact batches together cover the recording's latest points.
     pub(crate) fn repair_recording(
         &self,
         record: &HistoryRecord,
         copy: &MetricBatch,
     ) -> Result<()> {
-        let Some((latest, id)) = self.recording_of(copy)? else { return Ok(()) };
-        let Merged { mut recording, damaged, .. } = self.merge_batches(id, 0)?;
+        let Some((latest, recording_id)) = self.recording_of(copy)? else { return Ok(()) };
+        let Merged { mut recording, damaged: damaged_seqs, .. } =
+            self.merge_batches(recording_id, 0)?;
         recording.merge(Recording::from_bytes(&copy.recording).unwrap_or_default());
-        if damaged.is_empty() || !recording.covers(&latest) {
+        if damaged_seqs.is_empty() || !recording.covers(&latest) {
             return Ok(());
         }
-        damaged.iter().try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
+        damaged_seqs
+            .iter()
+            .try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
         let body = seal(record.encode_to_vec());
-        self.run("INSERT INTO records (recording, body) VALUES (?, ?)", params![id, body])?;
+        self.run(
+            "INSERT INTO records (recording, body) VALUES (?, ?)",
+            params![recording_id, body],
+        )?;
         recording.keep_last();
         let latest = seal(recording.to_bytes());
-        self.run("UPDATE recordings SET latest = ? WHERE id = ?", params![latest, id])?;
-        self.compact(id)
+        self.run("UPDATE recordings SET latest = ? WHERE id = ?", params![latest, recording_id])?;
+        self.compact(recording_id)
     }
 }

@@ -1,4 +1,4 @@
-//! The size limit.
+//! Eviction at the database's size limit.
 
 use super::*;
 use crate::eviction::Evicted;
@@ -15,8 +15,8 @@ fn large_job(id: u64) -> HistoryRecord {
     record
 }
 
-fn metrics(job: u64, count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
-    let mut records = batches(job, 0, count);
+fn metrics(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
+    let mut records = batches(job, 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
         if let Some(What::Metrics(batch)) = &mut record.what {
@@ -41,90 +41,94 @@ fn shrink(database: &Database) {
 fn the_largest_user_loses_the_oldest_finished_jobs_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
     let metrics = [1, 2, 3, 7].map(|job| metrics(job, 1, 1)).concat();
-    let full = database(1, &[&jobs[..], &metrics].concat());
-    shrink(&full);
-    assert_eq!(kept(&full), [2, 7, 9]);
-    assert_eq!([1, 2, 3, 7].map(|job| read(&full, job, "").series.len()), [1, 1, 0, 1]);
-    assert!(read(&full, 3, "").warnings[0].contains("evicted"));
-    let totals = full.read(|db| db.eviction_totals()).unwrap();
+    let full_db = database(1, &[&jobs[..], &metrics].concat());
+    shrink(&full_db);
+    assert_eq!(kept(&full_db), [2, 7, 9]);
+    assert_eq!([1, 2, 3, 7].map(|job| read(&full_db, job, "").series.len()), [1, 1, 0, 1]);
+    assert!(read(&full_db, 3, "").warnings[0].contains("evicted"));
+    let totals = full_db.read(|db| db.eviction_totals()).unwrap();
     assert_eq!(totals.evicted, Evicted { jobs: 2, metrics: 1 });
 
-    let absence = |scopes| full.read(|db| db.absence(JobId(3), &scopes)).unwrap();
-    assert_eq!(absence(Scopes(None)), Some(Absence::Evicted));
-    assert_eq!(absence(Scopes(Some(["other".into()].into()))), None);
-    let lists_warn = |owner| {
-        full.read(|db| db.last_evicted_end(&Scopes(None), owner, 0..u64::MAX)).unwrap().is_some()
+    let absence_reason = |scopes| full_db.read(|db| db.absence(JobId(3), &scopes)).unwrap();
+    assert_eq!(absence_reason(Scopes(None)), Some(Absence::Evicted));
+    assert_eq!(absence_reason(Scopes(Some(["other".into()].into()))), None);
+    let has_evicted_jobs = |owner| {
+        full_db.read(|db| db.last_evicted_end(&Scopes(None), owner, 0..u64::MAX)).unwrap().is_some()
     };
-    assert_eq!(["", "u'1", "u'0"].map(lists_warn), [true, true, false]);
+    assert_eq!(["", "u'1", "u'0"].map(has_evicted_jobs), [true, true, false]);
 }
 
 #[test]
 fn audit_and_usage_exceed_the_limit_and_leave_a_share_for_jobs() {
-    let mut all: Vec<HistoryRecord> = (0..5_000).map(audit).collect();
-    all.extend([usage("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
-    let full = database(1, &all);
-    full.write(|db| db.evict(300_000, NOW_MS)).unwrap();
+    let mut records: Vec<HistoryRecord> = (0..5_000).map(audit).collect();
+    records.extend([usage("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
+    let full_db = database(1, &records);
+    full_db.write(|db| db.evict(300_000, NOW_MS)).unwrap();
     assert!(
-        full.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
+        full_db.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
     );
-    assert_eq!(kept(&full), [5]);
-    assert_eq!(audited(&full, usize::MAX).len(), 5_000);
-    assert_eq!(gpu_hours(&full, &[]), [1.0]);
+    assert_eq!(kept(&full_db), [5]);
+    assert_eq!(audited(&full_db, usize::MAX).len(), 5_000);
+    assert_eq!(gpu_hours(&full_db, &[]), [1.0]);
 }
 
 #[test]
 fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
-    let all = [&[1, 3, 5, 7].map(large_job)[..], &metrics(1, 1, 1)].concat();
-    let small = database(1, &all);
-    let large = database(2, &all);
+    let records = [&[1, 3, 5, 7].map(large_job)[..], &metrics(1, 1, 1)].concat();
+    let small = database(1, &records);
+    let large = database(2, &records);
     shrink(&small);
-    let sent = [(); 3].map(|()| copy(&small, &large) + copy(&large, &small));
-    assert_eq!(sent[2], 0, "{sent:?}");
+    let sent_per_round = [(); 3].map(|()| copy(&small, &large) + copy(&large, &small));
+    assert_eq!(sent_per_round[2], 0, "{sent_per_round:?}");
     assert_eq!((kept(&small), kept(&large)), (vec![5, 7], vec![1, 3, 5, 7]));
     assert!(read(&small, 1, "").series.is_empty());
     assert_eq!(read(&large, 1, "").warnings, [""; 0]);
 
-    let joined = database(3, &[]);
-    copy(&small, &joined);
-    let absence = joined.read(|db| db.absence(JobId(1), &Scopes(None))).unwrap();
+    let new_peer = database(3, &[]);
+    copy(&small, &new_peer);
+    let absence = new_peer.read(|db| db.absence(JobId(1), &Scopes(None))).unwrap();
     assert_eq!(absence, Some(Absence::Evicted));
 }
 
 #[test]
 fn a_running_job_can_report_again_after_an_eviction() {
-    let full = database(1, &metrics(1, 2, 1));
-    full.write(|db| db.evict(1, NOW_MS)).unwrap();
-    full.write(|db| db.put(&metrics(1, 3, NOW_MS + 1)[2..])).unwrap();
-    let found = read(&full, 1, "");
-    assert_eq!(found.series[0].points.len(), 10);
-    assert!(found.warnings[0].contains("evicted"));
+    let full_db = database(1, &metrics(1, 2, 1));
+    full_db.write(|db| db.evict(1, NOW_MS)).unwrap();
+    full_db.write(|db| db.put(&metrics(1, 3, NOW_MS + 1)[2..])).unwrap();
+    let response = read(&full_db, 1, "");
+    assert_eq!(response.series[0].points.len(), 10);
+    assert!(response.warnings[0].contains("evicted"));
 }
 
 #[test]
 fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     let directory = tempfile::tempdir().unwrap();
-    let earlier = rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
-    earlier.execute_batch(include_str!("../schema.sql")).unwrap();
-    earlier.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
+    let legacy_connection =
+        rusqlite::Connection::open(directory.path().join("history.db")).unwrap();
+    legacy_connection.execute_batch(include_str!("../schema.sql")).unwrap();
+    legacy_connection.execute_batch("INSERT INTO cursors VALUES (0, 7, 0)").unwrap();
     // These are the statements of earlier versions, which also run after a rollback.
     let insert = |id: u64| {
         let record = large_job(id);
         let body = crate::records::seal(prost::Message::encode_to_vec(&record));
         let sql = "INSERT INTO records VALUES (?1, ?2, ?3, ?1, NULL, ?4)";
-        earlier.execute(sql, rusqlite::params![id, record.key, record.version, body]).unwrap();
+        legacy_connection
+            .execute(sql, rusqlite::params![id, record.key, record.version, body])
+            .unwrap();
         let sql = "INSERT INTO jobs VALUES (?1, ?1, '', ?2, '', '', '', 0, 0)";
-        earlier.execute(sql, rusqlite::params![id, format!("u'{}", id % 2)]).unwrap();
+        legacy_connection.execute(sql, rusqlite::params![id, format!("u'{}", id % 2)]).unwrap();
     };
     [1, 2, 4, 6].into_iter().for_each(insert);
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
     assert_eq!(open().read(|db| db.head()).unwrap().database_id, 7);
-    assert_eq!(earlier.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(1));
+    assert_eq!(legacy_connection.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(1));
     [8, 10].into_iter().for_each(insert);
 
     let upgraded = open();
     assert_eq!(kept(&upgraded), [1, 2, 4, 6, 8, 10]);
     shrink(&upgraded);
     assert_eq!(kept(&upgraded), [1, 6, 8, 10]);
-    let sum = upgraded.read(|db| db.value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
-    assert_eq!(sum.unwrap(), Some(4));
+    let large_job_count =
+        upgraded.read(|db| db.value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
+    assert_eq!(large_job_count.unwrap(), Some(4));
 }

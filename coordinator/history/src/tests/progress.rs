@@ -1,4 +1,4 @@
-//! Checkpoints and gaps.
+//! The recorder's checkpoint in the Raft log, and the gaps before it.
 
 use super::*;
 use crate::progress::Gap;
@@ -20,7 +20,8 @@ fn gaps(database: &Database) -> Vec<(u64, u64)> {
 #[test]
 fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
     let database = database(1, &[]);
-    let checkpoint = |number| database.read(|db| db.checkpoint(Incarnation(number))).unwrap().0;
+    let checkpoint =
+        |incarnation| database.read(|db| db.checkpoint(Incarnation(incarnation))).unwrap().0;
     assert_eq!(checkpoint(1), 0);
     database.write(|db| db.set_checkpoint(FIRST, LogIndex(900))).unwrap();
     assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
@@ -31,24 +32,25 @@ fn a_gap_survives_a_restart_and_shrinks_only_by_what_a_peer_has_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
     add_gap(&open(), 10, 100);
-    let own = open();
+    let local = open();
     let peer = database(2, &[]);
-    let fill = || {
+    let fill_from_peer = || {
         let recorded = peer.read(|db| db.recorded(FIRST)).unwrap();
-        own.write(|db| db.fill_gaps(FIRST, &recorded)).unwrap();
-        gaps(&own)
+        local.write(|db| db.fill_gaps(FIRST, &recorded)).unwrap();
+        gaps(&local)
     };
-    assert_eq!(fill(), [(10, 100)]);
+    assert_eq!(fill_from_peer(), [(10, 100)]);
     add_gap(&peer, 30, 40);
     peer.write(|db| db.set_checkpoint(FIRST, LogIndex(99))).unwrap();
-    assert_eq!(fill(), [(30, 40), (99, 100)]);
+    assert_eq!(fill_from_peer(), [(30, 40), (99, 100)]);
     peer.write(|db| db.set_checkpoint(FIRST, LogIndex(500))).unwrap();
-    assert_eq!(fill(), [(30, 40)]);
+    assert_eq!(fill_from_peer(), [(30, 40)]);
 }
 
 #[test]
 fn the_trailing_checkpoint_of_an_earlier_version_is_no_gap() {
     let upgraded = database(1, &[]);
+    // This row marks a checkpoint from an earlier version, which may lag by up to 256 entries.
     execute(&upgraded, "INSERT INTO cursors VALUES (-2, 0, 0)");
     add_gap(&upgraded, 1_000, 1_256);
     add_gap(&upgraded, 2_000, 2_257);

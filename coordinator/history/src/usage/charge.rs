@@ -1,4 +1,4 @@
-//! Computes what an allocation has used.
+//! Computes the resource usage and cost of an allocation.
 
 use crate::DAY_MS;
 use crate::database::clamp;
@@ -16,34 +16,41 @@ use yard_proto::v1::UsageAmounts;
 
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// The part of an allocation's time that produced nothing.
+/// The part of an allocation's time that was wasted because its tasks failed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lost {
-    /// The share of its tasks that failed.
+    /// The fraction of the allocation's tasks that failed.
     share: f64,
-    /// The cluster time of its last checkpoint.
+    /// The cluster time of the last checkpoint. Only the work after it is lost.
     since_ms: u64,
 }
 
 impl Lost {
-    /// Judges an allocation by its job, as that is right after the allocation was freed.
+    /// Computes the lost work of an allocation. `job` must be the job's state right after the
+    /// allocation was freed.
     #[must_use]
     pub fn of(allocation: &Allocation, job: &Job) -> Lost {
-        let mut failed = 0u32;
-        let mut tasks = 0u32;
-        let mut since_ms = 0;
+        let mut failed_count = 0u32;
+        let mut task_count = 0u32;
+        let mut checkpoint_at_ms = 0;
         for (task, attempt) in allocation.chain.slice(0, allocation.len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());
-            let is_lost = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
-            (failed, tasks) = (failed + u32::from(is_lost || status.attempt > attempt), tasks + 1);
-            since_ms = job.checkpoint_of(task).map_or(0, |last| last.at.cluster_ms);
+            let has_failed = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
+            let was_retried = status.attempt > attempt;
+            failed_count += u32::from(has_failed || was_retried);
+            task_count += 1;
+            checkpoint_at_ms =
+                job.checkpoint_of(task).map_or(0, |checkpoint| checkpoint.at.cluster_ms);
         }
-        Lost { share: f64::from(failed) / f64::from(tasks.max(1)), since_ms }
+        Lost {
+            share: f64::from(failed_count) / f64::from(task_count.max(1)),
+            since_ms: checkpoint_at_ms,
+        }
     }
 }
 
-/// What is held of one node.
+/// The resources that an allocation holds on one node.
 struct Held {
     node: NodeId,
     cpu_milli: u64,
@@ -51,45 +58,54 @@ struct Held {
     since_ms: u64,
 }
 
-/// The key of an allocation's record.
+/// The key of an allocation's usage record.
 #[must_use]
 pub fn key(id: AllocationId) -> String {
     format!("usage/{id}")
 }
 
-/// The usage of an allocation of `state`, with its spares, from its grant until `end`.
+/// Builds the usage record of an allocation, including its spares, from its grant until `ended_at`.
 #[must_use]
-pub fn held(state: &State, id: AllocationId, end: Stamp, lost: Lost) -> Option<HistoryRecord> {
+pub fn held(
+    state: &State,
+    id: AllocationId,
+    ended_at: Stamp,
+    lost_work: Lost,
+) -> Option<HistoryRecord> {
     let allocation = state.allocations.get(id)?;
-    let shares = allocation.shares.iter().map(|it| Held {
-        node: it.node,
-        cpu_milli: it.amounts.cpu_milli,
-        gpus: it.gpus,
+    let assignments = allocation.shares.iter().map(|assignment| Held {
+        node: assignment.node,
+        cpu_milli: assignment.amounts.cpu_milli,
+        gpus: assignment.gpus,
         since_ms: allocation.granted_ms,
     });
-    let spares = allocation.spares().iter().map(|it| Held {
-        node: it.node,
-        cpu_milli: it.amounts.cpu_milli,
-        gpus: it.gpus,
-        since_ms: it.since_ms,
+    let spares = allocation.spares().iter().map(|spare| Held {
+        node: spare.node,
+        cpu_milli: spare.amounts.cpu_milli,
+        gpus: spare.gpus,
+        since_ms: spare.since_ms,
     });
     // Durations come from the cluster's clock. The wall clock only assigns them to days.
-    let wall_ms =
-        |cluster_ms: u64| end.wall_ms.saturating_sub(end.cluster_ms.saturating_sub(cluster_ms));
+    let to_wall_ms = |cluster_ms: u64| {
+        ended_at.wall_ms.saturating_sub(ended_at.cluster_ms.saturating_sub(cluster_ms))
+    };
+    // By (day, pool, GPU model).
     let mut sums: BTreeMap<(u32, &str, &str), UsageAmounts> = BTreeMap::new();
-    for held in shares.chain(spares) {
+    for held in assignments.chain(spares) {
         let node = state.nodes.get(held.node);
         let device = node
             .zip(held.gpus.devices.positions().next())
-            .and_then(|(node, at)| node.facts.devices.get(at));
+            .and_then(|(node, device_index)| node.facts.devices.get(device_index));
         let cpus = held.cpu_milli as f64 / 1e3;
         let gpus = held.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
         let model = device.map_or(if gpus > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price = node.and_then(|node| hourly_price(state, node, cpus, gpus));
-        for (day, part) in split_days(wall_ms(held.since_ms)..end.wall_ms) {
-            let hours_from = |ms: u64| part.end.saturating_sub(ms.max(part.start)) as f64 / HOUR_MS;
-            let hours = hours_from(0);
-            let lost_hours = hours_from(wall_ms(lost.since_ms)) * lost.share;
+        for (day, period) in split_days(to_wall_ms(held.since_ms)..ended_at.wall_ms) {
+            let hours_since = |start_wall_ms: u64| {
+                period.end.saturating_sub(start_wall_ms.max(period.start)) as f64 / HOUR_MS
+            };
+            let hours = hours_since(0);
+            let lost_hours = hours_since(to_wall_ms(lost_work.since_ms)) * lost_work.share;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
             sum.gpu_hours += gpus * hours;
             sum.cpu_hours += cpus * hours;
@@ -99,17 +115,19 @@ pub fn held(state: &State, id: AllocationId, end: Stamp, lost: Lost) -> Option<H
             sum.priced_cpu_hours += price.map_or(0.0, |_| cpus * hours);
         }
     }
-    let line = |((day, pool, model), sum): ((u32, &str, &str), _)| UsageLine {
+    let to_usage_line = |((day, pool, model), sum): ((u32, &str, &str), _)| UsageLine {
         day,
         pool: pool.into(),
         gpu_model: model.into(),
         amounts: Some(sum),
     };
-    let what = Some(charged_to(state, allocation.job, sums.into_iter().map(line).collect())?);
-    Some(HistoryRecord { key: key(id), version: 0, cluster_ms: end.cluster_ms, what })
+    let payload =
+        Some(charged_to(state, allocation.job, sums.into_iter().map(to_usage_line).collect())?);
+    Some(HistoryRecord { key: key(id), version: 0, cluster_ms: ended_at.cluster_ms, what: payload })
 }
 
-/// The record of the idle GPU time that a node has measured. It replaces its earlier, lower sums.
+/// Builds the record of the idle GPU time that a node has measured. The idle time is also the
+/// record's version, so that the record replaces earlier ones with lower sums.
 #[must_use]
 pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
     let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle;
@@ -131,7 +149,7 @@ pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRe
     })
 }
 
-/// The content that a record had in an earlier version. Only those of [`idle`] have several.
+/// Reconstructs an earlier version of a record. Only an [`idle_record`] has several versions.
 pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
     let mut earlier = record.clone();
     for amounts in earlier.lines.iter_mut().filter_map(|line| line.amounts.as_mut()) {
@@ -147,7 +165,7 @@ fn charged_to(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> 
         scope: scope(state, job.workspace),
         owner: state.principals.get(job.owner)?.name.to_string(),
         queue: state.queues.get(job.queue)?.name.to_string(),
-        experiment: experiment.map(|it| it.name.to_string()).unwrap_or_default(),
+        experiment: experiment.map(|experiment| experiment.name.to_string()).unwrap_or_default(),
         lines,
     }))
 }
@@ -156,23 +174,22 @@ fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
     node.and_then(|node| state.pools.get(node.pool)).map_or("", |pool| &pool.name)
 }
 
-/// A job pays for its share of a machine's GPUs or, if it has none, of its CPUs.
+/// A job pays for its fraction of the machine's GPUs or, if it uses no GPU, of the machine's CPUs.
 fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
-    let share = if gpus > 0.0 {
+    let fraction = if gpus > 0.0 {
         gpus / node.facts.devices.len().max(1) as f64
     } else {
         cpus * 1e3 / node.facts.amounts.cpu_milli.max(1) as f64
     };
-    Some(state.machine_of(node)?.price_micros? as f64 / 1e6 * share.min(1.0))
+    Some(state.machine_of(node)?.price_micros? as f64 / 1e6 * fraction.min(1.0))
 }
 
-/// Splits a period at each midnight in UTC.
+/// Splits a period at each midnight in UTC, into (day since 1970, part of the period) pairs.
 fn split_days(period: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
     (period.start / DAY_MS..period.end.div_ceil(DAY_MS)).map(move |day| {
-        (
-            day as u32,
-            period.start.max(day * DAY_MS)..period.end.min((day + 1).saturating_mul(DAY_MS)),
-        )
+        let start_wall_ms = period.start.max(day * DAY_MS);
+        let end_wall_ms = period.end.min((day + 1).saturating_mul(DAY_MS));
+        (day as u32, start_wall_ms..end_wall_ms)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Usage: one record per allocation, and daily sums from which reports are made.
+//! Resource usage: one record per allocation, and the daily sums from which reports are computed.
 
 mod charge;
 
@@ -22,7 +22,7 @@ const GROUPS: [UsageGroup; 5] = [
     UsageGroup::Experiment,
 ];
 
-/// The amounts in the order of the table's columns.
+/// The amounts in the order of the columns of the table `usage`.
 fn columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
     let UsageAmounts {
         gpu_hours,
@@ -36,6 +36,7 @@ fn columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
     [gpu_hours, cpu_hours, lost_gpu_hours, lost_cpu_hours, idle_gpu_hours, cost, priced_cpu_hours]
 }
 
+/// The name under which a usage line is summed for a grouping, such as its owner or its pool.
 fn name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> &'a str {
     match group {
         UsageGroup::Unspecified | UsageGroup::Owner => &record.owner,
@@ -47,7 +48,7 @@ fn name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> 
 }
 
 impl Writer<'_> {
-    /// Adds a record to the daily sums, or subtracts it if `sign` is -1.
+    /// Adds a record to the daily sums if `sign` is 1, or subtracts it if `sign` is -1.
     pub(crate) fn sum_usage(&self, record: &UsageRecord, sign: i32) -> Result<()> {
         const ADD: &str = "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
             ON CONFLICT DO UPDATE SET lines = lines + ?6, gpu = gpu + ?7, cpu = cpu + ?8,
@@ -56,8 +57,8 @@ impl Writer<'_> {
         const PRUNE: &str = "DELETE FROM usage
             WHERE (grouping, day, scope, name, model, lines) = (?, ?, ?, ?, ?, 0)";
         for line in &record.lines {
-            let amounts =
-                columns(&mut line.amounts.unwrap_or_default()).map(|it| *it * f64::from(sign));
+            let amounts = columns(&mut line.amounts.unwrap_or_default())
+                .map(|amount| *amount * f64::from(sign));
             for group in GROUPS {
                 let key = params![
                     group as i32,
@@ -67,7 +68,7 @@ impl Writer<'_> {
                     line.gpu_model
                 ];
                 let mut values = [key, params![sign]].concat();
-                values.extend(amounts.iter().map(|it| it as &dyn rusqlite::ToSql));
+                values.extend(amounts.iter().map(|amount| amount as &dyn rusqlite::ToSql));
                 self.run(ADD, &*values)?;
                 if sign < 0 {
                     self.run(PRUNE, key)?;
@@ -79,7 +80,8 @@ impl Writer<'_> {
 }
 
 impl Reader<'_> {
-    /// Sums some days. Of the records in `running`, those count that are not stored by now.
+    /// Sums the usage of a range of days. `running` has provisional records of running allocations;
+    /// each counts unless its final record has been stored in the meantime.
     pub fn usage(
         &self,
         group: UsageGroup,
@@ -95,11 +97,14 @@ impl Reader<'_> {
             sql,
             params![group.max(UsageGroup::Owner) as i32, days.start, days.end],
             |row| {
-                if scopes.contains(&row.get::<_, String>(7)?) {
-                    let sum = sums.entry((row.get(8)?, row.get(9)?)).or_default();
-                    for (at, column) in columns(sum).into_iter().enumerate() {
-                        // Subtraction may leave a rounding error.
-                        *column += row.get::<_, f64>(at)?.max(0.0);
+                let scope: String = row.get(7)?;
+                if scopes.contains(&scope) {
+                    let group_key: String = row.get(8)?;
+                    let gpu_model: String = row.get(9)?;
+                    let sum = sums.entry((group_key, gpu_model)).or_default();
+                    for (column_index, column) in columns(sum).into_iter().enumerate() {
+                        // Subtracting records may leave a slightly negative rounding error.
+                        *column += row.get::<_, f64>(column_index)?.max(0.0);
                     }
                 }
                 Ok(())
@@ -114,18 +119,17 @@ impl Reader<'_> {
                 let sum = sums
                     .entry((name(group, record, line).into(), line.gpu_model.clone()))
                     .or_default();
-                for (sum, term) in
-                    columns(sum).into_iter().zip(columns(&mut line.amounts.unwrap_or_default()))
-                {
-                    *sum += *term;
+                let mut amounts = line.amounts.unwrap_or_default();
+                for (total, amount) in columns(sum).into_iter().zip(columns(&mut amounts)) {
+                    *total += *amount;
                 }
             }
         }
-        let row = |((name, gpu_model), amounts)| UsageReportRow {
+        let to_report_row = |((name, gpu_model), amounts)| UsageReportRow {
             name,
             gpu_model,
             amounts: Some(amounts),
         };
-        Ok(sums.into_iter().map(row).collect())
+        Ok(sums.into_iter().map(to_report_row).collect())
     }
 }
