@@ -1,12 +1,14 @@
-//! Address changes of members while nobody led.
+//! Propagates changes of coordinator addresses that were made while the cluster had no leader.
 //!
-//! The log says where members are, and only a leader writes the log: members that move together
-//! would never find each other again. So whoever owns the machines tells one of them (`yard
-//! coordinator address`), the members tell each other, and the next leader writes it into the log.
+//! The Raft log records the coordinators' addresses, and only a leader writes the log, so
+//! coordinators that move at the same time would never find each other again. Instead, an operator
+//! sets the new addresses on one coordinator (`yard coordinator address`), the coordinators pass
+//! them on to each other, and the next leader commits them to the log.
 //!
-//! **Invariants.** A new address counts only once the member has proved to be there, its own too. A
-//! word counts as long as the log names the address that it replaces: an old one, which comes back
-//! with a member that was away for long, cuts nobody off.
+//! **Invariants.** A new address is used only after the coordinator has been reached there; this
+//! also applies to a coordinator's own address. A change is valid only while the log still has the
+//! address that it replaces. So a stale change, brought back by a coordinator that was down for a
+//! long time, cannot make any coordinator unreachable.
 
 use crate::member::Member;
 use crate::storage::Peer;
@@ -25,41 +27,42 @@ use yard_proto::internal::MemberMove;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::tls::endpoint;
 
-/// Between two looks at members that have moved.
+/// The interval between probes of the coordinators that have moved.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long the log may take to take new addresses until they are looked at again.
+/// How long to wait for new addresses to be committed before probing them again.
 const WRITE: Duration = Duration::from_secs(5);
 
-/// A new address of a member.
+/// A change of one coordinator's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressChange {
-    /// The one that the log names.
+    /// The old address, which the Raft log has.
     pub(crate) from: String,
-    /// The new one.
+    /// The new address.
     pub(crate) to: String,
 }
 
-/// What is known of a new address.
+/// An address change, with its origin and progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Known {
     step: AddressChange,
-    /// Whether it was said on this machine, by whoever owns it.
+    /// Whether an operator set the address on this coordinator, rather than a peer reporting it.
     is_own_word: bool,
-    /// Whether the member has proved to be there.
+    /// Whether the coordinator has been reached at the new address.
     is_there: bool,
-    /// Whether the log has named it. What it names after that is newer, the old address as well.
+    /// Whether the log has had the new address. Any address that the log has after that is newer
+    /// than this change, even if it is the old address again.
     is_written: bool,
 }
 
-/// New addresses by member. Each stays after the log has it: connections of the consensus that were
-/// made before go on naming the old one.
+/// The address changes, by coordinator. A change is kept after it is committed, because Raft
+/// connections that were created earlier still use the old address.
 type All = BTreeMap<MemberId, Known>;
-/// Where members are, as the log says.
+/// The coordinators' addresses according to the Raft log.
 type Peers = BTreeMap<MemberId, Peer>;
 
-/// The new addresses in a file; none if there is none that can be read.
-pub(crate) fn read(file: &Path) -> BTreeMap<MemberId, AddressChange> {
-    let text = match files::read_text(file, CONFIG_FILE_BYTES_MAX) {
+/// Reads the address changes in a file. Returns none if the file is missing or unreadable.
+pub(crate) fn read(path: &Path) -> BTreeMap<MemberId, AddressChange> {
+    let text = match files::read_text(path, CONFIG_FILE_BYTES_MAX) {
         Ok(text) => text,
         Err(FileError::Open(_, error)) if error.kind() == std::io::ErrorKind::NotFound => {
             return BTreeMap::new();
@@ -69,123 +72,130 @@ pub(crate) fn read(file: &Path) -> BTreeMap<MemberId, AddressChange> {
             return BTreeMap::new();
         }
     };
-    let line = |line: &str| {
-        let mut words = line.split_whitespace();
-        let id = words.next()?;
-        let from = words.next()?;
-        let to = words.next()?;
+    let parse_line = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let id = fields.next()?;
+        let from = fields.next()?;
+        let to = fields.next()?;
         Some((MemberId(id.parse().ok()?), AddressChange { from: from.into(), to: to.into() }))
     };
-    text.lines().filter_map(line).collect()
+    text.lines().filter_map(parse_line).collect()
 }
 
-/// Writes new addresses into a file.
+/// Writes address changes durably to a file.
 pub(crate) fn write(
-    file: &Path,
-    moves: &BTreeMap<MemberId, AddressChange>,
+    path: &Path,
+    changes: &BTreeMap<MemberId, AddressChange>,
 ) -> Result<(), FileError> {
     let mut text = String::new();
-    for (id, AddressChange { from, to }) in moves {
+    for (id, AddressChange { from, to }) in changes {
         writeln!(text, "{id} {from} {to}").expect("writing to memory works");
     }
-    files::write_durably(file, text.as_bytes(), files::PRIVATE)
+    files::write_durably(path, text.as_bytes(), files::PRIVATE)
 }
 
-/// Whether the log still names the old address.
-fn is_open(id: MemberId, step: &AddressChange, peers: &Peers) -> bool {
-    peers.get(&id).is_some_and(|peer| peer.address == step.from)
+/// Whether a change is still to be committed: the log has its old address.
+fn is_open(id: MemberId, change: &AddressChange, peers: &Peers) -> bool {
+    peers.get(&id).is_some_and(|peer| peer.address == change.from)
 }
 
-/// What a member heard of a new address, among what it knows. One that was said here, or where the
-/// member was found, stays.
-fn hear(all: &mut All, own: MemberId, id: MemberId, step: AddressChange, peers: &Peers) {
-    // Who says it to this member has just called it there.
-    let is_there = id == own;
-    if let Some(known) = all.get_mut(&id).filter(|known| known.step == step) {
-        known.is_there |= is_there;
+/// Merges a change that a peer has reported. The report does not replace a pending change that was
+/// set locally or is verified.
+fn hear(changes: &mut All, own_id: MemberId, id: MemberId, change: AddressChange, peers: &Peers) {
+    // A peer that reports this coordinator's own move has just reached it at the new address.
+    let is_verified = id == own_id;
+    if let Some(tracked) = changes.get_mut(&id).filter(|tracked| tracked.step == change) {
+        tracked.is_there |= is_verified;
         return;
     }
-    let stays =
-        |known: &Known| is_open(id, &known.step, peers) && (known.is_own_word || known.is_there);
-    if !is_open(id, &step, peers) || all.get(&id).is_some_and(stays) {
+    let takes_precedence = |tracked: &Known| {
+        is_open(id, &tracked.step, peers) && (tracked.is_own_word || tracked.is_there)
+    };
+    if !is_open(id, &change, peers) || changes.get(&id).is_some_and(takes_precedence) {
         return;
     }
-    all.insert(id, Known { step, is_own_word: false, is_there, is_written: false });
+    changes.insert(
+        id,
+        Known { step: change, is_own_word: false, is_there: is_verified, is_written: false },
+    );
 }
 
-/// Drops what the log has overtaken.
-fn settle(all: &mut All, peers: &Peers) {
-    all.retain(|id, known| {
-        let at = peers.get(id).map(|peer| &peer.address);
-        known.is_written |= at == Some(&known.step.to);
-        at == Some(if known.is_written { &known.step.to } else { &known.step.from })
+/// Updates `is_committed` from the log's addresses, and drops the changes that they supersede.
+fn settle(changes: &mut All, peers: &Peers) {
+    changes.retain(|id, tracked| {
+        let log_address = peers.get(id).map(|peer| &peer.address);
+        tracked.is_written |= log_address == Some(&tracked.step.to);
+        let expected_address =
+            if tracked.is_written { &tracked.step.to } else { &tracked.step.from };
+        log_address == Some(expected_address)
     });
 }
 
-/// What is known of new addresses, shared by all that call members.
+/// The known address changes, shared by all code that connects to other coordinators.
 pub(crate) struct AddressChanges {
     all: watch::Sender<All>,
-    /// Where those are that were said on this machine, while the log has not got them.
+    /// The file with the locally set changes, until all changes are committed.
     file: Mutex<Option<PathBuf>>,
 }
 
 impl AddressChanges {
-    /// Of a member that has not been told anything.
+    /// Creates an empty set of changes.
     pub(crate) fn none() -> AddressChanges {
         AddressChanges { all: watch::Sender::default(), file: Mutex::default() }
     }
 
-    /// Takes what was said on this machine while the member was stopped.
+    /// Loads the changes that an operator set while this coordinator was stopped.
     pub(crate) fn load(&self, file: PathBuf) {
-        let known = |(id, step)| {
-            (id, Known { step, is_own_word: true, is_there: false, is_written: false })
+        let track = |(id, change)| {
+            (id, Known { step: change, is_own_word: true, is_there: false, is_written: false })
         };
-        let found: All = read(&file).into_iter().map(known).collect();
-        if !found.is_empty() {
+        let loaded: All = read(&file).into_iter().map(track).collect();
+        if !loaded.is_empty() {
             *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
-            self.all.send_replace(found);
+            self.all.send_replace(loaded);
         }
     }
 
-    /// Where a member is called whose address was this when somebody began to call it.
-    pub(crate) fn address(&self, id: MemberId, known: &str) -> String {
-        let all = self.all.borrow();
-        let moved = all.get(&id).filter(|moved| moved.is_there);
-        moved.map_or_else(|| known.to_string(), |moved| moved.step.to.clone())
+    /// The address at which to call a coordinator: its verified new address, if it has one, and
+    /// otherwise `original_address`, with which the connection was created.
+    pub(crate) fn address(&self, id: MemberId, original_address: &str) -> String {
+        let changes = self.all.borrow();
+        let tracked = changes.get(&id).filter(|tracked| tracked.is_there);
+        tracked.map_or_else(|| original_address.to_string(), |tracked| tracked.step.to.clone())
     }
 
-    /// Another member tells what it knows.
-    pub(crate) fn hear(&self, own: MemberId, told: &[MemberMove], peers: &Peers) {
-        let legal = |told: &&MemberMove| endpoint(&told.to).is_ok();
-        for told in told.iter().take(MEMBERS_MAX).filter(legal) {
-            let step = AddressChange { from: told.from.clone(), to: told.to.clone() };
-            self.all.send_if_modified(|all| {
-                let before = all.clone();
-                hear(all, own, MemberId(told.member_id), step, peers);
-                *all != before
+    /// Merges the address changes that another coordinator has reported.
+    pub(crate) fn hear(&self, own_id: MemberId, reports: &[MemberMove], peers: &Peers) {
+        let is_valid = |report: &&MemberMove| endpoint(&report.to).is_ok();
+        for report in reports.iter().take(MEMBERS_MAX).filter(is_valid) {
+            let change = AddressChange { from: report.from.clone(), to: report.to.clone() };
+            self.all.send_if_modified(|changes| {
+                let previous = changes.clone();
+                hear(changes, own_id, MemberId(report.member_id), change, peers);
+                *changes != previous
             });
         }
     }
 
-    /// Those that the log has not got.
+    /// Drops superseded changes, and returns those that are not committed yet.
     fn open(&self, peers: &Peers) -> All {
-        self.all.send_if_modified(|all| {
-            settle(all, peers);
+        self.all.send_if_modified(|changes| {
+            settle(changes, peers);
             false
         });
-        let all = self.all.borrow().clone();
-        all.into_iter().filter(|(id, known)| is_open(*id, &known.step, peers)).collect()
+        let changes = self.all.borrow().clone();
+        changes.into_iter().filter(|(id, tracked)| is_open(*id, &tracked.step, peers)).collect()
     }
 
-    /// A member has answered at its new address.
-    fn found(&self, id: MemberId, at: &str) {
-        self.all.send_if_modified(|all| {
-            let known = all.get_mut(&id).filter(|known| known.step.to == at);
-            known.is_some_and(|known| !std::mem::replace(&mut known.is_there, true))
+    /// Records that a coordinator has responded at its new address.
+    fn found(&self, id: MemberId, address: &str) {
+        self.all.send_if_modified(|changes| {
+            let tracked = changes.get_mut(&id).filter(|tracked| tracked.step.to == address);
+            tracked.is_some_and(|tracked| !std::mem::replace(&mut tracked.is_there, true))
         });
     }
 
-    /// The log has got everything.
+    /// Deletes the file of locally set changes. Called once all changes are committed.
     fn forget_file(&self) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(file) = file
@@ -196,20 +206,26 @@ impl AddressChanges {
     }
 }
 
-/// Looks for members that have moved, tells all others, and writes it into the log once this member
-/// leads. Until it is stopped.
+/// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
+/// others, and commits them when this coordinator is the leader.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut changes = member.peers.moves().all.subscribe();
-    let mut own = member.own_address();
+    let mut changes_rx = member.peers.moves().all.subscribe();
+    let mut previous_address = member.own_address();
     let work = async {
-        while changes.wait_for(|all| !all.is_empty()).await.is_ok() {
+        while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
             look(&member).await;
-            let now = member.own_address();
-            if now != own {
-                // The certificate names it, for programs of others that look at names.
+            let current_address = member.own_address();
+            if current_address != previous_address {
+                // The certificate must list the new address, for third-party clients that verify
+                // host names.
                 let renewed = member.certificate.renew(&member);
-                tracing::info!(from = own, to = now, ?renewed, "coordinator address changed");
-                own = now;
+                tracing::info!(
+                    from = previous_address,
+                    to = current_address,
+                    ?renewed,
+                    "coordinator address changed"
+                );
+                previous_address = current_address;
             }
             sleep(LOOK).await;
         }
@@ -220,44 +236,49 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
+/// Runs one round: probes the coordinators, and commits the verified changes if this one leads.
 async fn look(member: &Member) {
-    let moves = member.peers.moves();
+    let changes = member.peers.moves();
     let peers = member.raft.peers();
-    let open = moves.open(&peers);
-    if open.is_empty() {
-        return moves.forget_file();
+    let pending = changes.open(&peers);
+    if pending.is_empty() {
+        return changes.forget_file();
     }
-    let told: Vec<MemberMove> = open
+    let reports: Vec<MemberMove> = pending
         .iter()
-        .map(|(id, Known { step, .. })| MemberMove {
+        .map(|(id, Known { step: change, .. })| MemberMove {
             member_id: id.0,
-            from: step.from.clone(),
-            to: step.to.clone(),
+            from: change.from.clone(),
+            to: change.to.clone(),
         })
         .collect();
-    // It looks for itself as well: nobody else may be there to do so.
-    let is_sure = |id| id == member.id && open.get(&id).is_none_or(|known| known.is_there);
-    let sought = peers.iter().filter(|(id, _)| !is_sure(**id));
-    join_all(sought.map(async |(id, peer)| {
-        let at = open.get(id).map_or(&peer.address, |known| &known.step.to);
-        match member.peers.search(*id, at, told.clone()).await {
-            Ok(()) => moves.found(*id, at),
-            Err(error) => tracing::debug!(member = %id, at, %error, "address probe failed"),
+    // Probe this coordinator's own new address too: no other coordinator may be running to do so.
+    let should_skip =
+        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_there);
+    let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
+    join_all(targets.map(async |(id, peer)| {
+        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.step.to);
+        match member.peers.search(*id, address, reports.clone()).await {
+            Ok(()) => changes.found(*id, address),
+            Err(error) => {
+                tracing::debug!(member = %id, at = address, %error, "address probe failed")
+            }
         }
     }))
     .await;
     if !member.leads() {
         return;
     }
-    let there = moves.open(&peers).into_iter().filter(|(_, known)| known.is_there);
-    let there: Peers = there.map(|(id, known)| (id, Peer { address: known.step.to })).collect();
-    if there.is_empty() {
+    let verified = changes.open(&peers).into_iter().filter(|(_, tracked)| tracked.is_there);
+    let verified: Peers =
+        verified.map(|(id, tracked)| (id, Peer { address: tracked.step.to })).collect();
+    if verified.is_empty() {
         return;
     }
-    tracing::info!(?there, "recording new coordinator addresses");
-    match timeout(WRITE, member.raft.relocate(there)).await {
+    tracing::info!(there = ?verified, "recording new coordinator addresses");
+    match timeout(WRITE, member.raft.relocate(verified)).await {
         Ok(Ok(())) => {}
-        // It is tried again, here or by the next leader.
+        // This coordinator or the next leader retries in a later round.
         Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),
         Err(_) => tracing::warn!("timed out committing the new coordinator addresses"),
     }
@@ -274,97 +295,112 @@ mod tests {
         AddressChange { from: from.into(), to: to.into() }
     }
 
-    fn peers(own: &str, other: &str) -> Peers {
+    fn peers(own_address: &str, other_address: &str) -> Peers {
         let peer = |address: &str| Peer { address: address.into() };
-        Peers::from([(OWN, peer(own)), (OTHER, peer(other))])
+        Peers::from([(OWN, peer(own_address)), (OTHER, peer(other_address))])
     }
 
     #[test]
     fn a_word_counts_until_the_log_says_something_else() {
-        let mut all = All::new();
-        let then = peers("a:1", "b:1");
-        hear(&mut all, OWN, OTHER, step("x:1", "c:1"), &then);
-        hear(&mut all, OWN, MemberId(9), step("x:1", "c:1"), &then);
-        assert_eq!(all, All::new(), "it replaces nothing that the log names");
-        hear(&mut all, OWN, OTHER, step("b:1", "c:1"), &then);
-        assert!(!all[&OTHER].is_there, "nobody has answered there");
-        hear(&mut all, OWN, OTHER, step("b:1", "d:1"), &then);
-        assert_eq!(all[&OTHER].step.to, "d:1", "a slip is corrected");
-        settle(&mut all, &peers("a:1", "d:1"));
-        assert!(all.contains_key(&OTHER), "old connections name the old address");
-        settle(&mut all, &peers("a:1", "e:1"));
-        assert_eq!(all, All::new());
+        let mut changes = All::new();
+        let initial_peers = peers("a:1", "b:1");
+        hear(&mut changes, OWN, OTHER, step("x:1", "c:1"), &initial_peers);
+        hear(&mut changes, OWN, MemberId(9), step("x:1", "c:1"), &initial_peers);
+        assert_eq!(changes, All::new(), "the log does not have the old address");
+        hear(&mut changes, OWN, OTHER, step("b:1", "c:1"), &initial_peers);
+        assert!(!changes[&OTHER].is_there, "the new address was not reached yet");
+        hear(&mut changes, OWN, OTHER, step("b:1", "d:1"), &initial_peers);
+        assert_eq!(changes[&OTHER].step.to, "d:1", "a later report corrects a typo");
+        settle(&mut changes, &peers("a:1", "d:1"));
+        assert!(changes.contains_key(&OTHER), "old connections still use the old address");
+        settle(&mut changes, &peers("a:1", "e:1"));
+        assert_eq!(changes, All::new());
     }
 
     #[test]
     fn what_was_found_or_said_here_stays() {
-        let then = peers("a:1", "b:1");
-        for (is_own_word, is_there) in [(true, false), (false, true)] {
-            let first = step("b:1", "c:1");
-            let known = Known { step: first, is_own_word, is_there, is_written: false };
-            let mut all = All::from([(OTHER, known.clone())]);
-            hear(&mut all, OWN, OTHER, step("b:1", "d:1"), &then);
-            assert_eq!(all[&OTHER], known);
+        let initial_peers = peers("a:1", "b:1");
+        for (is_set_locally, is_verified) in [(true, false), (false, true)] {
+            let existing = step("b:1", "c:1");
+            let tracked = Known {
+                step: existing,
+                is_own_word: is_set_locally,
+                is_there: is_verified,
+                is_written: false,
+            };
+            let mut changes = All::from([(OTHER, tracked.clone())]);
+            hear(&mut changes, OWN, OTHER, step("b:1", "d:1"), &initial_peers);
+            assert_eq!(changes[&OTHER], tracked);
         }
-        let mut all = All::new();
-        hear(&mut all, OWN, OWN, step("a:1", "c:1"), &then);
-        assert!(all[&OWN].is_there, "it was called there");
+        let mut changes = All::new();
+        hear(&mut changes, OWN, OWN, step("a:1", "c:1"), &initial_peers);
+        assert!(changes[&OWN].is_there, "the report arrived at the new address");
     }
 
     #[test]
     fn its_own_new_address_counts_once_somebody_called_it_there() {
-        let moves = AddressChanges::none();
-        let then = peers("a:1", "b:1");
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("moved");
+        let changes = AddressChanges::none();
+        let initial_peers = peers("a:1", "b:1");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("moved");
         write(&file, &BTreeMap::from([(OWN, step("a:1", "c:1"))])).unwrap();
-        moves.load(file);
-        assert_eq!(moves.address(OWN, "a:1"), "a:1", "it may be a slip");
-        let told = |to: &str| MemberMove { member_id: OWN.0, from: "a:1".into(), to: to.into() };
-        moves.hear(OWN, &[told("d:1")], &then);
-        assert_eq!(moves.address(OWN, "a:1"), "a:1", "the word that was said here stays");
-        moves.hear(OWN, &[told("c:1")], &then);
-        assert_eq!(moves.address(OWN, "a:1"), "c:1");
+        changes.load(file);
+        assert_eq!(changes.address(OWN, "a:1"), "a:1", "the new address may be a typo");
+        let report = |to: &str| MemberMove { member_id: OWN.0, from: "a:1".into(), to: to.into() };
+        changes.hear(OWN, &[report("d:1")], &initial_peers);
+        assert_eq!(changes.address(OWN, "a:1"), "a:1", "the locally set change is kept");
+        changes.hear(OWN, &[report("c:1")], &initial_peers);
+        assert_eq!(changes.address(OWN, "a:1"), "c:1");
     }
 
     #[test]
     fn who_moves_back_is_not_moved_again() {
-        let known = |is_written| {
-            let known =
-                Known { step: step("b:1", "c:1"), is_own_word: false, is_there: true, is_written };
-            All::from([(OTHER, known)])
+        let changes_with = |is_committed| {
+            let tracked = Known {
+                step: step("b:1", "c:1"),
+                is_own_word: false,
+                is_there: true,
+                is_written: is_committed,
+            };
+            All::from([(OTHER, tracked)])
         };
-        let mut all = known(false);
-        settle(&mut all, &peers("a:1", "b:1"));
-        assert_eq!(all, known(false), "the log has not followed yet");
-        settle(&mut all, &peers("a:1", "c:1"));
-        assert_eq!(all, known(true));
-        settle(&mut all, &peers("a:1", "b:1"));
-        assert_eq!(all, All::new());
+        let uncommitted = changes_with(false);
+        let committed = changes_with(true);
+        let mut changes = uncommitted.clone();
+        settle(&mut changes, &peers("a:1", "b:1"));
+        assert_eq!(changes, uncommitted, "the log still has the old address");
+        settle(&mut changes, &peers("a:1", "c:1"));
+        assert_eq!(changes, committed);
+        settle(&mut changes, &peers("a:1", "b:1"));
+        assert_eq!(changes, All::new());
     }
 
     #[test]
     fn members_are_called_where_they_were_found() {
-        let moves = AddressChanges::none();
-        let then = peers("a:1", "b:1");
-        let told = MemberMove { member_id: OTHER.0, from: "b:1".into(), to: "c:1".into() };
-        moves.hear(OWN, &[told], &then);
-        assert_eq!(moves.address(OTHER, "b:1"), "b:1");
-        moves.found(OTHER, "c:1");
-        assert_eq!(moves.address(OTHER, "b:1"), "c:1");
-        assert_eq!(moves.open(&then).len(), 1);
-        assert!(moves.open(&peers("a:1", "c:1")).is_empty(), "the log has it");
-        assert_eq!(moves.address(OTHER, "b:1"), "c:1", "a connection of before");
+        let changes = AddressChanges::none();
+        let initial_peers = peers("a:1", "b:1");
+        let report = MemberMove { member_id: OTHER.0, from: "b:1".into(), to: "c:1".into() };
+        changes.hear(OWN, &[report], &initial_peers);
+        assert_eq!(changes.address(OTHER, "b:1"), "b:1");
+        changes.found(OTHER, "c:1");
+        assert_eq!(changes.address(OTHER, "b:1"), "c:1");
+        assert_eq!(changes.open(&initial_peers).len(), 1);
+        assert!(changes.open(&peers("a:1", "c:1")).is_empty(), "the change is committed");
+        assert_eq!(
+            changes.address(OTHER, "b:1"),
+            "c:1",
+            "an earlier connection is still redirected"
+        );
     }
 
     #[test]
     fn a_file_reads_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("moved");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("moved");
         assert_eq!(read(&file), BTreeMap::new());
-        let moves = BTreeMap::from([(OTHER, step("[::1]:1", "b:1"))]);
-        write(&file, &moves).unwrap();
-        assert_eq!(read(&file), moves);
+        let changes = BTreeMap::from([(OTHER, step("[::1]:1", "b:1"))]);
+        write(&file, &changes).unwrap();
+        assert_eq!(read(&file), changes);
         std::fs::write(&file, "rubbish").unwrap();
         assert_eq!(read(&file), BTreeMap::new());
     }

@@ -1,7 +1,8 @@
-//! Serves an agent the files of an input that is another job's output.
+//! Serves an agent the files of a job input that is another job's output.
 //!
-//! **Invariant.** An agent names a job that its node holds and one of that job's inputs, never the
-//! producer. It reads with the present rights of the job's owner, and only within that output.
+//! **Invariant.** An agent names only a job that is assigned to its node (the consumer) and one of
+//! that job's inputs, never the producer. It reads with the current permissions of the consumer's
+//! owner, and only within that output.
 
 use crate::api::Api;
 use crate::api::jobs::position;
@@ -18,17 +19,18 @@ use yard_proto::v1;
 use yard_runtime::download::join;
 
 impl Api {
-    /// The tasks that an input comes from, or the nodes of one of them.
+    /// Lists the tasks that produced an input or, if there is only one or the request selects one,
+    /// that task's nodes.
     pub(crate) fn input_sources(
         &self,
         node: NodeId,
-        wanted: &InputPlace,
+        request: &InputPlace,
     ) -> Result<InputSources, Refusal> {
-        let (view, place) = self.input_place(node, wanted)?;
+        let (view, place) = self.input_place(node, request)?;
         let (id, job) = view.job(place.job_id)?;
-        let all = job.tasks.range();
-        if place.task.is_none() && all.len > 1 {
-            let ranges = TaskIndices::of(&job.plan).shown(all);
+        let all_tasks = job.tasks.range();
+        if place.task.is_none() && all_tasks.len > 1 {
+            let ranges = TaskIndices::of(&job.plan).shown(all_tasks);
             let tasks = ranges.iter().flat_map(|range| range.first..range.end()).collect();
             return Ok(InputSources { tasks, nodes: Vec::new() });
         }
@@ -36,12 +38,13 @@ impl Api {
         if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
             return Err(Refusal::plain(Code::NotFound, "the task has never run"));
         }
-        // Each coordinator has its own journal of attempts, so another one may know more.
+        // Each coordinator has its own attempt journal, so the agent should retry with another one.
+        // Attempt 0 selects the latest attempt.
         let location = self.location(&view, id, job, task, AttemptNumber(0));
         let location = location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
         let mut nodes = Vec::new();
-        for share in &location.shares {
-            let name = location.names.of(&view.state, share.node);
+        for assignment in &location.shares {
+            let name = location.names.of(&view.state, assignment.node);
             if !nodes.contains(&name) {
                 nodes.push(name);
             }
@@ -72,41 +75,46 @@ impl Api {
         self.read_place(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
     }
 
-    /// The view of the consumer's owner, and the place among the producer's outputs.
+    /// Authorizes access to an input. Returns the state as the consumer's owner sees it, and the
+    /// requested location within the producer's output.
     fn input_place(
         &self,
         node: NodeId,
-        wanted: &InputPlace,
+        request: &InputPlace,
     ) -> Result<(View, v1::FilePlace), Refusal> {
         let (_, state) = self.raft.state();
-        let id = JobId(wanted.job_id);
-        let holds = state.nodes.get(node).is_some_and(|node| {
-            let mut held = node.allocations.iter();
-            held.any(|(held, ())| state.allocations.get(*held).is_some_and(|one| one.job == id))
+        let job_id = JobId(request.job_id);
+        let is_assigned = state.nodes.get(node).is_some_and(|node| {
+            node.allocations.iter().any(|(allocation_id, ())| {
+                state
+                    .allocations
+                    .get(*allocation_id)
+                    .is_some_and(|allocation| allocation.job == job_id)
+            })
         });
-        // This coordinator may not have applied the allocation yet.
-        let job = state.jobs.get(id).filter(|_| holds);
+        // The error is retryable, since this coordinator may not have applied the allocation yet.
+        let job = state.jobs.get(job_id).filter(|_| is_assigned);
         let job =
             job.ok_or_else(|| Refusal::unavailable("the job is not assigned to this node"))?;
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
-        let input = spec.inputs.iter().find(|(name, _)| name.as_str() == wanted.input);
-        let bound = input.and_then(|(_, input)| {
+        let input = spec.inputs.iter().find(|(name, _)| name.as_str() == request.input);
+        let resolved = input.and_then(|(_, input)| {
             let producer = input.job.as_ref()?;
-            let output = output_and_path(input.path.as_str()).0;
+            let (output, _) = output_and_path(input.path.as_str());
             if !producer.is_best {
                 return Some((producer.id()?, producer.task, output));
             }
-            let (task, best) = state.jobs.get(producer.id()?)?.best_trial()?;
-            Some((best.job, Some(task), output))
+            let (task, best_trial) = state.jobs.get(producer.id()?)?.best_trial()?;
+            Some((best_trial.job, Some(task), output))
         });
-        let (producer, task, output) = bound
-            .ok_or_else(|| Refusal::no_such("job or best trial for the input", &wanted.input))?;
+        let (producer, task, output) = resolved
+            .ok_or_else(|| Refusal::no_such("job or best trial for the input", &request.input))?;
         let place = v1::FilePlace {
             job_id: producer.0,
-            task: task.or(wanted.task),
-            node: wanted.node.clone(),
+            task: task.or(request.task),
+            node: request.node.clone(),
             root: v1::FileRoot::Output.into(),
-            path: join(output, &wanted.path),
+            path: join(output, &request.path),
             ..v1::FilePlace::default()
         };
         let owner = job.owner;

@@ -1,4 +1,5 @@
-//! The calls of agents: to join, to renew leases and certificates, and to hold their streams.
+//! The gRPC service for agents: joining, renewal of leases and certificates, streams, and transfers
+//! of code, logs, metrics and files.
 
 mod input_files;
 
@@ -44,21 +45,21 @@ impl AgentService for Api {
         &self,
         request: Request<internal::RenewRequest>,
     ) -> Result<Response<internal::RenewResponse>, Status> {
-        let who = ApiCaller::of(&request);
-        Ok(Response::new(self.renew_lease(&who, &request.into_inner())?))
+        let caller = ApiCaller::of(&request);
+        Ok(Response::new(self.renew_lease(&caller, &request.into_inner())?))
     }
 
     async fn renew_stream(
         &self,
         request: Request<Streaming<internal::RenewRequest>>,
     ) -> Result<Response<Self::RenewStreamStream>, Status> {
-        let who = ApiCaller::of(&request);
+        let caller = ApiCaller::of(&request);
         let api = self.clone();
         let renewals = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Ok(Response::new(Box::pin(renewals.map(move |renewal| {
             // The certificate may have expired or been revoked since the stream was opened.
-            who.admitted(&api)?;
-            Ok(api.renew_lease(&who, &renewal?)?)
+            caller.admitted(&api)?;
+            Ok(api.renew_lease(&caller, &renewal?)?)
         }))))
     }
 
@@ -66,9 +67,9 @@ impl AgentService for Api {
         &self,
         request: Request<Streaming<internal::AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        let who = ApiCaller::of(&request);
-        let node = who.node()?;
-        let peer = who.peer()?;
+        let caller = ApiCaller::of(&request);
+        let node = caller.node()?;
+        let peer = caller.peer()?;
         Ok(Response::new(control(Arc::clone(self), node, peer, request.into_inner())))
     }
 
@@ -173,16 +174,17 @@ impl AgentService for Api {
         request: Request<Streaming<internal::RelayPiece>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        let to = match request.metadata().get(RELAY_TO).map(|to| to.to_str().map(str::parse)) {
-            None => None,
-            Some(Ok(Ok(to))) => Some(MemberId(to)),
-            Some(_) => {
-                let problem = format!("`{RELAY_TO}` is not a coordinator id");
-                return Err(Refusal::plain(Code::InvalidArgument, problem).into());
-            }
-        };
-        let relayed = relay(self, node, to, request.into_inner()).await;
-        let refusal = |error: RelayError| {
+        let target =
+            match request.metadata().get(RELAY_TO).map(|value| value.to_str().map(str::parse)) {
+                None => None,
+                Some(Ok(Ok(id))) => Some(MemberId(id)),
+                Some(_) => {
+                    let problem = format!("`{RELAY_TO}` is not a coordinator id");
+                    return Err(Refusal::plain(Code::InvalidArgument, problem).into());
+                }
+            };
+        let relay_result = relay(self, node, target, request.into_inner()).await;
+        let to_refusal = |error: RelayError| {
             let code = match error {
                 RelayError::Itself => Code::FailedPrecondition,
                 RelayError::NoMember(_) => Code::NotFound,
@@ -191,7 +193,7 @@ impl AgentService for Api {
             };
             Refusal::plain(code, error.to_string())
         };
-        Ok(Response::new(relayed.map_err(refusal)?))
+        Ok(Response::new(relay_result.map_err(to_refusal)?))
     }
 
     async fn reach(
@@ -199,15 +201,15 @@ impl AgentService for Api {
         request: Request<Streaming<internal::RelayPiece>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        let bad = || {
+        let invalid_metadata = || {
             Refusal::plain(
                 Code::InvalidArgument,
                 "the request's metadata does not identify a gang link",
             )
         };
-        let call = LinkCall::read(request.metadata()).ok_or_else(bad)?;
-        let reached = reach(self, node, &call, request.into_inner()).await;
-        let refusal = |error: ReachError| {
+        let call = LinkCall::read(request.metadata()).ok_or_else(invalid_metadata)?;
+        let reach_result = reach(self, node, &call, request.into_inner()).await;
+        let to_refusal = |error: ReachError| {
             let code = match error {
                 ReachError::NoGang | ReachError::NoShim(_) => Code::NotFound,
                 ReachError::Relay(_) => Code::ResourceExhausted,
@@ -215,49 +217,52 @@ impl AgentService for Api {
             };
             Refusal::plain(code, error.to_string())
         };
-        Ok(Response::new(reached.map_err(refusal)?))
+        Ok(Response::new(reach_result.map_err(to_refusal)?))
     }
 }
 
 impl Api {
-    /// A machine joins a pool with a token.
+    /// Adds a node to a pool in exchange for a join token, and issues its certificate.
     async fn join_node(
         &self,
         request: internal::JoinRequest,
     ) -> Result<internal::JoinResponse, Refusal> {
-        let shown = parse_token(&request.token_id, request.token_secret.as_ref())?;
+        let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
-        let PresentedToken { token, secret_sha256 } = shown;
-        // The token of a managed pool's machine is in the machine's record.
-        let is_machine =
+        let PresentedToken { token, secret_sha256 } = presented;
+        // The token of a managed pool's machine is stored in the machine's record, not with other
+        // tokens.
+        let is_machine_token =
             |state: &State| state.machine_to_join(&request.name, token, &secret_sha256).is_some();
-        if let Err(refusal) = self.check_token(&shown, &request_id).await
-            && !is_machine(&self.raft.state().1)
-        {
-            return Err(refusal);
+        if let Err(refusal) = self.check_token(&presented, &request_id).await {
+            let (_, current_state) = self.raft.state();
+            if !is_machine_token(&current_state) {
+                return Err(refusal);
+            }
         }
-        // What it can do is told again by the agent that starts there. Here it would depend on the
-        // feature level, and a retry after a raise would be another request.
+        // Use the initial feature level; the agent reports its full inventory once it starts. At
+        // the current level, a retry after a feature level raise would be a different request.
         let inventory = Inventory::from_payload(&request.inventory)?.at_level(feature::INITIAL);
         let names = names(&inventory);
-        // A request that cannot be signed must not cost the token.
+        // Sign once for a placeholder node, so that an invalid signing request does not use up the
+        // token.
         self.issue(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;
         let name = request.name;
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        let written = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
-        let Reply::Node { node, lease, generation } = written.reply else {
-            tracing::error!(reply = ?written.reply, "unexpected reply to a node join");
+        let committed = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
+        let Reply::Node { node, lease, generation } = committed.reply else {
+            tracing::error!(reply = ?committed.reply, "unexpected reply to a node join");
             return Err(Refusal::plain(
                 Code::Internal,
                 "internal error: the reply to the join has no node id",
             ));
         };
-        let issued = self.issue(&request.csr_der, Principal::Node(node), &names)?;
+        let certificate = self.issue(&request.csr_der, Principal::Node(node), &names)?;
         let (_, state) = self.raft.state();
         let pool = state.nodes.get(node).map(|node| node.pool);
         Ok(internal::JoinResponse {
-            certificate: Some(self.agent_certificate(issued)?),
+            certificate: Some(self.agent_certificate(certificate)?),
             node_id: node.0,
             lease_id: lease.0,
             generation: generation.0,
@@ -271,11 +276,11 @@ impl Api {
 
     fn renew_lease(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         request: &internal::RenewRequest,
     ) -> Result<internal::RenewResponse, Refusal> {
         let renewal = Renewal::from_payload(&request.renewal)?;
-        if renewal.node != who.node()? {
+        if renewal.node != caller.node()? {
             return Err(Refusal::plain(
                 Code::PermissionDenied,
                 "cannot renew the lease of another node",
@@ -292,12 +297,12 @@ impl Api {
     fn renew_agent(&self, node: NodeId, csr: &[u8]) -> Result<internal::AgentCertificate, Refusal> {
         let (_, state) = self.raft.state();
         let record = state.nodes.get(node).ok_or_else(|| Refusal::no_such("node", node))?;
-        let issued = self.issue(csr, Principal::Node(node), &names(&record.facts))?;
-        self.agent_certificate(issued)
+        let certificate = self.issue(csr, Principal::Node(node), &names(&record.facts))?;
+        self.agent_certificate(certificate)
     }
 }
 
-/// The names of an agent's server: where other nodes reach it.
+/// The names in an agent's server certificate: the address at which other nodes reach the agent.
 fn names(inventory: &Inventory) -> Vec<String> {
     let address = inventory.address.as_str();
     if address.is_empty() { Vec::new() } else { vec![address.to_string()] }

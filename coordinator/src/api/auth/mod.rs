@@ -1,9 +1,10 @@
-//! Authentication and authorisation of every call: who is it, and may it make this call at all?
+//! Authenticates the caller of every request, and checks that the caller may use the RPC at all.
 //!
-//! **Invariants.** A call without a row in the table gets in nowhere. Who calls is known from the
-//! verified certificate of the connection alone, and is judged anew at every request: by the
-//! certificate's end, by revocations, and by whether the principal still exists and is enabled.
-//! A member that has just started and has not caught up does not judge: it is unavailable.
+//! **Invariants.** An RPC that is not in the permission table is refused. The caller is identified
+//! only by the verified certificate of the connection, and is checked again on every request: the
+//! certificate must be neither expired nor revoked, and its principal must still exist and be
+//! enabled. A coordinator that has just started and has not caught up makes no such decision: it
+//! reports that it is unavailable.
 
 mod permissions;
 mod request_buffer;
@@ -40,21 +41,22 @@ use yard_runtime::tls::Caller;
 /// The content type of plain text.
 const PLAIN: &str = "text/plain";
 
-/// Who calls, once it is authenticated. In the extensions of every request.
+/// The authenticated caller. Stored in the extensions of every request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCaller {
     peer: Option<Arc<Peer>>,
+    /// The permission that the RPC requires.
     need: Permission,
 }
 
 impl ApiCaller {
-    /// Who makes a request.
+    /// The caller of a request.
     pub(crate) fn of<T>(request: &Request<T>) -> ApiCaller {
-        let known = request.extensions().get::<ApiCaller>().cloned();
-        known.unwrap_or(ApiCaller { peer: None, need: Permission::Known })
+        let caller = request.extensions().get::<ApiCaller>().cloned();
+        caller.unwrap_or(ApiCaller { peer: None, need: Permission::Known })
     }
 
-    /// The user. Nobody else gets into calls that ask for one.
+    /// The calling user. Fails for any other kind of caller.
     pub(crate) fn user(&self) -> Result<PrincipalId, Refusal> {
         match self.principal() {
             Some(Principal::User(id)) => Ok(id),
@@ -64,7 +66,7 @@ impl ApiCaller {
         }
     }
 
-    /// The node whose agent calls.
+    /// The node of the calling agent. Fails for any other kind of caller.
     pub(crate) fn node(&self) -> Result<NodeId, Refusal> {
         match self.principal() {
             Some(Principal::Node(id)) => Ok(id),
@@ -74,7 +76,7 @@ impl ApiCaller {
         }
     }
 
-    /// The member.
+    /// The calling coordinator. Fails for any other kind of caller.
     pub(crate) fn member(&self) -> Result<MemberId, Refusal> {
         match self.principal() {
             Some(Principal::Member(id)) => Ok(id),
@@ -84,12 +86,12 @@ impl ApiCaller {
         }
     }
 
-    /// Judges anew whether the call may be made, for one that goes on for long.
+    /// Checks the caller's certificate and permission again, for a long-running call.
     pub(crate) fn admitted(&self, member: &Member) -> Result<(), Refusal> {
         check_permission(member, self.need, self.peer.as_deref())
     }
 
-    /// Its certificate.
+    /// The identity from the caller's certificate. Fails if the caller has no certificate.
     pub(crate) fn peer(&self) -> Result<Arc<Peer>, Refusal> {
         self.peer.clone().ok_or_else(|| wrong_caller_kind("authenticated with a certificate"))
     }
@@ -99,15 +101,15 @@ impl ApiCaller {
     }
 }
 
-fn wrong_caller_kind(what: &str) -> Refusal {
+fn wrong_caller_kind(expected: &str) -> Refusal {
     Refusal::new(
         Code::PermissionDenied,
         ErrorCode::NotAllowed,
-        format!("the caller must be {what}"),
+        format!("the caller must be {expected}"),
     )
 }
 
-/// Puts authentication before a service.
+/// A Tower layer that adds authentication to a service.
 #[derive(Clone)]
 pub(crate) struct AuthLayer {
     member: Arc<Member>,
@@ -115,7 +117,7 @@ pub(crate) struct AuthLayer {
 }
 
 impl AuthLayer {
-    /// That of a member.
+    /// Creates the layer for this coordinator.
     pub(crate) fn new(member: Arc<Member>) -> AuthLayer {
         AuthLayer { member, limits: UnauthenticatedLimits::default() }
     }
@@ -155,64 +157,68 @@ where
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let member = &self.member;
-        let caller = request.extensions().get::<Caller>().cloned();
-        let peer = caller.as_ref().and_then(|caller| caller.peer.clone());
+        let connection = request.extensions().get::<Caller>().cloned();
+        let peer = connection.as_ref().and_then(|connection| connection.peer.clone());
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
-            return self.serve_get(&request, caller).map(Ok).boxed();
+            return self.serve_get(&request, connection).map(Ok).boxed();
         }
-        let admitted = admit(member, request.uri().path(), peer.as_deref())
-            .and_then(|need| same_incarnation(member, need, request.headers()).map(|()| need))
-            .and_then(|need| Ok((need, self.permit(caller.as_ref())?)));
-        let (need, permit) = match admitted {
-            Ok(admitted) => admitted,
+        let admission = admit(member, request.uri().path(), peer.as_deref())
+            .and_then(|required| {
+                same_incarnation(member, required, request.headers()).map(|()| required)
+            })
+            .and_then(|required| Ok((required, self.permit(connection.as_ref())?)));
+        let (required, permit) = match admission {
+            Ok(admission) => admission,
             Err(refusal) => return std::future::ready(Ok(refused(member, refusal))).boxed(),
         };
-        // Whoever has no certificate gets little room and little time.
-        let limit =
-            (need == Permission::Token).then(|| Duration::from_millis(UNAUTHENTICATED_CALL_MS));
-        if limit.is_some() {
+        // Calls that need no certificate have tight limits on their size and duration.
+        let time_limit =
+            (required == Permission::Token).then(|| Duration::from_millis(UNAUTHENTICATED_CALL_MS));
+        if time_limit.is_some() {
             request = request.map(|body| Body::new(Bounded::new(body)));
         }
-        let counts = takes_a_turn(request.uri().path());
-        let user = peer.as_ref().and_then(|peer| match peer.principal {
-            Principal::User(id) => Some(id).filter(|_| counts),
+        let is_user_limited = takes_a_turn(request.uri().path());
+        let limited_user = peer.as_ref().and_then(|peer| match peer.principal {
+            Principal::User(id) => Some(id).filter(|_| is_user_limited),
             Principal::Member(_) | Principal::Node(_) => None,
         });
-        let who = ApiCaller { peer, need };
-        request.extensions_mut().insert(who.clone());
+        let api_caller = ApiCaller { peer, need: required };
+        request.extensions_mut().insert(api_caller.clone());
         let member = Arc::clone(member);
-        // The one that said that it is ready.
-        let next = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, next);
-        let counted = async move {
+        // Use the service that `poll_ready` was called on, and leave its clone for the next call.
+        let replacement = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, replacement);
+        let respond = async move {
             let _permit = permit;
-            let _turn = match user {
-                Some(user) => match wait_for_turn(&member, &who, user, &mut request).await {
-                    Ok(turn) => Some(turn),
+            let _user_permit = match limited_user {
+                Some(user) => match wait_for_turn(&member, &api_caller, user, &mut request).await {
+                    Ok(user_permit) => Some(user_permit),
                     Err(refusal) => return Ok(refused(&member, refusal)),
                 },
                 None => None,
             };
-            let answer = inner.call(request);
-            let mut response = match limit {
-                None => answer.await?,
-                Some(limit) => match timeout(limit, answer).await {
+            let response_future = inner.call(request);
+            let mut response = match time_limit {
+                None => response_future.await?,
+                Some(time_limit) => match timeout(time_limit, response_future).await {
                     Ok(response) => response?,
                     Err(_) => Status::deadline_exceeded("the request timed out").into_http(),
                 },
             };
             let status = Status::from_header_map(response.headers());
-            // Without a status in the head the call has begun, and may fail later.
+            // If the headers have no status, the call has started successfully, though it may fail
+            // later.
             member.metrics.call(status.map_or(Code::Ok, |status| status.code()));
             add_membership_headers(&member, &mut response);
             Ok(response)
         };
-        counted.boxed()
+        respond.boxed()
     }
 }
 
 impl<S> AuthService<S> {
-    /// Answers a request that is no gRPC call. HTTP/1.1 is allowed only for one download.
+    /// Serves a request that is not a gRPC call. HTTP/1.1 is allowed only for downloading the
+    /// `yard` program.
     fn serve_get(
         &self,
         request: &http::Request<Body>,
@@ -246,12 +252,12 @@ impl<S> AuthService<S> {
         respond.boxed()
     }
 
-    /// Counts a call of somebody without a certificate; known callers are not counted.
+    /// Acquires a permit for a caller without a certificate. Other callers need none.
     fn permit(&self, caller: Option<&Caller>) -> Result<Option<CallPermit>, Refusal> {
-        let Some(stranger) = caller.filter(|caller| caller.peer.is_none()) else {
+        let Some(anonymous) = caller.filter(|caller| caller.peer.is_none()) else {
             return Ok(None);
         };
-        match self.limits.enter(stranger.address) {
+        match self.limits.enter(anonymous.address) {
             Some(permit) => Ok(Some(permit)),
             None => {
                 let message = "too many concurrent calls on a connection without a certificate";
@@ -261,20 +267,20 @@ impl<S> AuthService<S> {
     }
 }
 
-/// Reads the request of a user, and waits for its turn.
+/// Buffers a user's request, and waits until the user's limit on concurrent calls admits it.
 async fn wait_for_turn(
     member: &Member,
-    who: &ApiCaller,
+    caller: &ApiCaller,
     user: PrincipalId,
     request: &mut http::Request<Body>,
 ) -> Result<UserPermit, Refusal> {
-    let room = member.user_limits.room(user).ok_or_else(request_buffer::no_room)?;
+    let buffer_permit = member.user_limits.room(user).ok_or_else(request_buffer::no_room)?;
     let body = std::mem::take(request.body_mut());
-    *request.body_mut() = request_buffer::read(body, room).await?;
-    let turn = member.user_limits.calls.enter(user).await;
-    // It may have waited for long.
-    who.admitted(member)?;
-    Ok(turn)
+    *request.body_mut() = request_buffer::read(body, buffer_permit).await?;
+    let call_permit = member.user_limits.calls.enter(user).await;
+    // Check again: the caller's access may have been revoked during a long wait.
+    caller.admitted(member)?;
+    Ok(call_permit)
 }
 
 fn refused(member: &Member, refusal: Refusal) -> http::Response<Body> {
@@ -285,25 +291,27 @@ fn refused(member: &Member, refusal: Refusal) -> http::Response<Body> {
     response
 }
 
-/// Says as of which position of the log the members are, so that whoever knows an older list asks
-/// for it, and of which incarnation of the cluster this one is, so that whoever knows a later one
-/// does not believe it.
+/// Adds two headers. The log index of the current coordinator list lets a client with an older list
+/// refresh it. The cluster's incarnation lets a client that knows a later one ignore this
+/// coordinator.
 fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
     headers.insert(MEMBERS_INDEX, member.raft.roster_index().0.into());
     headers.insert(INCARNATION, member.incarnation.0.into());
 }
 
-/// A member of another incarnation of the cluster is no part of this one: not of its consensus, and
-/// not of anything else, whatever its certificate says. One that does not say is of the first.
+/// Refuses a coordinator from another incarnation of the cluster, even if its certificate is valid:
+/// it must take no part in Raft or in anything else. A caller without the header is treated as
+/// being from the first incarnation.
 fn same_incarnation(
     member: &Member,
-    need: Permission,
+    required: Permission,
     headers: &http::HeaderMap,
 ) -> Result<(), Refusal> {
-    let told = headers.get(INCARNATION).and_then(|told| told.to_str().ok()?.parse::<u32>().ok());
-    let incarnation = told.map_or(FIRST_INCARNATION, Incarnation);
-    if need != Permission::Member || incarnation == member.incarnation {
+    let reported =
+        headers.get(INCARNATION).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    let incarnation = reported.map_or(FIRST_INCARNATION, Incarnation);
+    if required != Permission::Member || incarnation == member.incarnation {
         return Ok(());
     }
     let message = format!(
@@ -314,16 +322,20 @@ fn same_incarnation(
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotAMember, message))
 }
 
-/// What the call needs, if a peer may make it.
+/// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
 fn admit(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
-    let Some(need) = permission(path) else {
+    let Some(required) = permission(path) else {
         return Err(Refusal::plain(Code::Unimplemented, "unknown RPC method"));
     };
-    check_permission(member, need, peer).map(|()| need)
+    check_permission(member, required, peer).map(|()| required)
 }
 
-fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> Result<(), Refusal> {
-    if need == Permission::Token {
+fn check_permission(
+    member: &Member,
+    required: Permission,
+    peer: Option<&Peer>,
+) -> Result<(), Refusal> {
+    if required == Permission::Token {
         return Ok(());
     }
     let Some(peer) = peer else {
@@ -333,12 +345,12 @@ fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> R
     let (_, state) = member.raft.state();
     is_certificate_valid(member, &state, peer)?;
     if matches!(peer.principal, Principal::User(id) if state.services.contains(&id)) {
-        let allowed = matches!(need, Permission::Service | Permission::UserOrService);
+        let is_allowed = matches!(required, Permission::Service | Permission::UserOrService);
         let message = "a service may only receive its work and renew its certificate";
         let denied = || Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message);
-        return if allowed { Ok(()) } else { Err(denied()) };
+        return if is_allowed { Ok(()) } else { Err(denied()) };
     }
-    let allowed = match (need, peer.principal) {
+    let is_allowed = match (required, peer.principal) {
         (Permission::Token | Permission::Known, _) => true,
         (Permission::Agent, Principal::Node(_)) | (Permission::Member, Principal::Member(_)) => {
             true
@@ -347,32 +359,33 @@ fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> R
         (Permission::Somewhere(role), Principal::User(id)) => {
             has_role_in_any_workspace(&state, id, role)
         }
-        // Which node is judged where the request is read.
+        // The handler checks that the request is about the agent's own node.
         (Permission::AgentOrCluster(_), Principal::Node(_)) => true,
         (Permission::Cluster(role) | Permission::AgentOrCluster(role), Principal::User(id)) => {
             state.principals.get(id).is_some_and(|user| user.has(role, None))
         }
         _ => false,
     };
-    if allowed { Ok(()) } else { Err(wrong_caller_kind(&needed(need))) }
+    if is_allowed { Ok(()) } else { Err(wrong_caller_kind(&needed(required))) }
 }
 
-fn needed(need: Permission) -> String {
-    let user = |role: Role| match role {
+/// Describes the callers that have a permission, for an error message.
+fn needed(required: Permission) -> String {
+    let user_with_role = |role: Role| match role {
         Role::Viewer => "a user with the role Viewer",
         Role::User => "a user with the role User",
         Role::Operator => "a user with the role Operator",
         Role::Admin => "a user with the role Admin",
     };
-    match need {
+    match required {
         Permission::Token | Permission::Known => "authenticated with a certificate".into(),
         Permission::User => "a user".into(),
         Permission::Service => "a service".into(),
         Permission::UserOrService => "a user or a service".into(),
-        Permission::Somewhere(role) => format!("{} in a workspace", user(role)),
-        Permission::Cluster(role) => format!("{} in the cluster", user(role)),
+        Permission::Somewhere(role) => format!("{} in a workspace", user_with_role(role)),
+        Permission::Cluster(role) => format!("{} in the cluster", user_with_role(role)),
         Permission::AgentOrCluster(role) => {
-            format!("the agent of the node, or {} in the cluster", user(role))
+            format!("the agent of the node, or {} in the cluster", user_with_role(role))
         }
         Permission::Agent => "the agent of a node".into(),
         Permission::Member => "a coordinator".into(),
@@ -384,27 +397,29 @@ fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool
     user.is_some_and(|user| user.grants.iter().any(|grant| grant.role >= role))
 }
 
-/// Whether a certificate still counts, and its principal still is one.
+/// Checks that a certificate is neither expired nor revoked, and that its principal is still
+/// active.
 fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
-    let revoked = |what: &str| {
-        let message = format!("{what} is disabled or revoked");
+    let revoked_refusal = |subject: &str| {
+        let message = format!("{subject} is disabled or revoked");
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
     };
     if !peer.is_current(member.env.wall_ms()) {
         let message = "the certificate has expired; log in or join again";
         return Err(Refused::plain(Code::Unauthenticated, message).with("expired", true).into());
     }
-    // The state may lack whoever was added after the last snapshot, and know whoever was revoked
-    // since. Other members come in: without them this one would never catch up.
+    // Until this coordinator has caught up, its state may lack principals that were added after the
+    // last snapshot, and include some that were revoked since. Other coordinators are admitted,
+    // because this one cannot catch up without them.
     if !member.caught_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
         return Err(Refusal::unavailable(
             "this coordinator has just started, and has not caught up yet; try again",
         ));
     }
     if state.revocations.contains(&peer.serial) {
-        return Err(revoked("the certificate"));
+        return Err(revoked_refusal("the certificate"));
     }
-    let exists = match peer.principal {
+    let is_active = match peer.principal {
         Principal::User(id) => match state.principals.get(id) {
             Some(user) if !user.disabled && !user.counts(peer.issued_wall_ms()) => {
                 let message = "this user's certificates were revoked; log in again";
@@ -416,16 +431,16 @@ fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(
         Principal::Node(id) => state.nodes.get(id).is_some(),
         Principal::Member(id) => return is_member(member, state, id),
     };
-    let name = || match peer.principal {
+    let principal_name = || match peer.principal {
         Principal::User(id) => state.name_of(Object::User(id)),
         Principal::Node(id) => state.name_of(Object::Node(id)),
         Principal::Member(id) => state.name_of(Object::Member(id)),
     };
-    if exists { Ok(()) } else { Err(revoked(&name())) }
+    if is_active { Ok(()) } else { Err(revoked_refusal(&principal_name())) }
 }
 
-/// Whether a member is one. It stops when it hears that it was removed, so that this is said by the
-/// word of what is applied alone.
+/// Checks that a calling coordinator belongs to the cluster. A coordinator stops when it receives
+/// the error that it was removed, so that error is based only on the applied state.
 fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal> {
     let peers = member.raft.peers();
     if peers.contains_key(&id) {
@@ -435,23 +450,23 @@ fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal
         let message = format!("coordinator {id} was removed from the cluster");
         return Err(Refusal::new(Code::Unauthenticated, ErrorCode::NotAMember, message));
     }
-    // One that is behind does not know whoever joined since, and its leader may be one of them:
-    // numbers only rise.
-    if peers.last_key_value().is_none_or(|(last, _)| id > *last) {
+    // If this coordinator is behind, it does not know those that joined since, and its leader may
+    // be one of them. Ids only increase, so admit any id above the highest known one.
+    if peers.last_key_value().is_none_or(|(highest_id, _)| id > *highest_id) {
         Ok(())
     } else {
         Err(Refusal::unavailable(format!("coordinator {id} is not known to this coordinator yet")))
     }
 }
 
-/// What is asked without gRPC: whether the member lives, whether it is of use, and its counters.
+/// Serves the plain HTTP endpoints: liveness, readiness and Prometheus metrics.
 fn serve_plain_http(
     member: &Member,
     path: &str,
     peer: Option<&Peer>,
     format: metrics::Format,
 ) -> http::Response<Body> {
-    let (status, kind, text) = match path {
+    let (status, content_type, text) = match path {
         "/healthz" => (200, PLAIN, "ok\n".to_string()),
         "/readyz" if member.is_ready() => (200, PLAIN, "ready\n".to_string()),
         "/readyz" if member.leader().is_none() => (503, PLAIN, "no leader is known\n".to_string()),
@@ -468,14 +483,14 @@ fn serve_plain_http(
             "not found; the endpoints are /healthz, /readyz and /metrics\n".to_string(),
         ),
     };
-    text_response(status, kind, text)
+    text_response(status, content_type, text)
 }
 
-fn text_response(status: u16, kind: &'static str, text: String) -> http::Response<Body> {
+fn text_response(status: u16, content_type: &'static str, text: String) -> http::Response<Body> {
     let mut response = http::Response::new(Body::new(text));
     *response.status_mut() =
         http::StatusCode::from_u16(status).expect("the status codes above are valid");
-    let kind = http::HeaderValue::from_static(kind);
-    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    let content_type = http::HeaderValue::from_static(content_type);
+    response.headers_mut().insert(http::header::CONTENT_TYPE, content_type);
     response
 }

@@ -1,32 +1,33 @@
-//! Permissions of calls: who may make which, one row for each; whatever has no row is refused.
+//! The permission table, which has one row per RPC. An RPC without a row is refused.
 //!
-//! This is checked first. What a call is about (which job, whose, in which workspace) is judged
-//! where it is read, and by apply where it is changed.
+//! This check comes first. Access to a specific object (which job, whose, in which workspace) is
+//! checked later: by the handler for reads, and by `State::apply` for writes.
 
 use yard_core::command::Role;
 
-/// What a caller must be.
+/// The kind of caller that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// Anybody; a token in the request says the rest.
+    /// Any caller, even without a certificate. The handler checks the request's token, if any.
     Token,
-    /// A user, whatever it may do.
+    /// Any user, regardless of role.
     User,
-    /// A user with this role, or a higher one, in some workspace.
+    /// A user with this role, or a higher one, in at least one workspace.
     Somewhere(Role),
     /// A user with this role, or a higher one, in the whole cluster.
     Cluster(Role),
-    /// The agent of a node, for that node alone, or a user with this role in the whole cluster.
+    /// The agent of the node that the request is about, or a user with this role in the whole
+    /// cluster.
     AgentOrCluster(Role),
     /// The agent of a node.
     Agent,
-    /// A member.
+    /// A coordinator.
     Member,
     /// A service.
     Service,
     /// A user or a service.
     UserOrService,
-    /// Anybody with a certificate, except a service.
+    /// Any caller with a certificate, except a service.
     Known,
 }
 
@@ -35,7 +36,7 @@ use Permission::{
 };
 use Role::{Admin, Operator, Viewer};
 
-/// The rows, sorted by path.
+/// The permission of each RPC, sorted by path for binary search.
 pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/grpc.health.v1.Health/Check", Token),
     ("/grpc.health.v1.Health/List", Known),
@@ -86,7 +87,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.MemberService/Sweep", Member),
     ("/yard.internal.v1.MemberService/TransferLeader", Member),
     ("/yard.internal.v1.MemberService/Vote", Member),
-    // Agents serve it, and no member.
+    // Only agents serve `PeerService`; coordinators do not.
     ("/yard.internal.v1.PeerService/Fetch", Agent),
     ("/yard.internal.v1.PeerService/FetchBlob", Agent),
     ("/yard.internal.v1.PeerService/Link", Agent),
@@ -129,7 +130,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.HolderService/RemoveWorkspace", Cluster(Admin)),
     ("/yard.v1.HolderService/SetLimit", Cluster(Operator)),
     ("/yard.v1.HolderService/SetPool", Cluster(Operator)),
-    // What it sets runs as root where agents do.
+    // Requires `Admin`, because the pool's setup runs as root wherever agents run as root.
     ("/yard.v1.HolderService/SetPoolSetup", Cluster(Admin)),
     ("/yard.v1.HolderService/SetQueue", Cluster(Operator)),
     ("/yard.v1.HolderService/SetQueueCapacityOrder", Cluster(Operator)),
@@ -218,14 +219,15 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.VolumeService/Set", Cluster(Operator)),
 ];
 
-/// The row of a call.
+/// The permission that the RPC at `path` requires. Returns `None` for an unknown RPC.
 pub(crate) fn permission(path: &str) -> Option<Permission> {
-    let at = PERMISSIONS.binary_search_by(|(row, _)| (*row).cmp(path)).ok()?;
-    Some(PERMISSIONS[at].1)
+    let row_index = PERMISSIONS.binary_search_by(|(row_path, _)| (*row_path).cmp(path)).ok()?;
+    let (_, required) = PERMISSIONS[row_index];
+    Some(required)
 }
 
-/// Calls that keep no other call of their user waiting: those that a machine answers, which may
-/// hang, and those whose request goes on while they are answered.
+/// RPCs that are exempt from the per-user limit on concurrent calls: those that wait for a node,
+/// and so may hang, and those whose request is streamed while the response is sent.
 const BESIDE: &[&str] = &[
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/yard.internal.v1.InstanceService/Attach",
@@ -244,7 +246,7 @@ const BESIDE: &[&str] = &[
     "/yard.v1.SampleService/Latest",
 ];
 
-/// Whether a call waits until others of its user were answered.
+/// Whether an RPC counts toward its user's limit on concurrent calls, and so may have to wait.
 pub(crate) fn takes_a_turn(path: &str) -> bool {
     !BESIDE.contains(&path)
 }
@@ -255,33 +257,34 @@ mod tests {
 
     #[test]
     fn every_call_has_a_row_and_every_row_a_call() {
-        let calls = yard_proto::rpcs();
-        let missing: Vec<_> = calls.iter().filter(|rpc| permission(&rpc.path).is_none()).collect();
-        assert!(missing.is_empty(), "no row in TABLE: {missing:#?}");
-        let ours = PERMISSIONS.iter().filter(|(path, _)| path.starts_with("/yard."));
-        for (path, _) in ours {
-            assert!(calls.iter().any(|rpc| rpc.path == *path), "no such call: {path}");
+        let rpcs = yard_proto::rpcs();
+        let missing: Vec<_> = rpcs.iter().filter(|rpc| permission(&rpc.path).is_none()).collect();
+        assert!(missing.is_empty(), "no row in PERMISSIONS: {missing:#?}");
+        let yard_rows = PERMISSIONS.iter().filter(|(path, _)| path.starts_with("/yard."));
+        for (path, _) in yard_rows {
+            assert!(rpcs.iter().any(|rpc| rpc.path == *path), "no such call: {path}");
         }
-        assert!(
-            PERMISSIONS.windows(2).all(|pair| pair[0].0 < pair[1].0),
-            "PERMISSIONS must be sorted"
-        );
+        let paths: Vec<&str> = PERMISSIONS.iter().map(|(path, _)| *path).collect();
+        assert!(paths.windows(2).all(|pair| pair[0] < pair[1]), "PERMISSIONS must be sorted");
         assert_eq!(permission("/yard.v1.JobService/Nothing"), None);
         assert!(BESIDE.iter().all(|path| permission(path).is_some()));
     }
 
     #[test]
     fn who_takes_a_turn_has_a_request_that_ends() {
-        let streams = yard_proto::rpcs().into_iter().filter(|rpc| rpc.client_streams);
-        let of_users = streams.filter(|rpc| rpc.is_public());
-        let turns: Vec<_> = of_users.filter(|rpc| takes_a_turn(&rpc.path)).collect();
-        assert!(turns.is_empty(), "it would wait for its own answer: {turns:#?}");
+        let streaming_rpcs = yard_proto::rpcs().into_iter().filter(|rpc| rpc.client_streams);
+        let public_rpcs = streaming_rpcs.filter(|rpc| rpc.is_public());
+        let limited_rpcs: Vec<_> = public_rpcs.filter(|rpc| takes_a_turn(&rpc.path)).collect();
+        assert!(
+            limited_rpcs.is_empty(),
+            "buffering these requests would deadlock: {limited_rpcs:#?}"
+        );
     }
 
     #[test]
     fn users_have_no_row_among_the_internal_calls_and_nobody_else_among_the_public_ones() {
         for rpc in yard_proto::rpcs() {
-            let fits = match permission(&rpc.path).unwrap() {
+            let is_consistent = match permission(&rpc.path).unwrap() {
                 Permission::Token => true,
                 Permission::User
                 | Permission::UserOrService
@@ -292,7 +295,7 @@ mod tests {
                 Permission::Agent | Permission::Member | Permission::Service => !rpc.is_public(),
                 Permission::Known => false,
             };
-            assert!(fits, "{}", rpc.path);
+            assert!(is_consistent, "{}", rpc.path);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Buffers the request of a user before the call waits for its turn.
+//! Buffers a user's request before the call waits for a permit from the per-user call limit.
 //!
-//! **Invariant.** No call has a turn, or waits for one, while its request is on its way. The calls
-//! of a connection share what may be on its way: those that wait would keep out the requests of
-//! those whose turn it is, and all calls of the user would wait for each other.
+//! **Invariant.** No call holds such a permit, or waits for one, while its request is still
+//! arriving. The calls on a connection share one HTTP/2 flow control window. The unread requests of
+//! waiting calls would fill it, and block the requests of the calls that hold the permits, so all
+//! calls of the user would deadlock.
 
 use crate::api::shared::refusal::Refusal;
 use crate::limits::PUBLIC_BYTES_MAX;
@@ -15,31 +16,36 @@ use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
 
-/// A body of which the beginning is here, and mostly all of it.
+/// A request body whose beginning, usually all of it, is already in memory.
 struct BufferedRequest {
     read: Option<Bytes>,
     rest: Body,
-    /// Free again once somebody has taken what was read.
+    /// Accounts for the buffered bytes until this body is dropped.
     _room: UserPermit,
 }
 
-/// Reads a request. Its bytes count in `room`; there may be none for more of them.
-pub(crate) async fn read(mut body: Body, mut room: UserPermit) -> Result<Body, Refusal> {
-    let mut read = BytesMut::new();
-    // Of what is longer than any request may be the beginning is enough to refuse it.
-    while read.len() <= PUBLIC_BYTES_MAX {
+/// Reads a request into memory, and charges its bytes to `buffer_permit`. Fails if the user's
+/// buffer quota is exhausted.
+pub(crate) async fn read(mut body: Body, mut buffer_permit: UserPermit) -> Result<Body, Refusal> {
+    let mut buffered = BytesMut::new();
+    // Stop at the size limit: the beginning of an oversized request suffices to refuse it later.
+    while buffered.len() <= PUBLIC_BYTES_MAX {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let frame = frame.map_err(|status| Refusal::plain(status.code(), status.message()))?;
         let Ok(data) = frame.into_data() else { continue };
-        if !room.grow(data.len()) {
+        if !buffer_permit.grow(data.len()) {
             return Err(no_room());
         }
-        read.extend_from_slice(&data);
+        buffered.extend_from_slice(&data);
     }
-    Ok(Body::new(BufferedRequest { read: Some(read.freeze()), rest: body, _room: room }))
+    Ok(Body::new(BufferedRequest {
+        read: Some(buffered.freeze()),
+        rest: body,
+        _room: buffer_permit,
+    }))
 }
 
-/// Somebody sends more at once than is kept.
+/// The refusal for a user whose buffered requests exceed their quota.
 pub(crate) fn no_room() -> Refusal {
     Refusal::unavailable("too many of your requests are pending at this coordinator; try again")
 }
@@ -53,7 +59,7 @@ impl HttpBody for BufferedRequest {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match self.read.take() {
-            Some(read) => Poll::Ready(Some(Ok(Frame::data(read)))),
+            Some(buffered) => Poll::Ready(Some(Ok(Frame::data(buffered)))),
             None => Pin::new(&mut self.rest).poll_frame(cx),
         }
     }
@@ -77,31 +83,31 @@ mod tests {
     const ANN: PrincipalId = PrincipalId(1);
 
     async fn all_of(mut body: Body) -> Vec<u8> {
-        let mut all = Vec::new();
+        let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-            all.extend_from_slice(&frame.unwrap().into_data().unwrap());
+            bytes.extend_from_slice(&frame.unwrap().into_data().unwrap());
         }
-        all
+        bytes
     }
 
     #[tokio::test]
     async fn what_waits_is_bounded_and_free_again_once_it_is_taken() {
-        let places = PerUserLimit::new(10);
+        let quota = PerUserLimit::new(10);
         let body = |len: usize| Body::new("x".repeat(len));
-        let room = || places.try_enter(ANN).unwrap();
-        let waits = read(body(6), room()).await.unwrap();
-        let refused = read(body(6), room()).await.err().unwrap();
+        let new_permit = || quota.try_enter(ANN).unwrap();
+        let first_request = read(body(6), new_permit()).await.unwrap();
+        let refused = read(body(6), new_permit()).await.err().unwrap();
         assert_eq!(Status::from(refused).code(), Code::Unavailable);
-        let other = read(body(2), room()).await.unwrap();
-        assert_eq!((all_of(waits).await.len(), all_of(other).await.len()), (6, 2));
-        assert!(read(body(9), room()).await.is_ok());
+        let second_request = read(body(2), new_permit()).await.unwrap();
+        assert_eq!((all_of(first_request).await.len(), all_of(second_request).await.len()), (6, 2));
+        assert!(read(body(9), new_permit()).await.is_ok());
     }
 
     #[tokio::test]
     async fn what_is_too_long_is_not_read_to_its_end() {
-        let places = PerUserLimit::new(4 * PUBLIC_BYTES_MAX);
-        let long = Body::new("x".repeat(2 * PUBLIC_BYTES_MAX));
-        let body = read(long, places.try_enter(ANN).unwrap()).await.unwrap();
+        let quota = PerUserLimit::new(4 * PUBLIC_BYTES_MAX);
+        let oversized = Body::new("x".repeat(2 * PUBLIC_BYTES_MAX));
+        let body = read(oversized, quota.try_enter(ANN).unwrap()).await.unwrap();
         assert_eq!(all_of(body).await.len(), 2 * PUBLIC_BYTES_MAX, "nothing is lost");
     }
 }

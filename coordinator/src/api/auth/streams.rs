@@ -1,4 +1,5 @@
-//! Authentication of long answers: they end when their reader would not be let in any more.
+//! Re-authorizes long-running response streams periodically, and ends a stream when its caller
+//! loses access.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -13,100 +14,114 @@ use yard_common::ErrorCode;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::Role;
 
-/// How often the reader of an answer that goes on is looked at.
+/// How often the caller of an open stream is authorized again.
 const LOOK: Duration = Duration::from_secs(2);
 
 impl Api {
-    /// An answer, until its reader would not be let in any more, or the reader may not know
-    /// of this job any more.
+    /// Wraps a stream so that it ends with an error when the caller is no longer authorized, or may
+    /// no longer see `job`.
     pub(crate) fn while_admitted<T: Send + 'static>(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         job: Option<JobId>,
-        answers: Answers<T>,
+        responses: Answers<T>,
     ) -> Answers<T> {
-        self.stream_while_authorised(who, answers, move |api, who| api.still_admitted(who, job))
-    }
-
-    /// Like [`Api::while_admitted`], and also ends the stream when the caller loses a role. A role
-    /// in another workspace would still admit the call.
-    pub(crate) fn while_role_held<T: Send + 'static>(
-        &self,
-        who: &ApiCaller,
-        job: Option<JobId>,
-        needed: (Role, WorkspaceId),
-        answers: Answers<T>,
-    ) -> Answers<T> {
-        self.stream_while_authorised(who, answers, move |api, who| {
-            api.still_admitted(who, job)?;
-            api.check_role(who, needed)
+        self.stream_while_authorised(caller, responses, move |api, caller| {
+            api.still_admitted(caller, job)
         })
     }
 
-    /// Waits until the caller loses a role, or is no longer admitted.
-    pub(crate) async fn until_role_lost(self, who: ApiCaller, needed: (Role, WorkspaceId)) {
-        while who.admitted(&self).and_then(|()| self.check_role(&who, needed)).is_ok() {
+    /// Like [`Api::while_authorized`], but also ends the stream when the caller loses a role in a
+    /// specific workspace. The RPC's own permission would also accept the role in another
+    /// workspace.
+    pub(crate) fn while_role_held<T: Send + 'static>(
+        &self,
+        caller: &ApiCaller,
+        job: Option<JobId>,
+        required_role: (Role, WorkspaceId),
+        responses: Answers<T>,
+    ) -> Answers<T> {
+        self.stream_while_authorised(caller, responses, move |api, caller| {
+            api.still_admitted(caller, job)?;
+            api.check_role(caller, required_role)
+        })
+    }
+
+    /// Waits until the caller loses a role in a workspace, or is no longer authorized.
+    pub(crate) async fn until_role_lost(
+        self,
+        caller: ApiCaller,
+        required_role: (Role, WorkspaceId),
+    ) {
+        while caller.admitted(&self).and_then(|()| self.check_role(&caller, required_role)).is_ok()
+        {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    fn check_role(&self, who: &ApiCaller, needed: (Role, WorkspaceId)) -> Result<(), Refusal> {
-        if self.local_view(who)?.has(needed.0, needed.1) {
+    fn check_role(
+        &self,
+        caller: &ApiCaller,
+        required_role: (Role, WorkspaceId),
+    ) -> Result<(), Refusal> {
+        let (role, workspace) = required_role;
+        if self.local_view(caller)?.has(role, workspace) {
             return Ok(());
         }
         let message = "you no longer have the role to access these files";
         Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
     }
 
-    /// An answer to whoever visits a job, until that would not be allowed any more.
+    /// Wraps the stream of an exec or port-forward session so that it ends with an error when the
+    /// caller may no longer open such a session for `job`.
     pub(crate) fn while_session_allowed<T: Send + 'static>(
         &self,
-        who: &ApiCaller,
+        caller: &ApiCaller,
         job: JobId,
-        answers: Answers<T>,
+        responses: Answers<T>,
     ) -> Answers<T> {
-        self.stream_while_authorised(who, answers, move |api, who| {
-            api.check_session_allowed(who, job)
+        self.stream_while_authorised(caller, responses, move |api, caller| {
+            api.check_session_allowed(caller, job)
         })
     }
 
-    /// Waits until somebody who visits a job would not be let in any more.
-    pub(crate) async fn until_session_revoked(self, who: ApiCaller, job: JobId) {
-        while self.check_session_allowed(&who, job).is_ok() {
+    /// Waits until the caller may no longer open an exec or port-forward session for `job`.
+    pub(crate) async fn until_session_revoked(self, caller: ApiCaller, job: JobId) {
+        while self.check_session_allowed(&caller, job).is_ok() {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    fn check_session_allowed(&self, who: &ApiCaller, job: JobId) -> Result<(), Refusal> {
-        who.admitted(self)?;
+    fn check_session_allowed(&self, caller: &ApiCaller, job: JobId) -> Result<(), Refusal> {
+        caller.admitted(self)?;
         let (_, state) = self.raft.state();
-        self.view_of(state, who.user()?).authorise_session(job).map(drop)
+        self.view_of(state, caller.user()?).authorise_session(job).map(drop)
     }
 
     fn stream_while_authorised<T: Send + 'static>(
         &self,
-        who: &ApiCaller,
-        answers: Answers<T>,
+        caller: &ApiCaller,
+        responses: Answers<T>,
         check: impl Fn(&Api, &ApiCaller) -> Result<(), Refusal> + Send + Sync + 'static,
     ) -> Answers<T> {
         let check = Arc::new(check);
-        let mut looks = interval_at(Instant::now() + LOOK, LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let reading = Some((self.clone(), who.clone(), answers, looks));
-        Box::pin(stream::unfold(reading, move |reading| {
+        let mut check_timer = interval_at(Instant::now() + LOOK, LOOK);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let stream_state = Some((self.clone(), caller.clone(), responses, check_timer));
+        Box::pin(stream::unfold(stream_state, move |stream_state| {
             let check = Arc::clone(&check);
             async move {
-                let (api, who, mut answers, mut looks) = reading?;
+                let (api, caller, mut responses, mut check_timer) = stream_state?;
                 loop {
                     tokio::select! {
                         biased;
-                        _ = looks.tick() => {
-                            if let Err(refusal) = check(&api, &who) {
+                        _ = check_timer.tick() => {
+                            if let Err(refusal) = check(&api, &caller) {
                                 return Some((Err(refusal.into()), None));
                             }
                         }
-                        next = answers.next() => {
-                            return Some((next?, Some((api, who, answers, looks))));
+                        response = responses.next() => {
+                            return Some((response?, Some((api, caller, responses, check_timer))));
                         }
                     }
                 }
@@ -114,11 +129,11 @@ impl Api {
         }))
     }
 
-    fn still_admitted(&self, who: &ApiCaller, job: Option<JobId>) -> Result<(), Refusal> {
-        who.admitted(self)?;
+    fn still_admitted(&self, caller: &ApiCaller, job: Option<JobId>) -> Result<(), Refusal> {
+        caller.admitted(self)?;
         let Some(id) = job else { return Ok(()) };
         let (_, state) = self.raft.state();
-        let view = self.view_of(state, who.user()?);
+        let view = self.view_of(state, caller.user()?);
         if view.sees_job(id) { Ok(()) } else { Err(Refusal::no_such("job", id)) }
     }
 }

@@ -1,8 +1,8 @@
 //! Limits for unauthenticated callers: a few small calls at a time, each for a short while.
 //!
-//! **Invariant.** Until a token was checked, nobody makes a member keep more than
-//! `UNAUTHENTICATED_CALLS_MAX` messages of `UNAUTHENTICATED_BYTES_MAX` for one connection: a
-//! message is refused when its head says that it is longer, before there is room made for it.
+//! **Invariant.** Before a token is checked, one connection can make a coordinator buffer at most
+//! `UNAUTHENTICATED_CALLS_MAX` messages of `UNAUTHENTICATED_BYTES_MAX` each. A message whose header
+//! declares a greater length is refused before any memory is allocated for it.
 
 use crate::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_CALLS_MAX};
 use bytes::{Buf, Bytes};
@@ -15,21 +15,21 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Bytes before each message: whether it is compressed, and its length.
+/// The size of the gRPC header before each message: a compression flag, and the message's length.
 const HEAD_BYTES: usize = 5;
 
-/// Calls without a certificate in progress, by connection.
+/// The number of unauthenticated calls in progress on each connection.
 #[derive(Clone, Default)]
 pub(crate) struct UnauthenticatedLimits(Arc<Mutex<BTreeMap<SocketAddr, usize>>>);
 
-/// One call without a certificate. It is over when this is dropped.
+/// Counts one unauthenticated call toward its connection's limit until it is dropped.
 pub(crate) struct CallPermit {
     limits: UnauthenticatedLimits,
     address: SocketAddr,
 }
 
 impl UnauthenticatedLimits {
-    /// A call begins; none: the connection has as many as it may.
+    /// Acquires a permit for a call. Returns `None` if the connection is at its limit.
     pub(crate) fn enter(&self, address: SocketAddr) -> Option<CallPermit> {
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = calls.entry(address).or_default();
@@ -44,51 +44,54 @@ impl UnauthenticatedLimits {
 impl Drop for CallPermit {
     fn drop(&mut self) {
         let mut calls = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = calls.get(&self.address).map_or(0, |count| count.saturating_sub(1));
-        match left {
-            0 => calls.remove(&self.address),
-            left => calls.insert(self.address, left),
-        };
+        let remaining_calls = calls.get(&self.address).map_or(0, |count| count.saturating_sub(1));
+        if remaining_calls == 0 {
+            calls.remove(&self.address);
+        } else {
+            calls.insert(self.address, remaining_calls);
+        }
     }
 }
 
-/// The body of a request whose sender is not known.
+/// The size-limited body of an unauthenticated request.
 pub(crate) struct Bounded {
     inner: Body,
-    /// What may still come.
+    /// How many more bytes the body may have.
     left: usize,
     head: [u8; HEAD_BYTES],
-    /// Bytes of the head that have come.
+    /// How many bytes of the current gRPC header have arrived.
     head_len: usize,
-    /// Bytes of the present message that have not come.
+    /// How many bytes of the current message have not arrived yet.
     message: usize,
 }
 
 impl Bounded {
     pub(crate) fn new(inner: Body) -> Bounded {
-        let left = UNAUTHENTICATED_BYTES_MAX;
-        Bounded { inner, left, head: [0; HEAD_BYTES], head_len: 0, message: 0 }
+        let allowance_bytes = UNAUTHENTICATED_BYTES_MAX;
+        Bounded { inner, left: allowance_bytes, head: [0; HEAD_BYTES], head_len: 0, message: 0 }
     }
 
-    /// Looks at what came, before anybody keeps it.
+    /// Counts newly arrived bytes against the limit, and checks the declared length of each
+    /// message, before the gRPC decoder buffers them.
     fn check_size(&mut self, mut data: &[u8]) -> Result<(), Status> {
         self.left = self.left.checked_sub(data.len()).ok_or_else(too_long)?;
         while data.has_remaining() {
             if self.message > 0 {
-                let here = self.message.min(data.len());
-                data.advance(here);
-                self.message -= here;
+                let message_bytes = self.message.min(data.len());
+                data.advance(message_bytes);
+                self.message -= message_bytes;
                 continue;
             }
             self.head[self.head_len] = data.get_u8();
             self.head_len += 1;
             if self.head_len == HEAD_BYTES {
-                let [_, len @ ..] = self.head;
-                let len = usize::try_from(u32::from_be_bytes(len)).unwrap_or(usize::MAX);
+                let [_compression_flag, len_bytes @ ..] = self.head;
+                let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
                 if len > UNAUTHENTICATED_BYTES_MAX {
                     return Err(too_long());
                 }
-                (self.head_len, self.message) = (0, len);
+                self.head_len = 0;
+                self.message = len;
             }
         }
         Ok(())
@@ -148,13 +151,13 @@ mod tests {
         assert!(limits.enter(address(2)).is_some(), "another connection");
         drop(permits);
         assert!(limits.enter(address(1)).is_some());
-        assert!(limits.0.lock().unwrap().is_empty(), "nothing is left of calls that are over");
+        assert!(limits.0.lock().unwrap().is_empty(), "finished calls leave no entry");
     }
 
     #[test]
     fn a_message_is_refused_by_its_head_alone() {
         let mut body = Bounded::new(Body::empty());
-        // Two messages, in pieces that end within a head and within a message.
+        // Two messages, in pieces that end within a header and within a message.
         body.check_size(&[0, 0, 0]).unwrap();
         body.check_size(&[0, 3, 7]).unwrap();
         body.check_size(&[7, 7, 0, 0xff, 0xff]).unwrap();
@@ -163,6 +166,10 @@ mod tests {
         let len = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
         body.check_size(&[0, len[0], len[1], len[2], len[3]]).unwrap();
         body.check_size(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEAD_BYTES]).unwrap();
-        assert_eq!(body.check_size(&[0]).unwrap_err().code(), Code::OutOfRange, "too many in all");
+        assert_eq!(
+            body.check_size(&[0]).unwrap_err().code(),
+            Code::OutOfRange,
+            "the total size exceeds the limit"
+        );
     }
 }
