@@ -1,14 +1,19 @@
-//! Consistency checks between members, so that none differs from the others and says nothing.
+//! Consistency checks between members, so that no member diverges from the others unnoticed.
 //!
-//! Once a second each member asks each other one for the hashes over replies and events at an
-//! entry that both have applied, and for the hashes of slices of the state ([`scan`]). Whoever is
-//! the odd one stops ([`verdict`]). They also tell each other what they know of each other: a
-//! member that comes back with an older copy of its folder is told so, and stops. And each says
-//! how its disk is (docs/adr/0012), and how late it is: one that has just started learns the time
-//! that no entry tells (docs/adr/0006).
+//! Once a second, each member requests two kinds of hashes from every other member: the hashes of
+//! replies and events up to an entry that both have applied, and the hashes of slices (fixed parts)
+//! of the state ([`scan`]). A member that is in the minority stops ([`verdict`]).
 //!
-//! **Invariant.** A member that differs from a majority of the voters that it hears does not go
-//! on for longer than two rounds.
+//! The same messages also carry:
+//!
+//! - The vote and the entries that each side has seen the other make durable. A member that was
+//!   restarted from an older copy of its data directory detects the rollback this way, and stops.
+//! - The sender's free disk space (docs/adr/0012).
+//! - The sender's cluster time. A member that has just started cannot derive the current time from
+//!   the log alone (docs/adr/0006).
+//!
+//! **Invariant.** A member that differs from a majority of the voters that respond to it stops
+//! within two rounds.
 
 mod scan;
 mod verdict;
@@ -37,14 +42,14 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::{LogIndex, MemberId};
 use yard_core::state::slice_name;
 
-/// Period of the questions.
+/// The interval between comparison rounds.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long an answer may take; without one there is another chance in the next round.
+/// How long to wait for a reply. A member that misses it is queried again in the next round.
 const WAIT: Duration = Duration::from_millis(500);
-/// Rounds in a row in which a member may be in doubt whether it is the odd one.
+/// A member stops after this many consecutive rounds with the verdict `Undecided`.
 const UNDECIDED_MAX: u32 = 3;
 
-/// What it is built on.
+/// The components that the consistency checker uses.
 pub(crate) struct Parts {
     pub(crate) own: MemberId,
     pub(crate) consensus: Consensus,
@@ -57,7 +62,7 @@ pub(crate) struct Parts {
     pub(crate) fault: Fault,
 }
 
-/// Compares this member with the others. Clones are the same.
+/// Compares this member with the others. Clones share one checker.
 #[derive(Clone)]
 pub(crate) struct ConsistencyChecker(Arc<Inner>);
 
@@ -65,50 +70,46 @@ struct Inner {
     parts: Parts,
     scans: Scans,
     heard: Mutex<BTreeMap<MemberId, Heard>>,
-    /// Slices that were found equal with another member's, and differences of any kind.
+    /// The number of slices whose hash matched another member's.
     equal: AtomicU64,
+    /// The number of differences of any kind.
     unequal: AtomicU64,
-    /// The latest difference, and when it was found.
+    /// A description of the latest difference, and the boot clock in milliseconds when it was
+    /// found.
     difference: Mutex<Option<(String, u64)>>,
-    /// Whether it was said that somebody hashes in another way.
+    /// Whether the warning about a member with another hash schema has been logged.
     told_schema: AtomicBool,
 }
 
-/// What was heard of a member.
+/// The latest status received from another member.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     own: MemberStatus,
-    /// The highest vote that it ever said it had.
+    /// The highest vote that the member has ever reported.
     vote: Option<Vote>,
+    /// By this member's boot clock.
     at_ms: u64,
 }
 
-/// Votes in their order.
+/// A key that orders votes as Raft does.
 fn rank(vote: &Option<Vote>) -> Option<(yard_common::id::LeaderId, bool)> {
     vote.map(|vote| (vote.leader, vote.committed))
 }
 
 impl ConsistencyChecker {
-    pub(crate) fn new(parts: Parts) -> ConsistencyChecker {
-        let scans = Scans::default();
-        let heard = Mutex::default();
-        let equal = AtomicU64::new(0);
-        let unequal = AtomicU64::new(0);
-        let difference = Mutex::default();
-        let told_schema = AtomicBool::new(false);
+    pub(crate) fn new(dependencies: Parts) -> ConsistencyChecker {
         ConsistencyChecker(Arc::new(Inner {
-            parts,
-            scans,
-            heard,
-            equal,
-            unequal,
-            difference,
-            told_schema,
+            parts: dependencies,
+            scans: Scans::default(),
+            heard: Mutex::default(),
+            equal: AtomicU64::new(0),
+            unequal: AtomicU64::new(0),
+            difference: Mutex::default(),
+            told_schema: AtomicBool::new(false),
         }))
     }
 
-    /// How many slices were found equal with those of other members, and how many differences
-    /// there were.
+    /// The number of slices that matched another member's, and the number of differences found.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.0.equal.load(Ordering::Relaxed), self.0.unequal.load(Ordering::Relaxed))
     }
@@ -117,188 +118,212 @@ impl ConsistencyChecker {
         self.0.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The latest difference, and how many milliseconds ago it was found.
+    /// A description of the latest difference, and its age in milliseconds.
     pub(crate) fn difference(&self) -> Option<(String, u64)> {
-        let kept = self.0.difference.lock().unwrap_or_else(PoisonError::into_inner);
-        let (what, at_ms) = kept.clone()?;
-        Some((what, self.0.parts.env.boot_ms().saturating_sub(at_ms)))
+        let last_difference = self.0.difference.lock().unwrap_or_else(PoisonError::into_inner);
+        let (description, found_at_ms) = last_difference.clone()?;
+        Some((description, self.0.parts.env.boot_ms().saturating_sub(found_at_ms)))
     }
 
-    /// What this member says of itself.
+    /// The status that this member reports to the others.
     pub(crate) fn own(&self) -> MemberStatus {
-        let Parts { log, disk_space, shared, env, .. } = &self.0.parts;
+        let Parts { log, disk_space, shared: shared_state, env, .. } = &self.0.parts;
         let vote = log.kept_vote();
-        let last = log.last();
-        let cluster_ms = Some(shared.cluster_ms(env.boot_ms()));
+        let last_position = log.last();
+        let cluster_ms = Some(shared_state.cluster_ms(env.boot_ms()));
         MemberStatus {
             vote,
-            last,
+            last: last_position,
             is_full: disk_space.is_low(),
             free_bytes: disk_space.free_bytes(),
             cluster_ms,
         }
     }
 
-    /// What the others said of themselves, and how many milliseconds ago.
+    /// The latest status of each other member, and its age in milliseconds.
     pub(crate) fn others(&self) -> BTreeMap<MemberId, (MemberStatus, u64)> {
         let now_ms = self.0.parts.env.boot_ms();
-        let told = |(id, heard): (&MemberId, &Heard)| {
-            (*id, (heard.own, now_ms.saturating_sub(heard.at_ms)))
+        let status_with_age = |(id, received): (&MemberId, &Heard)| {
+            (*id, (received.own, now_ms.saturating_sub(received.at_ms)))
         };
-        self.heard().iter().map(told).collect()
+        self.heard().iter().map(status_with_age).collect()
     }
 
-    fn note(&self, member: MemberId, own: MemberStatus) {
-        let at_ms = self.0.parts.env.boot_ms();
-        if let Some(cluster_ms) = own.cluster_ms {
-            self.0.parts.shared.learn_time(cluster_ms, at_ms);
+    fn note(&self, member: MemberId, status: MemberStatus) {
+        let received_at_ms = self.0.parts.env.boot_ms();
+        if let Some(cluster_ms) = status.cluster_ms {
+            self.0.parts.shared.learn_time(cluster_ms, received_at_ms);
         }
-        let mut heard = self.heard();
-        let before = heard.get(&member).and_then(|heard| heard.vote);
-        let vote = if rank(&own.vote) > rank(&before) { own.vote } else { before };
-        heard.insert(member, Heard { own, vote, at_ms });
+        let mut statuses = self.heard();
+        let previous_vote = statuses.get(&member).and_then(|received| received.vote);
+        let highest_vote =
+            if rank(&status.vote) > rank(&previous_vote) { status.vote } else { previous_vote };
+        statuses.insert(member, Heard { own: status, vote: highest_vote, at_ms: received_at_ms });
     }
 
     fn known(&self, member: MemberId) -> Known {
-        let vote = self.heard().get(&member).and_then(|heard| heard.vote);
-        Known { vote, acked: self.0.parts.acks.of(member) }
+        let highest_vote = self.heard().get(&member).and_then(|received| received.vote);
+        Known { vote: highest_vote, acked: self.0.parts.acks.of(member) }
     }
 
-    /// Stops this member if somebody knows it with more than it has.
-    fn check_own(&self, from: MemberId, known: &Known) {
-        let own = self.own();
-        let forgot = rank(&known.vote) > rank(&own.vote);
-        let leader = own.vote.map(|vote| vote.leader);
-        let lost = known.acked.is_some_and(|acked| {
-            let last = own.last.map_or(LogIndex(0), |last| last.index);
+    /// Stops this member if `observer` has seen it with a vote or with entries that it no longer
+    /// has.
+    fn check_own(&self, observer: MemberId, observed: &Known) {
+        let status = self.own();
+        let has_lost_vote = rank(&observed.vote) > rank(&status.vote);
+        let leader = status.vote.map(|vote| vote.leader);
+        let has_lost_entries = observed.acked.is_some_and(|acked| {
+            let last_index = status.last.map_or(LogIndex(0), |position| position.index);
             leader < Some(acked.vote.leader)
-                || (leader == Some(acked.vote.leader) && last < acked.last.index)
+                || (leader == Some(acked.vote.leader) && last_index < acked.last.index)
         });
-        let what = match (forgot, lost) {
-            (true, _) => "a vote that this coordinator cast",
-            (false, true) => "entries that this coordinator acknowledged",
-            (false, false) => return,
+        let lost_data = if has_lost_vote {
+            "a vote that this coordinator cast"
+        } else if has_lost_entries {
+            "entries that this coordinator acknowledged"
+        } else {
+            return;
         };
-        self.0.parts.fault.set(FatalError::OldCopy { from, what });
+        self.0.parts.fault.set(FatalError::OldCopy { from: observer, what: lost_data });
     }
 
-    /// Answers another member. The caller has made sure that a member asks.
+    /// Handles another member's comparison request. The caller has authenticated the sender.
     pub(crate) fn answer(&self, body: &[u8]) -> Result<Bytes, AnswerError> {
-        let unknown = || AnswerError::Unknown("a consistency check request".into());
-        let ask: CompareRpc = unpack(body).ok_or_else(unknown)?;
-        let Parts { consensus, shared, .. } = &self.0.parts;
-        // Before anything is noted: what the asker says now is no news of the past.
-        let known = self.known(ask.from);
-        self.note(ask.from, ask.own);
-        self.check_own(ask.from, &ask.known);
-        if let Some(order) = ask.order.filter(ScanRequest::is_sound)
-            && consensus.roles().current() == Role::Follows(Some(ask.from))
+        let unknown_format = || AnswerError::Unknown("a consistency check request".into());
+        let request: CompareRpc = unpack(body).ok_or_else(unknown_format)?;
+        let Parts { consensus, shared: shared_state, .. } = &self.0.parts;
+        // Read before the new status is recorded: the reply must carry only earlier observations.
+        let observed_progress = self.known(request.from);
+        self.note(request.from, request.own);
+        self.check_own(request.from, &request.known);
+        if let Some(scan_request) = request.order.filter(ScanRequest::is_sound)
+            && consensus.roles().current() == Role::Follows(Some(request.from))
         {
-            shared.order(order);
+            shared_state.order(scan_request);
         }
-        let opinion = shared.opinion(ask.index);
-        let say = CompareReply { opinion, scanned: self.0.scans.latest(), own: self.own(), known };
-        Ok(minicbor::to_vec(&say).expect("writing to memory does not fail").into())
+        let hashes = shared_state.opinion(request.index);
+        let reply = CompareReply {
+            opinion: hashes,
+            scanned: self.0.scans.latest(),
+            own: self.own(),
+            known: observed_progress,
+        };
+        Ok(minicbor::to_vec(&reply).expect("writing to memory does not fail").into())
     }
 
     async fn ask(
         &self,
         to: MemberId,
         peer: Peer,
-        ask: CompareRpc,
+        rpc: CompareRpc,
     ) -> Option<(MemberId, CompareReply)> {
-        let body = minicbor::to_vec(&ask).expect("writing to memory does not fail").into();
-        let question = Question::Compare;
-        let lane = Lane::Control;
-        let letter = Letter { to, peer, lane, question, body, deadline: WAIT };
-        let answer = timeout(WAIT, self.0.parts.transport.ask(letter)).await.ok()?;
-        let answer = answer
+        let body = minicbor::to_vec(&rpc).expect("writing to memory does not fail").into();
+        let request = Letter {
+            to,
+            peer,
+            lane: Lane::Control,
+            question: Question::Compare,
+            body,
+            deadline: WAIT,
+        };
+        let send_result = timeout(WAIT, self.0.parts.transport.ask(request)).await.ok()?;
+        let reply_bytes = send_result
             .map_err(|error| tracing::debug!(%error, "consistency check request failed"))
             .ok()?;
-        let say: CompareReply = unpack(&answer).filter(CompareReply::is_sound)?;
-        self.note(to, say.own);
-        self.check_own(to, &say.known);
-        Some((to, say))
+        let reply: CompareReply = unpack(&reply_bytes).filter(CompareReply::is_sound)?;
+        self.note(to, reply.own);
+        self.check_own(to, &reply.known);
+        Some((to, reply))
     }
 
-    /// Asks everybody once. Returns whether this member is in doubt.
-    async fn round(&self, rounds: &mut Rounds) -> Verdict {
-        let Parts { own, consensus, shared, .. } = &self.0.parts;
+    /// Sends one request to every other member, and returns the verdict on their replies.
+    async fn round(&self, rotation: &mut Rounds) -> Verdict {
+        let Parts { own: own_id, consensus, shared: shared_state, .. } = &self.0.parts;
         let peers = consensus.peers();
         let leader = match consensus.roles().current() {
-            Role::Leads(_) => Some(*own),
+            Role::Leads(_) => Some(*own_id),
             Role::Follows(leader) => leader,
         };
-        let index = *shared.index().borrow();
-        let others = peers.into_iter().filter(|(id, _)| id != own).collect::<Vec<_>>();
-        let order = (leader == Some(*own) && !others.is_empty())
-            .then(|| rounds.next(index, shared.state().1.schema(), &self.0.scans.latest()));
-        if let Some(order) = order {
-            shared.order(order);
-        }
-        let asks = others.into_iter().map(|(id, peer)| {
-            let ask =
-                CompareRpc { from: *own, index, order, own: self.own(), known: self.known(id) };
-            self.ask(id, peer, ask)
+        let applied_index = *shared_state.index().borrow();
+        let other_peers = peers.into_iter().filter(|(id, _)| id != own_id).collect::<Vec<_>>();
+        let should_request_scan = leader == Some(*own_id) && !other_peers.is_empty();
+        let scan_request = should_request_scan.then(|| {
+            let (_, state) = shared_state.state();
+            rotation.next(applied_index, state.schema(), &self.0.scans.latest())
         });
-        let said: BTreeMap<MemberId, CompareReply> =
-            join_all(asks).await.into_iter().flatten().collect();
-        let votes = said.values().map(|say| say.own.vote).chain([self.own().vote]);
-        self.judge_all(elected(votes.flatten()), &said)
+        if let Some(scan_request) = scan_request {
+            shared_state.order(scan_request);
+        }
+        let pending_replies = other_peers.into_iter().map(|(id, peer)| {
+            let request = CompareRpc {
+                from: *own_id,
+                index: applied_index,
+                order: scan_request,
+                own: self.own(),
+                known: self.known(id),
+            };
+            self.ask(id, peer, request)
+        });
+        let replies: BTreeMap<MemberId, CompareReply> =
+            join_all(pending_replies).await.into_iter().flatten().collect();
+        let votes = replies.values().map(|reply| reply.own.vote).chain([self.own().vote]);
+        self.judge_all(elected(votes.flatten()), &replies)
     }
 
-    /// Draws the consequences of what was said, and says how sure it is.
+    /// Compares the state hashes and each recent scan with the replies. Returns the last verdict
+    /// other than `Agreed`, if there is one.
     fn judge_all(
         &self,
         leader: Option<MemberId>,
-        said: &BTreeMap<MemberId, CompareReply>,
+        replies: &BTreeMap<MemberId, CompareReply>,
     ) -> Verdict {
-        let mut worst = self.judge_history(leader, said);
-        for scanned in self.0.scans.latest() {
-            let verdict = self.judge_scan(leader, said, &scanned);
+        let mut overall_verdict = self.judge_history(leader, replies);
+        for own_scan in self.0.scans.latest() {
+            let verdict = self.judge_scan(leader, replies, &own_scan);
             if verdict != Verdict::Agreed {
-                worst = verdict;
+                overall_verdict = verdict;
             }
         }
-        worst
+        overall_verdict
     }
 
     fn judge_history(
         &self,
         leader: Option<MemberId>,
-        said: &BTreeMap<MemberId, CompareReply>,
+        replies: &BTreeMap<MemberId, CompareReply>,
     ) -> Verdict {
-        let mut groups = Vec::new();
-        let mut difference = None;
-        let held = said.iter().filter_map(|(member, say)| {
-            let theirs = say.opinion?;
-            let ours = self.0.parts.shared.opinion(theirs.index)?;
+        let mut differing_hashes = Vec::new();
+        let mut first_difference = None;
+        let mut comparisons = BTreeMap::new();
+        for (member, reply) in replies {
+            let Some(theirs) = reply.opinion else { continue };
+            let Some(ours) = self.0.parts.shared.opinion(theirs.index) else { continue };
             if !ours.is_like(&theirs) {
                 self.tell_schema(*member, &ours, &theirs);
-                return None;
+                continue;
             }
-            Some((
-                *member,
-                if ours == theirs {
-                    Held::Same
-                } else {
-                    difference.get_or_insert((ours, theirs, *member));
-                    group_of(&mut groups, theirs)
-                },
-            ))
-        });
-        let held: BTreeMap<MemberId, Held> = held.collect();
-        let Some((ours, theirs, member)) = difference else { return Verdict::Agreed };
-        let what = match (ours.level != theirs.level, ours.history != theirs.history) {
-            (true, _) => "the feature level",
-            (false, true) => "replies and events",
-            (false, false) => "the digest of the records",
+            let comparison = if ours == theirs {
+                Held::Same
+            } else {
+                first_difference.get_or_insert((ours, theirs, *member));
+                group_of(&mut differing_hashes, theirs)
+            };
+            comparisons.insert(*member, comparison);
+        }
+        let Some((ours, theirs, member)) = first_difference else { return Verdict::Agreed };
+        let differing_part = if ours.level != theirs.level {
+            "the feature level"
+        } else if ours.history != theirs.history {
+            "replies and events"
+        } else {
+            "the digest of the records"
         };
-        let what = format!("{what}, compared with coordinator {member}");
-        self.conclude(leader, &held, ours.index, what)
+        let description = format!("{differing_part}, compared with coordinator {member}");
+        self.conclude(leader, &comparisons, ours.index, description)
     }
 
-    /// Says once that members hash in different ways: then nobody looks after them.
+    /// Warns once if two members use different hash schemas, since a divergence between them then
+    /// goes undetected.
     fn tell_schema(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
         let ours = ours.schema;
         let theirs = theirs.schema;
@@ -310,76 +335,86 @@ impl ConsistencyChecker {
     fn judge_scan(
         &self,
         leader: Option<MemberId>,
-        said: &BTreeMap<MemberId, CompareReply>,
+        replies: &BTreeMap<MemberId, CompareReply>,
         ours: &ScanResult,
     ) -> Verdict {
-        let mut groups = Vec::new();
-        let mut difference = None;
-        let held = said.iter().filter_map(|(member, say)| {
-            let theirs = say.scanned.iter().find(|theirs| theirs.order == ours.order)?;
-            Some((
-                *member,
-                if ours == theirs {
-                    self.0.equal.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
-                    Held::Same
-                } else {
-                    difference.get_or_insert((theirs, *member));
-                    group_of(&mut groups, theirs.clone())
-                },
-            ))
-        });
-        let held: BTreeMap<MemberId, Held> = held.collect();
-        let Some((theirs, member)) = difference else { return Verdict::Agreed };
+        let mut differing_scans = Vec::new();
+        let mut first_difference = None;
+        let mut comparisons = BTreeMap::new();
+        for (member, reply) in replies {
+            let matching_scan = reply.scanned.iter().find(|scan| scan.order == ours.order);
+            let Some(theirs) = matching_scan else { continue };
+            let comparison = if ours == theirs {
+                self.0.equal.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
+                Held::Same
+            } else {
+                first_difference.get_or_insert((theirs, *member));
+                group_of(&mut differing_scans, theirs.clone())
+            };
+            comparisons.insert(*member, comparison);
+        }
+        let Some((theirs, member)) = first_difference else { return Verdict::Agreed };
         let slices = ours.order.from..ours.order.to;
-        let odd = slices.zip(ours.hashes.iter().zip(&theirs.hashes)).filter(|(_, (a, b))| a != b);
-        let names: Vec<String> = odd.map(|(slice, _)| slice_name(slice)).collect();
-        let what = format!("the state ({}), compared with coordinator {member}", names.join(", "));
-        self.conclude(leader, &held, ours.order.at, what)
+        let hash_pairs = ours.hashes.iter().zip(&theirs.hashes);
+        let differing_slices =
+            slices.zip(hash_pairs).filter(|(_, (our_hash, their_hash))| our_hash != their_hash);
+        let names: Vec<String> = differing_slices.map(|(slice, _)| slice_name(slice)).collect();
+        let description =
+            format!("the state ({}), compared with coordinator {member}", names.join(", "));
+        self.conclude(leader, &comparisons, ours.order.at, description)
     }
 
+    /// Records and logs a difference, and stops this member if the verdict is `Odd`.
     fn conclude(
         &self,
         leader: Option<MemberId>,
-        held: &BTreeMap<MemberId, Held>,
+        comparisons: &BTreeMap<MemberId, Held>,
         index: LogIndex,
-        what: String,
+        description: String,
     ) -> Verdict {
-        let Parts { own, consensus, fault, .. } = &self.0.parts;
-        let verdict = judge(*own, leader, &consensus.voters(), held);
+        let Parts { own: own_id, consensus, fault: fatal_error, .. } = &self.0.parts;
+        let verdict = judge(*own_id, leader, &consensus.voters(), comparisons);
         self.0.unequal.fetch_add(1, Ordering::Relaxed);
-        let told = (format!("at log entry {index}: {what}"), self.0.parts.env.boot_ms());
-        *self.0.difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(told);
-        tracing::error!(%index, what, ?held, ?verdict, "the states of coordinators differ");
+        let difference =
+            (format!("at log entry {index}: {description}"), self.0.parts.env.boot_ms());
+        *self.0.difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
+        tracing::error!(
+            %index,
+            what = description,
+            held = ?comparisons,
+            ?verdict,
+            "the states of coordinators differ"
+        );
         if verdict == Verdict::Odd {
-            fault.set(FatalError::Differs { index, what });
+            fatal_error.set(FatalError::Differs { index, what: description });
         }
         verdict
     }
 }
 
-/// Who leads, by the highest vote that anybody said was won. What members make of the lead for
-/// themselves may differ while it changes: of two, each might take the other for the leader.
+/// The leader according to the highest committed vote that any member reported. Each member's own
+/// view is not used: during a leader change, two members might each take the other for the leader.
 fn elected(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
-    let won = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
-    won.max().map(|leader| leader.member)
+    let winners = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
+    winners.max().map(|leader| leader.member)
 }
 
-/// Members that hold the same get the same number.
-fn group_of<T: PartialEq>(groups: &mut Vec<T>, value: T) -> Held {
-    let known = groups.iter().position(|group| *group == value);
-    let group = known.unwrap_or_else(|| {
-        groups.push(value);
-        groups.len() - 1
+/// Numbers a value that differs from this member's, so that equal values get the same number.
+fn group_of<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Held {
+    let existing_group = distinct_values.iter().position(|other| *other == value);
+    let group = existing_group.unwrap_or_else(|| {
+        distinct_values.push(value);
+        distinct_values.len() - 1
     });
     Held::Other(group as u64)
 }
 
-/// Compares until it is stopped.
+/// Runs comparison rounds until `stop` is cancelled.
 pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut rounds = Rounds::default();
-    let mut undecided = 0;
+    let mut rotation = Rounds::default();
+    let mut undecided_rounds = 0;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -387,21 +422,21 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
         }
         let verdict = tokio::select! {
             () = stop.cancelled() => return,
-            verdict = checker.round(&mut rounds) => verdict,
+            verdict = checker.round(&mut rotation) => verdict,
         };
-        undecided = if verdict == Verdict::Undecided { undecided + 1 } else { 0 };
-        if undecided >= UNDECIDED_MAX {
+        undecided_rounds = if verdict == Verdict::Undecided { undecided_rounds + 1 } else { 0 };
+        if undecided_rounds >= UNDECIDED_MAX {
             let index = *checker.0.parts.shared.index().borrow();
-            let what = "the leader disagrees, and no third coordinator is reachable".into();
-            checker.0.parts.fault.set(FatalError::Differs { index, what });
+            let description = "the leader disagrees, and no third coordinator is reachable".into();
+            checker.0.parts.fault.set(FatalError::Differs { index, what: description });
         }
     }
 }
 
-/// Hashes slices until it is stopped.
+/// Hashes the requested slices until `stop` is cancelled.
 pub(crate) async fn scan(checker: ConsistencyChecker, stop: CancellationToken) {
-    let Parts { shared, env, .. } = &checker.0.parts;
-    scan::run(shared.clone(), Arc::clone(env), checker.0.scans.clone(), stop).await;
+    let Parts { shared: shared_state, env, .. } = &checker.0.parts;
+    scan::run(shared_state.clone(), Arc::clone(env), checker.0.scans.clone(), stop).await;
 }
 
 #[cfg(test)]
@@ -411,24 +446,25 @@ mod tests {
 
     #[test]
     fn two_members_name_the_same_leader_while_the_lead_changes() {
-        let vote = |term, member, committed| {
+        let uncommitted_vote = |term, member| {
             let leader = LeaderId { term, member: MemberId(member) };
-            Vote { leader, committed }
+            Vote { leader, committed: false }
         };
-        let of = |own: Vote, other: Vote| elected([own, other].into_iter());
-        let before = vote(4, 1, true);
-        let asks = vote(5, 2, false);
-        let won = vote(5, 2, true);
-        for (one, two, leader) in [
-            (before, before, Some(1)),
-            // Nobody has answered the candidate yet, or only one of them knows of it.
-            (before, asks, Some(1)),
-            (asks, asks, None),
-            (before, won, Some(2)),
-            (asks, won, Some(2)),
+        let leader_by =
+            |own_vote: Vote, peer_vote: Vote| elected([own_vote, peer_vote].into_iter());
+        let old_leader_vote = Vote { committed: true, ..uncommitted_vote(4, 1) };
+        let candidate_vote = uncommitted_vote(5, 2);
+        let new_leader_vote = Vote { committed: true, ..candidate_vote };
+        for (first_vote, second_vote, leader) in [
+            (old_leader_vote, old_leader_vote, Some(1)),
+            // The candidate has not won yet. One member has seen its vote, or both have.
+            (old_leader_vote, candidate_vote, Some(1)),
+            (candidate_vote, candidate_vote, None),
+            (old_leader_vote, new_leader_vote, Some(2)),
+            (candidate_vote, new_leader_vote, Some(2)),
         ] {
-            assert_eq!(of(one, two), leader.map(MemberId));
-            assert_eq!(of(two, one), leader.map(MemberId));
+            assert_eq!(leader_by(first_vote, second_vote), leader.map(MemberId));
+            assert_eq!(leader_by(second_vote, first_vote), leader.map(MemberId));
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The rolling scan: a leader says which slices of the state are hashed at which entry, and every
-//! member hashes its own.
+//! The rolling scan, which hashes the state a few slices (fixed parts) at a time. The leader
+//! chooses the slices and the log index, and every member hashes them in its own state at that
+//! index.
 
 use super::wire::{ScanRequest, ScanResult};
 use crate::env::{Env, run_blocking};
@@ -11,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
 use yard_core::state::Schema;
 
-/// Orders that were carried out here. Clones are the same.
+/// The results of this member's latest scans. Clones share one list.
 #[derive(Clone, Default)]
 pub(super) struct Scans(Arc<Mutex<VecDeque<ScanResult>>>);
 
@@ -20,73 +21,86 @@ impl Scans {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The latest ones.
+    /// A copy of the results, oldest first.
     pub(super) fn latest(&self) -> Vec<ScanResult> {
         self.lock().iter().cloned().collect()
     }
 
-    fn keep(&self, scanned: ScanResult) {
+    fn keep(&self, result: ScanResult) {
         let mut scans = self.lock();
-        scans.push_back(scanned);
+        scans.push_back(result);
         while scans.len() > SCANS_KEPT_MAX {
             scans.pop_front();
         }
     }
 }
 
-/// Carries orders out, where it may block, until it is stopped.
-pub(super) async fn run(shared: Shared, env: Arc<dyn Env>, scans: Scans, stop: CancellationToken) {
+/// Runs the requested scans on a blocking thread, until `stop` is cancelled.
+pub(super) async fn run(
+    shared_state: Shared,
+    env: Arc<dyn Env>,
+    recent_scans: Scans,
+    stop: CancellationToken,
+) {
     loop {
-        let (order, state) = tokio::select! {
+        let (request, state) = tokio::select! {
             () = stop.cancelled() => return,
-            captured = shared.captured() => captured,
+            scan_input = shared_state.captured() => scan_input,
         };
-        // Of another way to hash: nobody would compare it.
-        if !order.fits(state.schema()) {
+        // Skip a request for another hash schema, since the result could not be compared.
+        if !request.fits(state.schema()) {
             continue;
         }
-        let hash = move || {
-            let hashes = (order.from..order.to).map(|slice| state.slice_hash(slice)).collect();
-            Ok::<_, std::io::Error>(ScanResult { order, hashes })
+        let hash_slices = move || {
+            let hashes = (request.from..request.to).map(|slice| state.slice_hash(slice)).collect();
+            Ok::<_, std::io::Error>(ScanResult { order: request, hashes })
         };
-        match run_blocking(&*env, hash).await {
-            Ok(scanned) => scans.keep(scanned),
+        match run_blocking(&*env, hash_slices).await {
+            Ok(result) => recent_scans.keep(result),
             Err(error) => tracing::debug!(%error, "consistency scan interrupted"),
         }
     }
 }
 
-/// What a leader orders next.
+/// The leader's position in its rotation through all slices.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
-    /// The slice that is next.
+    /// The first slice of the current request.
     next: u16,
-    /// Where the log was at the last order.
+    /// The applied index at the time of the previous request.
     before: Option<LogIndex>,
     last: Option<ScanRequest>,
 }
 
 impl Rounds {
-    /// The next order, as the log is at `applied`; `scans`: what was carried out here. It is for
-    /// an entry that nobody has applied yet if entries come fast, so that all members, wherever
-    /// they are, can look at the state as it is there.
+    /// The next request. The slices advance only once `completed_scans` has the result of the
+    /// previous request.
+    ///
+    /// While the log grows, the request names an index ahead of `applied_index`, so that every
+    /// member receives the request before it has applied that entry.
     pub(super) fn next(
         &mut self,
-        applied: LogIndex,
+        applied_index: LogIndex,
         schema: Schema,
-        scans: &[ScanResult],
+        completed_scans: &[ScanResult],
     ) -> ScanRequest {
-        let done = self.last.is_some_and(|last| scans.iter().any(|scan| scan.order == last));
-        if done {
-            self.next = self.last.map_or(0, |last| last.to % schema.slices);
+        let is_previous_complete = self
+            .last
+            .is_some_and(|previous| completed_scans.iter().any(|scan| scan.order == previous));
+        if is_previous_complete {
+            self.next = self.last.map_or(0, |previous| previous.to % schema.slices);
         }
-        let came = self.before.map_or(0, |before| applied.0.saturating_sub(before.0));
-        self.before = Some(applied);
-        let at = LogIndex(applied.0 + came / 4);
-        let to = schema.slices.min(self.next + SLICES_PER_SCAN_MAX);
-        let order = ScanRequest { at, from: self.next, to, schema: schema.number };
-        self.last = Some(order);
-        order
+        let new_entry_count = self
+            .before
+            .map_or(0, |previous_index| applied_index.0.saturating_sub(previous_index.0));
+        self.before = Some(applied_index);
+        // Aim ahead by a quarter of the log's growth since the previous request.
+        let scan_index = LogIndex(applied_index.0 + new_entry_count / 4);
+        let end_slice = schema.slices.min(self.next + SLICES_PER_SCAN_MAX);
+        let request =
+            ScanRequest { at: scan_index, from: self.next, to: end_slice, schema: schema.number };
+        self.last = Some(request);
+        request
     }
 }
 
@@ -96,29 +110,30 @@ mod tests {
 
     #[test]
     fn all_slices_come_in_turn_and_none_is_left_out() {
-        let mut rounds = Rounds::default();
+        let mut rotation = Rounds::default();
         let schema = Schema { number: 1, slices: 99 };
-        let mut seen = Vec::new();
+        let mut scanned_slices = Vec::new();
         let mut scans = Vec::new();
-        while seen.last() != Some(&98) {
-            let order = rounds.next(LogIndex(5), schema, &scans);
-            assert!(order.fits(schema) && order.at == LogIndex(5), "{order:?}");
-            let again = rounds.next(LogIndex(5), schema, &[]);
-            assert_eq!(again, order, "what nobody carried out is ordered again");
-            seen.extend(order.from..order.to);
-            scans = vec![ScanResult { order, hashes: Vec::new() }];
+        while scanned_slices.last() != Some(&98) {
+            let request = rotation.next(LogIndex(5), schema, &scans);
+            assert!(request.fits(schema) && request.at == LogIndex(5), "{request:?}");
+            let repeated_request = rotation.next(LogIndex(5), schema, &[]);
+            assert_eq!(repeated_request, request, "an incomplete scan is requested again");
+            scanned_slices.extend(request.from..request.to);
+            scans = vec![ScanResult { order: request, hashes: Vec::new() }];
         }
-        assert_eq!(seen, (0..99).collect::<Vec<_>>());
-        assert_eq!(rounds.next(LogIndex(5), schema, &scans).from, 0, "and from the beginning");
+        assert_eq!(scanned_slices, (0..99).collect::<Vec<_>>());
+        assert_eq!(rotation.next(LogIndex(5), schema, &scans).from, 0, "the rotation wraps around");
     }
 
     #[test]
     fn a_busy_log_is_looked_at_where_nobody_is_yet() {
-        let mut rounds = Rounds::default();
+        let mut rotation = Rounds::default();
         let schema = Schema { number: 1, slices: 99 };
-        let mut next = |index, scans: &[ScanResult]| rounds.next(LogIndex(index), schema, scans);
-        assert_eq!(next(100, &[]).at, LogIndex(100));
-        assert_eq!(next(1_100, &[]).at, LogIndex(1_350));
-        assert_eq!(next(1_100, &[]).at, LogIndex(1_100));
+        let mut next_request =
+            |index, scans: &[ScanResult]| rotation.next(LogIndex(index), schema, scans);
+        assert_eq!(next_request(100, &[]).at, LogIndex(100));
+        assert_eq!(next_request(1_100, &[]).at, LogIndex(1_350));
+        assert_eq!(next_request(1_100, &[]).at, LogIndex(1_100));
     }
 }

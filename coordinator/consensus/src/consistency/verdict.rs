@@ -1,63 +1,78 @@
-//! The verdict when members differ: a pure function of who holds what.
+//! Decides which members stop when their hashes differ. A pure function of the comparison results.
 //!
-//! Among those that were heard, the largest group of members that hold the same is right, as far
-//! as anybody can tell. Without a largest one it is the group of the leader: clients have been
-//! answered from its state, and if it stopped, one that may be wrong would lead at once. Then the
-//! others stop, so that nothing is committed any more without a majority that agrees.
+//! Among the voters that responded, the largest group with equal hashes is presumed correct. If
+//! several groups tie, the leader's group wins: clients have been answered from its state, and if
+//! the leader stopped, a member that may be wrong would take over immediately. The other members
+//! stop, so that nothing more is committed without a majority that agrees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
 
-/// What another member holds, next to one's own.
+/// How another member's hashes compare with this member's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Held {
-    /// The same.
+    /// The hashes are equal.
     Same,
-    /// Something else; members with the same number hold the same.
+    /// The hashes differ. Members with the same group number agree with each other.
     Other(u64),
 }
 
-/// What follows for this member.
+/// The consequence of a comparison for this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Nobody differs.
+    /// No member differs.
     Agreed,
-    /// Others differ, and are to stop.
+    /// Other members differ, and must stop. This member keeps running.
     OthersAreOdd,
-    /// As many hold something else, and others may know better. If nobody does, this member is
-    /// the odd one.
+    /// This member's group has lost a tie, but voters that did not respond could still change the
+    /// result. If the verdict persists, this member stops.
     Undecided,
-    /// This member is the odd one.
+    /// This member is presumed wrong, and must stop.
     Odd,
 }
 
-/// Judges. `voters`: whose word counts; `heard`: what the others hold, without this member.
+/// Decides the verdict for `own_id`. `comparisons` has the other members that responded. Only
+/// `voters` count toward the size of a group.
 pub(super) fn judge(
-    own: MemberId,
+    own_id: MemberId,
     leader: Option<MemberId>,
     voters: &BTreeSet<MemberId>,
-    heard: &BTreeMap<MemberId, Held>,
+    comparisons: &BTreeMap<MemberId, Held>,
 ) -> Verdict {
-    let count = |held: Held| heard.iter().filter(move |(id, h)| voters.contains(id) && **h == held);
-    let with_us = count(Held::Same).count() + usize::from(voters.contains(&own));
-    let others = heard.values().filter(|held| matches!(held, Held::Other(_)));
-    let Some(largest) = others.map(|held| count(*held).count()).max() else {
+    let voter_count_in = |group: Held| {
+        comparisons
+            .iter()
+            .filter(|(id, comparison)| voters.contains(id) && **comparison == group)
+            .count()
+    };
+    let own_group_size = voter_count_in(Held::Same) + usize::from(voters.contains(&own_id));
+    let other_groups = comparisons.values().filter(|group| matches!(group, Held::Other(_)));
+    let Some(largest_other_size) = other_groups.map(|group| voter_count_in(*group)).max() else {
         return Verdict::Agreed;
     };
-    if largest != with_us {
-        return if largest > with_us { Verdict::Odd } else { Verdict::OthersAreOdd };
+    if largest_other_size != own_group_size {
+        return if largest_other_size > own_group_size {
+            Verdict::Odd
+        } else {
+            Verdict::OthersAreOdd
+        };
     }
-    // Several groups are as large: the leader's goes on, or else that of the lowest id.
-    let of_largest = |held: &Held| *held == Held::Same || count(*held).count() == largest;
-    let candidates = heard.iter().filter(|(id, held)| voters.contains(id) && of_largest(held));
-    let candidates: BTreeSet<MemberId> =
-        candidates.map(|(id, _)| *id).chain(voters.get(&own).copied()).collect();
-    let chosen = leader.filter(|leader| candidates.contains(leader));
-    let chosen = chosen.or_else(|| candidates.first().copied());
-    match chosen.is_some_and(|chosen| chosen == own || heard.get(&chosen) == Some(&Held::Same)) {
-        true => Verdict::OthersAreOdd,
-        false if heard.len() + 1 < voters.len() => Verdict::Undecided,
-        false => Verdict::Odd,
+    // A tie. The leader's group wins if it is one of the largest; otherwise, the tied group with
+    // the lowest member id wins.
+    let is_tied =
+        |group: &Held| *group == Held::Same || voter_count_in(*group) == largest_other_size;
+    let tied_peers = comparisons.iter().filter(|(id, group)| voters.contains(id) && is_tied(group));
+    let tied_voters: BTreeSet<MemberId> =
+        tied_peers.map(|(id, _)| *id).chain(voters.get(&own_id).copied()).collect();
+    let tied_leader = leader.filter(|leader| tied_voters.contains(leader));
+    let tie_breaker = tied_leader.or_else(|| tied_voters.first().copied());
+    let is_in_own_group = |id: MemberId| id == own_id || comparisons.get(&id) == Some(&Held::Same);
+    if tie_breaker.is_some_and(is_in_own_group) {
+        Verdict::OthersAreOdd
+    } else if comparisons.len() + 1 < voters.len() {
+        Verdict::Undecided
+    } else {
+        Verdict::Odd
     }
 }
 
@@ -71,18 +86,19 @@ mod tests {
         ids.iter().copied().map(MemberId).collect()
     }
 
-    /// The verdict of each member of a cluster whose members hold these values; 0: not heard.
-    fn all(values: &[u64], leader: u64) -> Vec<Verdict> {
-        let voters: BTreeSet<MemberId> = (1..=values.len() as u64).map(MemberId).collect();
-        let up = || (1..).zip(values).filter(|(_, value)| **value > 0);
-        let verdict = |(own, value): (u64, &u64)| {
-            let others = up().filter(|(id, _)| *id != own);
-            let heard = others.map(|(id, other)| {
-                (MemberId(id), if other == value { Same } else { Other(*other) })
+    /// The verdict of each reachable member, if members 1, 2, ... have these hashes. A hash of 0
+    /// marks an unreachable member.
+    fn all(hashes: &[u64], leader: u64) -> Vec<Verdict> {
+        let voters: BTreeSet<MemberId> = (1..=hashes.len() as u64).map(MemberId).collect();
+        let reachable_members = || (1..).zip(hashes).filter(|(_, hash)| **hash > 0);
+        let verdict_of = |(own_id, hash): (u64, &u64)| {
+            let others = reachable_members().filter(|(id, _)| *id != own_id);
+            let comparisons = others.map(|(id, other_hash)| {
+                (MemberId(id), if other_hash == hash { Same } else { Other(*other_hash) })
             });
-            judge(MemberId(own), Some(MemberId(leader)), &voters, &heard.collect())
+            judge(MemberId(own_id), Some(MemberId(leader)), &voters, &comparisons.collect())
         };
-        up().map(verdict).collect()
+        reachable_members().map(verdict_of).collect()
     }
 
     #[test]
@@ -92,8 +108,8 @@ mod tests {
             assert_eq!(all(&[7, 7, 8], leader), [OthersAreOdd, OthersAreOdd, Odd]);
             assert_eq!(all(&[8, 7, 7], leader), [Odd, OthersAreOdd, OthersAreOdd]);
         }
-        let five = [OthersAreOdd, Odd, OthersAreOdd, Odd, OthersAreOdd];
-        assert_eq!(all(&[7, 8, 7, 9, 7], 2), five);
+        let verdicts_of_five = [OthersAreOdd, Odd, OthersAreOdd, Odd, OthersAreOdd];
+        assert_eq!(all(&[7, 8, 7, 9, 7], 2), verdicts_of_five);
     }
 
     #[test]
@@ -101,7 +117,7 @@ mod tests {
         assert_eq!(all(&[7, 8], 1), [OthersAreOdd, Odd]);
         assert_eq!(all(&[7, 8], 2), [Odd, OthersAreOdd]);
         assert_eq!(all(&[7, 8, 0], 2), [Undecided, OthersAreOdd]);
-        // The leader is the one that nobody hears.
+        // The leader is the unreachable member.
         assert_eq!(all(&[7, 8, 0], 3), [OthersAreOdd, Undecided]);
         assert_eq!(all(&[7, 8, 9], 3), [Odd, Odd, OthersAreOdd]);
         assert_eq!(all(&[7, 7, 8, 8, 9], 5), [OthersAreOdd, OthersAreOdd, Odd, Odd, Odd]);
@@ -109,27 +125,31 @@ mod tests {
 
     #[test]
     fn at_least_one_goes_on_and_no_two_that_differ() {
-        // All ways in which five members hold three values, or are away.
-        for code in 0..4_u64.pow(5) {
-            let values: Vec<u64> = (0..5).map(|nth| code / 4_u64.pow(nth) % 4).collect();
+        // Each of five members has one of three hashes or is unreachable: one base-4 digit each.
+        for combination in 0..4_u64.pow(5) {
+            let hashes: Vec<u64> = (0..5).map(|digit| combination / 4_u64.pow(digit) % 4).collect();
             for leader in 1..=5 {
-                let verdicts = all(&values, leader);
-                let up = values.iter().filter(|value| **value > 0);
-                let goes = up
+                let verdicts = all(&hashes, leader);
+                let reachable_hashes = hashes.iter().filter(|hash| **hash > 0);
+                let survivors = reachable_hashes
                     .zip(&verdicts)
                     .filter(|(_, verdict)| matches!(verdict, Agreed | OthersAreOdd));
-                let going: BTreeSet<u64> = goes.map(|(value, _)| *value).collect();
-                let some = values.iter().any(|value| *value > 0);
-                assert_eq!(going.len(), usize::from(some), "{values:?}, {leader} leads");
+                let surviving_hashes: BTreeSet<u64> = survivors.map(|(hash, _)| *hash).collect();
+                let is_any_reachable = hashes.iter().any(|hash| *hash > 0);
+                assert_eq!(
+                    surviving_hashes.len(),
+                    usize::from(is_any_reachable),
+                    "{hashes:?}, {leader} leads"
+                );
             }
         }
     }
 
     #[test]
     fn who_only_listens_has_no_say() {
-        let heard = BTreeMap::from([(MemberId(1), Same), (MemberId(9), Other(1))]);
-        assert_eq!(judge(MemberId(2), None, &ids(&[1, 2]), &heard), OthersAreOdd);
-        let heard = BTreeMap::from([(MemberId(1), Other(1)), (MemberId(2), Other(1))]);
-        assert_eq!(judge(MemberId(9), None, &ids(&[1, 2]), &heard), Odd);
+        let comparisons = BTreeMap::from([(MemberId(1), Same), (MemberId(9), Other(1))]);
+        assert_eq!(judge(MemberId(2), None, &ids(&[1, 2]), &comparisons), OthersAreOdd);
+        let comparisons = BTreeMap::from([(MemberId(1), Other(1)), (MemberId(2), Other(1))]);
+        assert_eq!(judge(MemberId(9), None, &ids(&[1, 2]), &comparisons), Odd);
     }
 }

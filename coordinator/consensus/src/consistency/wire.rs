@@ -1,4 +1,4 @@
-//! Messages of the consistency checks, as bytes: CBOR with numbered fields.
+//! The messages of the consistency check, encoded as CBOR with numbered fields.
 
 use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::Acked;
@@ -7,163 +7,166 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
 use yard_core::state::{Schema, State};
 
-/// What a member has made of the log up to one entry.
+/// The hashes of a member's state after it has applied the log up to one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct StateHashes {
-    /// The entry.
+    /// The index of that entry.
     #[n(0)]
     pub(crate) index: LogIndex,
-    /// What the members agreed to understand.
+    /// The cluster's feature level.
     #[n(1)]
     pub(crate) level: FeatureLevel,
     /// The hash over all replies and events.
     #[n(2)]
     pub(crate) history: u64,
-    /// The rolling digest of the records.
+    /// The rolling digest of the state's records.
     #[n(3)]
     pub(crate) digest: u64,
-    /// How it was hashed: it changes with the level, and with nothing else.
+    /// The number of the hash schema, which changes only with the feature level.
     #[n(4)]
     pub(crate) schema: u16,
 }
 
 impl StateHashes {
-    /// Whether this and another member's can be held against each other: they are of one entry, and
-    /// hashed in one way.
+    /// Whether both are for the same entry and use the same hash schema.
     pub(crate) fn is_like(&self, other: &StateHashes) -> bool {
         self.index == other.index && self.schema == other.schema
     }
 
-    /// What a state stands for.
+    /// The hashes of `state`, whose last applied entry is `index`.
     pub(crate) fn of(index: LogIndex, state: &State) -> StateHashes {
         let level = state.feature_level;
-        let history = state.history_hash;
+        let history_hash = state.history_hash;
         let digest = state.digest.value;
         let schema = state.schema().number;
-        StateHashes { index, level, history, digest, schema }
+        StateHashes { index, level, history: history_hash, digest, schema }
     }
 }
 
-/// Hash these slices of the state as it is at this entry.
+/// A request to hash a range of slices (fixed parts) of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ScanRequest {
+    /// The state is hashed as it is right after this entry.
     #[n(0)]
     pub(crate) at: LogIndex,
-    /// The first slice, and the one after the last.
+    /// The first slice.
     #[n(1)]
     pub(crate) from: u16,
+    /// The slice after the last one.
     #[n(2)]
     pub(crate) to: u16,
-    /// How they are hashed.
+    /// The number of the hash schema.
     #[n(3)]
     pub(crate) schema: u16,
 }
 
 impl ScanRequest {
-    /// Whether it keeps its bounds.
+    /// Whether the range is not empty and within the limit.
     pub(crate) fn is_sound(&self) -> bool {
         self.from < self.to && self.to - self.from <= SLICES_PER_SCAN_MAX
     }
 
-    /// Whether a state that is hashed in this way can be hashed as it says.
+    /// Whether the request is valid for a state with this hash schema.
     pub(crate) fn fits(&self, schema: Schema) -> bool {
         self.is_sound() && self.schema == schema.number && self.to <= schema.slices
     }
 }
 
-/// An order that was carried out.
+/// The result of a completed scan.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ScanResult {
     #[n(0)]
     pub(crate) order: ScanRequest,
-    /// One for each slice.
+    /// One hash per slice.
     #[n(1)]
     pub(crate) hashes: Vec<u64>,
 }
 
-/// What a member knows of another one: of its own folder, that is, as it was.
+/// The progress that one member has seen another member make durable. If the observed member now
+/// has less, its data directory was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Known {
-    /// The highest vote that it ever had.
+    /// The highest vote that the member has ever reported.
     #[n(0)]
     pub(crate) vote: Option<Vote>,
-    /// What it acked last.
+    /// The member's latest acknowledgement to the observer as its leader.
     #[n(1)]
     pub(crate) acked: Option<Acked>,
 }
 
-/// What a member says of itself.
+/// The status that a member reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct MemberStatus {
-    /// Its vote, as it is on its disk.
+    /// The vote that is durable on its disk.
     #[n(0)]
     pub(crate) vote: Option<Vote>,
     /// The last entry of its log.
     #[n(1)]
     pub(crate) last: Option<Position>,
-    /// Whether its disk has too little room for new work.
+    /// Whether its disk has too little free space for new work.
     #[n(2)]
     pub(crate) is_full: bool,
-    /// Bytes that are free there.
+    /// The free space on its disk.
     #[n(3)]
     pub(crate) free_bytes: u64,
-    /// The cluster's time, as it keeps it. Members of before do not say.
+    /// Its current cluster time. Older versions do not send it.
     #[n(4)]
     pub(crate) cluster_ms: Option<u64>,
 }
 
-/// What do you hold?
+/// A request for another member's hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct CompareRpc {
-    /// Who asks.
+    /// The sender.
     #[n(0)]
     pub(crate) from: MemberId,
-    /// At this entry.
+    /// The entry whose hashes are requested.
     #[n(1)]
     pub(crate) index: LogIndex,
-    /// From a leader: and hash these slices.
+    /// The slices to hash next. Only the leader sets it.
     #[n(2)]
     pub(crate) order: Option<ScanRequest>,
-    /// What the asker says of itself.
+    /// The sender's status.
     #[n(3)]
     pub(crate) own: MemberStatus,
-    /// What it knows of whom it asks.
+    /// The recipient's progress, as the sender has observed it.
     #[n(4)]
     pub(crate) known: Known,
 }
 
-/// This is what I hold.
+/// The reply to a [`CompareRpc`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct CompareReply {
-    /// At the entry that was asked for, or at the last one if that comes earlier. None: it was
-    /// too long ago.
+    /// The hashes at the requested entry, or at the last applied entry if that is earlier. `None`
+    /// if the requested entry is too old.
     #[n(0)]
     pub(crate) opinion: Option<StateHashes>,
-    /// The latest orders that were carried out.
+    /// The results of the replying member's latest scans.
     #[n(1)]
     pub(crate) scanned: Vec<ScanResult>,
+    /// The replying member's status.
     #[n(2)]
     pub(crate) own: MemberStatus,
-    /// What it knows of the asker.
+    /// The requester's progress, as the replying member has observed it.
     #[n(3)]
     pub(crate) known: Known,
 }
 
 impl CompareReply {
-    /// Whether it keeps its bounds.
+    /// Whether the scans are within their limits, and have one hash per slice.
     pub(crate) fn is_sound(&self) -> bool {
-        let sound = |scanned: &ScanResult| {
-            let order = &scanned.order;
-            order.is_sound() && scanned.hashes.len() == usize::from(order.to - order.from)
+        let is_valid_scan = |scan: &ScanResult| {
+            let request = &scan.order;
+            request.is_sound() && scan.hashes.len() == usize::from(request.to - request.from)
         };
-        self.scanned.len() <= SCANS_KEPT_MAX && self.scanned.iter().all(sound)
+        self.scanned.len() <= SCANS_KEPT_MAX && self.scanned.iter().all(is_valid_scan)
     }
 }
 
-/// A message, if it is within its bound.
+/// Decodes a message. Returns `None` if it is too long or malformed.
 pub(crate) fn unpack<'b, T: Decode<'b, ()>>(body: &'b [u8]) -> Option<T> {
-    let fits = body.len() <= MEMBER_MESSAGE_BYTES_MAX;
-    fits.then(|| minicbor::decode(body).ok()).flatten()
+    let is_within_limit = body.len() <= MEMBER_MESSAGE_BYTES_MAX;
+    is_within_limit.then(|| minicbor::decode(body).ok()).flatten()
 }
 
 #[cfg(test)]
@@ -174,16 +177,16 @@ mod tests {
     fn what_is_hashed_in_another_way_is_no_difference() {
         let ours = StateHashes::of(LogIndex(5), &State::default());
         let theirs = StateHashes { schema: ours.schema + 1, history: 7, ..ours };
-        assert!(!ours.is_like(&theirs), "nobody can say whether they differ");
-        assert!(ours.is_like(&StateHashes { history: 7, ..ours }), "they do differ");
+        assert!(!ours.is_like(&theirs), "the schemas differ");
+        assert!(ours.is_like(&StateHashes { history: 7, ..ours }), "only the hashes differ");
         let schema = State::default().schema();
-        let order = ScanRequest { at: LogIndex(5), from: 0, to: 4, schema: schema.number };
-        assert!(order.fits(schema));
-        assert!(!ScanRequest { schema: schema.number + 1, ..order }.fits(schema));
-        let last = schema.slices;
+        let request = ScanRequest { at: LogIndex(5), from: 0, to: 4, schema: schema.number };
+        assert!(request.fits(schema));
+        assert!(!ScanRequest { schema: schema.number + 1, ..request }.fits(schema));
+        let slice_count = schema.slices;
         assert!(
-            !ScanRequest { from: last - 1, to: last + 1, ..order }.fits(schema),
-            "of a later schema"
+            !ScanRequest { from: slice_count - 1, to: slice_count + 1, ..request }.fits(schema),
+            "the range exceeds the schema's slices"
         );
     }
 }
