@@ -1,6 +1,7 @@
-//! Durable proposals per second of one member on a real disk, beside what the disk itself can do.
+//! Measures durable proposals per second of one coordinator on a real disk, compared with the
+//! disk's raw `fdatasync` rate.
 //!
-//! Prints figures, one per line: `name value unit`.
+//! Prints one measurement per line: `name value unit`.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -19,101 +20,105 @@ use yard_coordinator::raft::{Letter, Transport, TransportError};
 use yard_coordinator::storage::{Identity, Peer};
 use yard_core::command::{Actor, Cluster, Command, Holder};
 
-/// How long each figure is measured.
+/// How long each measurement runs.
 const LONG: Duration = Duration::from_secs(3);
 
-/// There are no other members.
+/// The transport of a single-coordinator cluster: every request fails.
 struct Alone;
 
 impl Transport for Alone {
-    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let gone = TransportError::Unreachable(letter.to, "there is none".into());
-        futures_util::future::ready(Err(gone)).boxed()
+    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let error = TransportError::Unreachable(request.to, "there is none".into());
+        futures_util::future::ready(Err(error)).boxed()
     }
 }
 
-/// Flushes per second of appended records of this size. `ahead`: the file is as long before.
-fn flushes(folder: &Path, bytes: usize, ahead: bool) -> f64 {
-    let path = folder.join("raw");
-    let mut file = std::fs::File::create(&path).expect("the folder can be written");
-    if ahead {
-        file.write_all(&vec![0; 32 << 20]).expect("there is room");
+/// Measures `fdatasync` calls per second, each after writing one record. With `should_preallocate`,
+/// the file is filled with zeros first, so that the records overwrite it instead of extending it.
+fn flushes(directory: &Path, record_bytes: usize, should_preallocate: bool) -> f64 {
+    let path = directory.join("raw");
+    let mut file = std::fs::File::create(&path).expect("the directory is writable");
+    if should_preallocate {
+        file.write_all(&vec![0; 32 << 20]).expect("the disk has free space");
         file.sync_all().expect("the disk works");
-        std::io::Seek::rewind(&mut file).expect("it is a file");
+        std::io::Seek::rewind(&mut file).expect("a regular file is seekable");
     }
-    let record = vec![1; bytes];
-    let began = Instant::now();
-    let mut count = 0u32;
-    while began.elapsed() < LONG {
-        file.write_all(&record).expect("there is room");
+    let record = vec![1; record_bytes];
+    let started_at = Instant::now();
+    let mut flush_count = 0u32;
+    while started_at.elapsed() < LONG {
+        file.write_all(&record).expect("the disk has free space");
         file.sync_data().expect("the disk works");
-        count += 1;
+        flush_count += 1;
     }
-    f64::from(count) / began.elapsed().as_secs_f64()
+    f64::from(flush_count) / started_at.elapsed().as_secs_f64()
 }
 
-/// Proposals per second and their median and 99th percentile in milliseconds.
-async fn proposals(handle: &Handle, clients: usize) -> (f64, f64, f64) {
-    let began = Instant::now();
+/// Measures proposals per second, and their median and 99th percentile latency in milliseconds.
+async fn proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
+    let started_at = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
-    for client in 0..clients {
+    for client in 0..client_count {
         let handle = handle.clone();
         tasks.spawn(async move {
-            let mut took = Vec::new();
-            for nth in 0u64.. {
-                if began.elapsed() >= LONG {
+            let mut latencies_ms = Vec::new();
+            for sequence in 0u64.. {
+                if started_at.elapsed() >= LONG {
                     break;
                 }
                 let key = format!("bench.{client}");
-                let value = format!("{nth:064}");
+                let value = format!("{sequence:064}");
                 let setting = Holder::SetSetting(key, Some(value));
-                let asked = Instant::now();
+                let proposed_at = Instant::now();
                 let command = Command::Holder(setting);
                 let outcome = handle.propose(Actor::User(PrincipalId(0)), None, &command).await;
-                outcome.expect("this member leads").expect("a setting can be set");
-                took.push(asked.elapsed().as_secs_f64() * 1e3);
+                outcome.expect("this coordinator is the leader").expect("a setting can be set");
+                latencies_ms.push(proposed_at.elapsed().as_secs_f64() * 1e3);
             }
-            took
+            latencies_ms
         });
     }
-    let mut all: Vec<f64> = tasks.join_all().await.into_iter().flatten().collect();
-    let seconds = began.elapsed().as_secs_f64();
-    all.sort_by(f64::total_cmp);
-    let at = |share: f64| all[((all.len() - 1) as f64 * share) as usize];
-    (all.len() as f64 / seconds, at(0.5), at(0.99))
+    let mut all_latencies_ms: Vec<f64> = tasks.join_all().await.into_iter().flatten().collect();
+    let seconds = started_at.elapsed().as_secs_f64();
+    all_latencies_ms.sort_by(f64::total_cmp);
+    let latency_at_quantile =
+        |quantile: f64| all_latencies_ms[((all_latencies_ms.len() - 1) as f64 * quantile) as usize];
+    (all_latencies_ms.len() as f64 / seconds, latency_at_quantile(0.5), latency_at_quantile(0.99))
 }
 
-async fn measure(folder: &Path) {
-    println!("fdatasync_append {:.0} 1/s", flushes(folder, 256, false));
-    println!("fdatasync_overwrite {:.0} 1/s", flushes(folder, 256, true));
+async fn measure(directory: &Path) {
+    let record_bytes = 256;
+    for (name, should_preallocate) in [("fdatasync_append", false), ("fdatasync_overwrite", true)] {
+        println!("{name} {:.0} 1/s", flushes(directory, record_bytes, should_preallocate));
+    }
     let cluster = ClusterId::from_u128(1);
     let incarnation = Incarnation(1);
     let identity = Identity { cluster, incarnation, member: MemberId(1) };
     let options = Options {
         identity,
-        folder: folder.join("data"),
+        folder: directory.join("data"),
         disk: DiskOptions::DEFAULT,
         round_trip_ms: ROUND_TRIP_MS,
         build: Build::CURRENT,
     };
     let service = Service::start(options, Arc::new(SystemEnv), Arc::new(Alone)).await;
-    let service = service.expect("the folder is new");
+    let service = service.expect("the data directory is new");
     let handle = service.handle();
-    let first = Cluster::Initialise { cluster, admin: "admin".into(), unix: None };
-    let begun = handle.init_cluster(Peer::default(), &Command::Cluster(first)).await;
-    begun.expect("it is alone").expect("it is new");
-    for clients in [1, 4, 16, 64, 256] {
-        let (rate, p50, p99) = proposals(&handle, clients).await;
-        println!("proposals_{clients} {rate:.0} 1/s");
-        println!("proposals_{clients}_p50 {p50:.3} ms");
-        println!("proposals_{clients}_p99 {p99:.3} ms");
+    let initialise = Cluster::Initialise { cluster, admin: "admin".into(), unix: None };
+    let init_result = handle.init_cluster(Peer::default(), &Command::Cluster(initialise)).await;
+    init_result.expect("the only coordinator becomes the leader").expect("the cluster is new");
+    for client_count in [1, 4, 16, 64, 256] {
+        let (rate, p50, p99) = proposals(&handle, client_count).await;
+        println!("proposals_{client_count} {rate:.0} 1/s");
+        println!("proposals_{client_count}_p50 {p50:.3} ms");
+        println!("proposals_{client_count}_p99 {p99:.3} ms");
     }
     handle.shutdown();
-    service.wait().await.expect("nothing failed");
+    service.wait().await.expect("no fatal error occurred");
 }
 
 fn main() {
-    let folder = tempfile::tempdir().expect("there is a folder for temporary files");
-    let runtime = tokio::runtime::Runtime::new().expect("there are threads");
-    runtime.block_on(measure(folder.path()));
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let runtime = tokio::runtime::Runtime::new().expect("the Tokio runtime starts");
+    runtime.block_on(measure(directory.path()));
 }

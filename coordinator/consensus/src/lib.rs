@@ -1,10 +1,11 @@
-//! The consensus of the coordinators: one replicated log, applied to one state.
+//! Consensus among the coordinators: one replicated log, applied to one state. As in Raft, this
+//! crate calls a coordinator a *member*.
 //!
-//! - [`raft`]: openraft, over our storage and wire formats.
-//! - [`proposer`]: batches commands, confirms reads, and is what the coordinator calls.
-//! - `consistency`: coordinators compare hashes of their states.
-//! - [`timeouts`]: the waits that depend on the round-trip time between coordinators.
-//! - [`version`]: the version of the program, and the commands that it knows.
+//! - [`raft`]: openraft, with our storage and wire formats.
+//! - [`proposer`]: the crate's entry point; batches commands and confirms reads.
+//! - `consistency`: members compare hashes of their states.
+//! - [`timeouts`]: the timeouts that depend on the round-trip time between members.
+//! - [`version`]: the program's version, and the commands that it supports.
 //! - [`limits`]: the limits that this crate enforces.
 //!
 //! **Invariant:** openraft types stay inside the module `raft`.

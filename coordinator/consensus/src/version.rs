@@ -1,30 +1,30 @@
-//! The version of a program, and what it understands of the log. `main` says so, and hands it down;
-//! so one test can run two versions, of which the later one knows more.
+//! The program's version, and the log contents that it supports. `main` passes this down as a
+//! value, so that one test can run an older and a newer version together.
 
 use minicbor::decode::Error as DecodeError;
 use yard_common::id::FeatureLevel;
 use yard_core::command::{Command, Envelope, requires};
 use yard_core::feature::{FEATURE_LEVEL_MAX, data_format};
 
-/// A program.
+/// Describes one version of the program.
 #[derive(Clone, Copy, Debug)]
 pub struct Build {
-    /// Its version, for people.
+    /// The version number, as shown to users.
     pub version: &'static str,
-    /// The highest feature level that it understands. It understands all below, too.
+    /// The highest feature level that this version supports. It supports all lower levels too.
     pub feature_level_max: FeatureLevel,
-    /// The commands that it knows.
+    /// Encodes and decodes the commands that this version supports.
     pub commands: Vocabulary,
 }
 
-/// The commands that a program knows, and their bytes in the log.
+/// The functions that encode, decode and classify the commands that a version supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Vocabulary {
     /// The feature level that a command needs.
     pub requires: fn(&Command) -> FeatureLevel,
-    /// The bytes of a command.
+    /// Encodes one command.
     pub write: fn(&Command) -> Vec<u8>,
-    /// The commands of an entry. An unknown one is an error.
+    /// Decodes the commands of an entry. An unknown command is an error.
     pub read: fn(&[u8]) -> Result<Commands, DecodeError>,
 }
 
@@ -36,7 +36,7 @@ impl Build {
     pub const CURRENT: Build = Build {
         version: env!("CARGO_PKG_VERSION"),
         feature_level_max: FEATURE_LEVEL_MAX,
-        commands: Vocabulary { requires, write, read },
+        commands: Vocabulary { requires: self::requires, write: self::write, read: self::read },
     };
 
     /// What `yard --version` prints after the program name.

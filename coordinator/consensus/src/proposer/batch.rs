@@ -1,4 +1,4 @@
-//! Batches of commands that become one entry.
+//! Batches queued commands into one log entry.
 
 use super::handle::ProposeError;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
@@ -8,65 +8,69 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use yard_common::id::{LeaderId, RequestId};
 use yard_core::command::{Actor, Envelope, Rejection, Reply, Stamp};
 
-/// What a caller learns.
+/// The result of a proposal: the state machine's reply or rejection, or the reason why there is
+/// neither.
 pub(super) type Answer = Result<Result<Reply, Rejection>, ProposeError>;
 
 /// A command that waits to be proposed.
 pub(super) struct Proposal {
     pub(super) actor: Actor,
     pub(super) request: Option<RequestId>,
-    /// The command, encoded by whoever asks.
+    /// The encoded command.
     pub(super) command: Vec<u8>,
     pub(super) answer: oneshot::Sender<Answer>,
-    /// Its share of the bytes that may wait.
+    /// Counts the command's size against the queue's byte limit.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Who waits for the commands of an entry, in order.
+/// The result channels of an entry's commands, in the order of the commands.
 pub(super) type Waiters = Vec<oneshot::Sender<Answer>>;
 
 impl Proposal {
-    /// Says that it was not proposed.
+    /// Reports to the caller that the command was not proposed.
     pub(super) fn refuse(self, error: ProposeError) {
-        // Whoever asked may be gone.
+        // The caller may have stopped waiting.
         let _ = self.answer.send(Err(error));
     }
 }
 
-/// As much as fits into an entry: the first proposal, and what waits behind it.
+/// Collects `first` and as many queued proposals as fit into one entry. A proposal that was
+/// dequeued but does not fit is stored in `carried_over`.
 pub(super) fn gather(
     first: Proposal,
     queue: &mut mpsc::Receiver<Proposal>,
-    left_over: &mut Option<Proposal>,
+    carried_over: &mut Option<Proposal>,
 ) -> Vec<Proposal> {
-    let mut bytes = first.command.len();
+    let mut batch_bytes = first.command.len();
     let mut batch = vec![first];
     while batch.len() < BATCH_COMMANDS_MAX
-        && let Ok(next) = queue.try_recv()
+        && let Ok(proposal) = queue.try_recv()
     {
-        if bytes + next.command.len() > BATCH_BYTES_MAX {
-            *left_over = Some(next);
+        if batch_bytes + proposal.command.len() > BATCH_BYTES_MAX {
+            *carried_over = Some(proposal);
             break;
         }
-        bytes += next.command.len();
-        batch.push(next);
+        batch_bytes += proposal.command.len();
+        batch.push(proposal);
     }
     batch
 }
 
-/// The bytes of an entry: a list of pairs of envelope and command.
+/// Encodes a batch as the payload of an entry: a list of (envelope, command) pairs.
 pub(super) fn encode(batch: Vec<Proposal>, leader: LeaderId, stamp: Stamp) -> (Bytes, Waiters) {
-    let room: usize = batch.iter().map(|proposal| proposal.command.len() + 64).sum();
-    let mut bytes = Vec::with_capacity(room);
+    let envelope_bytes_estimate = 64;
+    let capacity: usize =
+        batch.iter().map(|proposal| proposal.command.len() + envelope_bytes_estimate).sum();
+    let mut bytes = Vec::with_capacity(capacity);
     let mut waiters = Vec::with_capacity(batch.len());
-    let infallible = "writing to memory does not fail";
-    Encoder::new(&mut bytes).array(batch.len() as u64).expect(infallible);
-    for Proposal { actor, request, command, answer, permit } in batch {
-        let envelope = Envelope { actor, leader, stamp, request };
-        Encoder::new(&mut bytes).array(2).expect(infallible);
-        minicbor::encode(&envelope, &mut bytes).expect(infallible);
+    let cannot_fail = "writing to memory does not fail";
+    Encoder::new(&mut bytes).array(batch.len() as u64).expect(cannot_fail);
+    for Proposal { actor, request: request_id, command, answer: result_tx, permit } in batch {
+        let envelope = Envelope { actor, leader, stamp, request: request_id };
+        Encoder::new(&mut bytes).array(2).expect(cannot_fail);
+        minicbor::encode(&envelope, &mut bytes).expect(cannot_fail);
         bytes.extend_from_slice(&command);
-        waiters.push(answer);
+        waiters.push(result_tx);
         drop(permit);
     }
     (bytes.into(), waiters)
@@ -79,9 +83,9 @@ mod tests {
     use yard_core::command::{Cluster, Command};
 
     fn proposal(command: &Command) -> Proposal {
-        let (answer, _) = oneshot::channel();
+        let (result_tx, _) = oneshot::channel();
         let command = minicbor::to_vec(command).unwrap();
-        Proposal { actor: Actor::Leader, request: None, command, answer, permit: None }
+        Proposal { actor: Actor::Leader, request: None, command, answer: result_tx, permit: None }
     }
 
     #[test]
@@ -100,22 +104,21 @@ mod tests {
 
     #[test]
     fn an_entry_takes_what_fits() {
-        let (send, mut queue) = mpsc::channel(2_000);
-        let mut left_over = None;
+        let (queue_tx, mut queue) = mpsc::channel(2_000);
+        let mut carried_over = None;
         for _ in 0..BATCH_COMMANDS_MAX + 3 {
-            send.try_send(proposal(&Command::Cluster(Cluster::Tick))).ok().unwrap();
+            queue_tx.try_send(proposal(&Command::Cluster(Cluster::Tick))).ok().unwrap();
         }
         let first = queue.try_recv().unwrap();
-        assert_eq!(gather(first, &mut queue, &mut left_over).len(), BATCH_COMMANDS_MAX);
+        assert_eq!(gather(first, &mut queue, &mut carried_over).len(), BATCH_COMMANDS_MAX);
         let first = queue.try_recv().unwrap();
-        assert_eq!(gather(first, &mut queue, &mut left_over).len(), 3);
-        let big = || {
-            let mut big = proposal(&Command::Cluster(Cluster::Tick));
-            big.command = vec![0; BATCH_BYTES_MAX / 2 + 1];
-            big
+        assert_eq!(gather(first, &mut queue, &mut carried_over).len(), 3);
+        let large_proposal = || {
+            let command = vec![0; BATCH_BYTES_MAX / 2 + 1];
+            Proposal { command, ..proposal(&Command::Cluster(Cluster::Tick)) }
         };
-        send.try_send(big()).ok().unwrap();
-        assert_eq!(gather(big(), &mut queue, &mut left_over).len(), 1);
-        assert!(left_over.is_some(), "it waits for the next entry");
+        queue_tx.try_send(large_proposal()).ok().unwrap();
+        assert_eq!(gather(large_proposal(), &mut queue, &mut carried_over).len(), 1);
+        assert!(carried_over.is_some(), "the second proposal waits for the next entry");
     }
 }

@@ -1,4 +1,4 @@
-//! The handle to the replicated state, for everything above.
+//! The handle through which the rest of the coordinator reads and changes the replicated state.
 
 use super::batch::Proposal;
 use super::lead::Leadership;
@@ -27,42 +27,41 @@ use yard_core::command::{Actor, Cluster, Command, Raise, Rejection, Reply, rule}
 use yard_core::feature;
 use yard_core::state::State;
 
-/// Why a command was not answered by the state.
+/// Why a proposal has no reply from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// This member does not lead. The command had no effect.
+    /// This member is not the leader. The command had no effect.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         hint: Option<MemberId>,
     },
-    /// Too much waits already. The command had no effect.
+    /// The proposal queue is full. The command had no effect.
     #[error("too many pending commands; try again")]
     Overloaded,
     /// The command is too large. It had no effect.
     #[error("the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge {
-        /// Its size.
+        /// The size of the encoded command.
         bytes: usize,
     },
-    /// The disks of this leader, or of too many members, have no room for it. The command had no
-    /// effect.
+    /// The leader, or too many other members, lack disk space. The command had no effect.
     #[error("the disk is full: new work is rejected, but jobs can still finish or be cancelled")]
     DiskFull,
     /// This member has stopped. The command had no effect.
     #[error("this coordinator has stopped")]
     Stopped,
-    /// The command may have taken effect, or may yet. Ask again with the same request id: it
-    /// takes effect once.
+    /// The command may have taken effect, or still may. A retry with the same request id is safe:
+    /// the command takes effect only once.
     #[error("the command may or may not take effect; retry with the same request id")]
     Unknown,
 }
 
-/// The replicated state, and what can be asked of it. Clones are cheap and the same thing.
+/// Access to the replicated state. Clones are cheap, and refer to the same member.
 #[derive(Clone)]
 pub struct Handle(pub(super) Arc<Parts>);
 
-/// What a handle is made of.
+/// The components that all clones of a handle share.
 pub(super) struct Parts {
     pub(super) consensus: Consensus,
     pub(super) shared: Shared,
@@ -72,6 +71,7 @@ pub(super) struct Parts {
     pub(super) disk_space: DiskSpace,
     pub(super) build: Build,
     pub(super) proposals: mpsc::Sender<Proposal>,
+    /// One permit for each KiB that is still free in the proposal queue.
     pub(super) room_kib: Arc<Semaphore>,
     pub(super) reads: mpsc::Sender<Reader>,
     pub(super) leadership: watch::Receiver<Leadership>,
@@ -79,21 +79,21 @@ pub(super) struct Parts {
     pub(super) stop: CancellationToken,
 }
 
-/// What a member says of its disk.
+/// The disk space that a member has reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskReport {
-    /// Whether it has too little room for new work.
+    /// Whether the disk has too little free space for new work.
     pub is_full: bool,
-    /// Bytes that are free.
+    /// The free space on the disk.
     pub free_bytes: u64,
 }
 
-/// How long a difference that was found is worth showing, in milliseconds.
+/// A consistency difference that is this old is no longer reported.
 const DIFFERENCE_MS_MAX: u64 = 60_000;
-/// How long a report of another member is worth showing, in milliseconds.
+/// Another member's disk report that is this old is ignored.
 const REPORT_MS_MAX: u64 = 10_000;
 
-/// What is applied from some index on.
+/// A stream of the updates that this member applies after the subscription was created.
 pub struct Subscription(pub(super) broadcast::Receiver<Update>);
 
 /// Why there is no next update.
@@ -118,8 +118,8 @@ impl Subscription {
         }
     }
 
-    /// The next update. Entries come in order of their index, without holes. An entry without
-    /// commands brings none. May be dropped and called again.
+    /// Waits for the next update. Entries arrive in index order, and none is skipped, except that
+    /// an entry without commands produces no update. Cancel-safe.
     ///
     /// # Errors
     /// If entries were missed, or this member has stopped.
@@ -132,117 +132,135 @@ impl Subscription {
 }
 
 impl Handle {
-    /// Asks for a change. Returns what came of it, after it is durable on a majority and applied
-    /// here. Dropping the future does not take the command back.
+    /// Proposes a command, and returns its result once it is durable on a majority and applied on
+    /// this member. Dropping the future does not withdraw the command.
     ///
     /// # Errors
-    /// Each says whether the command can have had an effect.
+    /// Each [`ProposeError`] variant documents whether the command may have taken effect.
     pub async fn propose(
         &self,
         actor: Actor,
-        request: Option<RequestId>,
+        request_id: Option<RequestId>,
         command: &Command,
     ) -> Result<Result<Reply, Rejection>, ProposeError> {
         if let Err(rejection) = self.check_level(command) {
             return Ok(Err(rejection));
         }
-        let is_new = rule(command).is_new_work;
-        let command = (self.0.build.commands.write)(command);
-        let bytes = command.len();
+        let is_new_work = rule(command).is_new_work;
+        let encoded_command = (self.0.build.commands.write)(command);
+        let bytes = encoded_command.len();
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
         if matches!(*self.0.leadership.borrow(), Leadership::Leader { .. })
-            && is_new
+            && is_new_work
             && !self.has_room()
         {
             return Err(ProposeError::DiskFull);
         }
-        let kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.0.room_kib).try_acquire_many_owned(kib);
-        let permit = Some(room.map_err(|_| ProposeError::Overloaded)?);
-        let (answer, answered) = oneshot::channel();
-        let proposal = Proposal { actor, request, command, answer, permit };
+        let size_kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
+        let acquire_result = Arc::clone(&self.0.room_kib).try_acquire_many_owned(size_kib);
+        let permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
+        let (result_tx, result_rx) = oneshot::channel();
+        let proposal = Proposal {
+            actor,
+            request: request_id,
+            command: encoded_command,
+            answer: result_tx,
+            permit,
+        };
         self.0.proposals.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
-        // Dropped without an answer: it was on its way when this member stopped.
-        answered.await.unwrap_or(Err(ProposeError::Unknown))
+        // The sender is dropped if this member stops, or loses its quorum, while the entry is in
+        // flight.
+        result_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Refuses what some member may not understand yet: the cluster's level is below the one that
-    /// the command needs. Nothing of it gets into a log.
+    /// Rejects a command that needs a higher feature level than the cluster's. Some member might be
+    /// unable to decode it, so it must not enter the log.
     ///
     /// # Errors
     /// If the level is too low.
     pub fn check_level(&self, command: &Command) -> Result<(), Rejection> {
-        let needed = (self.0.build.commands.requires)(command);
-        // Most need nothing, and then nobody looks at the state.
-        if needed == feature::INITIAL {
+        let required_level = (self.0.build.commands.requires)(command);
+        // Most commands need only the initial level, so the state does not have to be read.
+        if required_level == feature::INITIAL {
             return Ok(());
         }
-        let have = self.state().1.feature_level;
-        if needed > have {
-            return Err(Rejection::FeatureLevelTooLow { needed, have });
+        let (_, state) = self.state();
+        let cluster_level = state.feature_level;
+        if required_level > cluster_level {
+            return Err(Rejection::FeatureLevelTooLow {
+                needed: required_level,
+                have: cluster_level,
+            });
         }
         Ok(())
     }
 
-    /// Whether the disks of this member, and of enough others, have room for new work.
+    /// Whether this member and a majority of the voters have disk space for new work.
     #[must_use]
     pub fn has_room(&self) -> bool {
         let Parts { disk_space, checker, consensus, .. } = &*self.0;
         !is_short(disk_space, checker, &consensus.voters())
     }
 
-    /// How many slices of the state were found equal with those of other members, and how many
-    /// differences there were.
+    /// The number of state slices that matched another member's in consistency checks, and the
+    /// number of differences found.
     #[must_use]
     pub fn compared(&self) -> (u64, u64) {
         self.0.checker.counts()
     }
 
-    /// What differed between this member and another one, in the last minute.
+    /// Describes the latest difference that a consistency check found, if that was in the last
+    /// minute.
     #[must_use]
     pub fn difference(&self) -> Option<String> {
-        let (what, ms) = self.0.checker.difference()?;
-        (ms < DIFFERENCE_MS_MAX).then_some(what)
+        let (description, age_ms) = self.0.checker.difference()?;
+        (age_ms < DIFFERENCE_MS_MAX).then_some(description)
     }
 
-    /// The last entry of the log that was refused since it breaks a rule, and the rule.
+    /// The last log entry that was rejected for violating a rule of the state, and that rule.
     #[must_use]
     pub fn broken(&self) -> Option<(LogIndex, String)> {
         self.0.shared.broken()
     }
 
-    /// What the members say of their disks; none of those that were not heard lately.
+    /// The disk reports of this member and of the others that have reported recently.
     #[must_use]
     pub fn disks(&self) -> BTreeMap<MemberId, DiskReport> {
-        let report =
-            |own: &MemberStatus| DiskReport { is_full: own.is_full, free_bytes: own.free_bytes };
-        let others = self.0.checker.others();
-        let fresh = others.iter().filter(|(_, (_, ms))| *ms < REPORT_MS_MAX);
-        let others = fresh.map(|(member, (own, _))| (*member, report(own)));
-        others.chain([(self.0.consensus.own(), report(&self.0.checker.own()))]).collect()
+        let to_report = |status: &MemberStatus| DiskReport {
+            is_full: status.is_full,
+            free_bytes: status.free_bytes,
+        };
+        let mut reports = BTreeMap::new();
+        for (member, (status, age_ms)) in self.0.checker.others() {
+            if age_ms < REPORT_MS_MAX {
+                reports.insert(member, to_report(&status));
+            }
+        }
+        reports.insert(self.0.consensus.own(), to_report(&self.0.checker.own()));
+        reports
     }
 
-    /// The last entry that is applied here, and the state there. Costs nothing; may be behind the
-    /// leader.
+    /// The index of the last entry that this member has applied, and the resulting state. The call
+    /// is cheap, and the state may lag behind the leader's.
     #[must_use]
     pub fn state(&self) -> (LogIndex, Arc<State>) {
         self.0.shared.state()
     }
 
-    /// The state, and everything that is applied after it.
+    /// The last applied index, the state at that index, and a subscription to all later updates.
     #[must_use]
     pub fn subscribe(&self) -> (LogIndex, State, Subscription) {
         let (index, state, updates) = self.0.shared.subscribe();
         (index, state, Subscription(updates))
     }
 
-    /// Speeds up the replay of the log: subscribers get the entries up to this one in batches, and
-    /// without the states around each. Call it at most once.
+    /// Speeds up the replay of the log: subscribers receive the entries up to `index` in batches,
+    /// and without the states before and after each entry. Call it at most once.
     pub fn batch_through(&self, index: LogIndex) {
         self.0.shared.batch_through(index);
     }
@@ -259,57 +277,58 @@ impl Handle {
         &self.0.shared.hold
     }
 
-    /// The index of the last applied entry, as it rises.
+    /// Watches the index of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<LogIndex> {
         self.0.shared.index()
     }
 
-    /// Makes sure that the state here has everything that was acked to anybody before this call.
-    /// Many callers share one question to the other members. Returns the index that the state
-    /// has at least.
+    /// Waits until this member's state includes every write that was acknowledged before this call.
+    /// Concurrent callers share one round of messages to the other members. Returns an index that
+    /// the state has reached.
     ///
     /// # Errors
-    /// If this member does not lead, cannot make sure of it, or has stopped.
+    /// If this member is not the leader, cannot confirm its leadership, has too many pending reads,
+    /// or has stopped.
     pub async fn read_barrier(&self) -> Result<LogIndex, ReadError> {
-        let (answer, answered) = oneshot::channel();
-        self.0.reads.try_send(answer).map_err(|error| match error {
+        let (result_tx, result_rx) = oneshot::channel();
+        self.0.reads.try_send(result_tx).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
         })?;
-        answered.await.unwrap_or(Err(ReadError::Stopped))
+        result_rx.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// Who leads, and its changes.
+    /// Watches which member is the leader.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.clone()
     }
 
-    /// The cluster's time, as this member keeps it; never behind the state's.
+    /// The cluster time according to this member. It is never behind the state's time.
     #[must_use]
     pub fn time_ms(&self) -> u64 {
         self.0.shared.cluster_ms(self.0.env.boot_ms())
     }
 
-    /// The cluster's time by this leader's clock; none unless it leads.
+    /// The cluster time if this member is the leader, and `None` otherwise.
     #[must_use]
     pub fn cluster_ms(&self) -> Option<u64> {
-        let leads = matches!(*self.0.leadership.borrow(), Leadership::Leader { .. });
-        leads.then(|| self.time_ms())
+        let is_leader = matches!(*self.0.leadership.borrow(), Leadership::Leader { .. });
+        is_leader.then(|| self.time_ms())
     }
 
-    /// Begins a cluster with this member alone, and gives it its first command, which must be
-    /// `Cluster::Initialise`. A member that began one and was cut off goes on where it was. The
-    /// cluster begins at the highest feature level of this program: no earlier one is part of it.
+    /// Creates a cluster with this member as its only voter, and proposes `first_command`, which
+    /// must be `Cluster::Initialise`. An interrupted call can be repeated. The cluster starts at
+    /// this program's highest feature level, since it has no older members.
     ///
     /// # Errors
-    /// If this member has the log of a cluster, or cannot go on; the command's own refusal comes
-    /// inside, as from [`Handle::propose`].
+    /// If this member already belongs to a cluster with other members, or the proposal fails. As
+    /// with [`Handle::propose`], a rejection of the command is the inner error.
     pub async fn init_cluster(
         &self,
         peer: Peer,
-        first: &Command,
+        first_command: &Command,
     ) -> Result<Result<Reply, Rejection>, MembersError> {
         let peers = self.peers();
         if peers.is_empty() {
@@ -319,35 +338,36 @@ impl Handle {
                 "this coordinator is part of a cluster already".into(),
             ));
         }
-        let made = self.propose_first(first).await?;
-        if made.is_err() {
-            return Ok(made);
+        let init_result = self.propose_first(first_command).await?;
+        if init_result.is_err() {
+            return Ok(init_result);
         }
         for level in 1..=self.0.build.feature_level_max.0 {
             let version = self.0.build.version.to_string();
             let understood_by = BTreeSet::from([self.0.consensus.own()]);
             let raise = Raise { level: FeatureLevel(level), version, understood_by };
-            let raise = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
-            if let Err(refusal) = self.propose_first(&raise).await? {
-                return Ok(Err(refusal));
+            let raise_command = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
+            if let Err(rejection) = self.propose_first(&raise_command).await? {
+                return Ok(Err(rejection));
             }
         }
-        Ok(made)
+        Ok(init_result)
     }
 
-    /// Proposes one of the first commands of a cluster whose only member this is, or of a new life
-    /// of it, once this member leads.
+    /// Waits until this member is the leader, and then proposes a command. For the first commands
+    /// of a new or restored cluster, whose only member this is.
     ///
     /// # Errors
-    /// If it stops or is told to follow somebody.
+    /// If this member stops or loses its leadership, or the proposal fails.
     pub async fn propose_first(
         &self,
-        first: &Command,
+        command: &Command,
     ) -> Result<Result<Reply, Rejection>, MembersError> {
         let mut leadership = self.leadership();
-        let leads = leadership.wait_for(|now| matches!(now, Leadership::Leader { .. }));
-        leads.await.map_err(|_| MembersError::Stopped)?;
-        self.propose(Actor::Leader, None, first).await.map_err(|error| match error {
+        let becomes_leader =
+            leadership.wait_for(|current| matches!(current, Leadership::Leader { .. }));
+        becomes_leader.await.map_err(|_| MembersError::Stopped)?;
+        self.propose(Actor::Leader, None, command).await.map_err(|error| match error {
             ProposeError::NotLeader { hint } => MembersError::NotLeader { hint },
             ProposeError::Unknown => MembersError::Unknown,
             ProposeError::Stopped => MembersError::Stopped,
@@ -357,74 +377,75 @@ impl Handle {
         })
     }
 
-    /// Adds a member that gets the log and does not vote, and waits until it has caught up.
-    /// An id is never used a second time.
+    /// Adds a learner, and waits until it has caught up. A member id is never reused.
     ///
     /// # Errors
-    /// If this member does not lead, or the change is not possible now.
+    /// If this member is not the leader, or the change is not possible now.
     pub async fn add_learner(&self, id: MemberId, peer: Peer) -> Result<(), MembersError> {
-        self.0.consensus.add_learner(id, peer, true).await
+        let should_wait = true;
+        self.0.consensus.add_learner(id, peer, should_wait).await
     }
 
-    /// Adds a member that gets the log and does not vote.
+    /// Adds a learner, without waiting for it to catch up.
     ///
     /// # Errors
-    /// As [`Handle::add_learner`].
+    /// If this member is not the leader, or the change is not possible now.
     pub async fn listen(&self, id: MemberId, peer: Peer) -> Result<(), MembersError> {
-        self.0.consensus.add_learner(id, peer, false).await
+        let should_wait = false;
+        self.0.consensus.add_learner(id, peer, should_wait).await
     }
 
-    /// Writes into the log where members are now.
+    /// Commits new addresses for these members.
     ///
     /// # Errors
-    /// If this member does not lead, or the change is not possible now.
+    /// If this member is not the leader, or the change is not possible now.
     pub async fn relocate(&self, peers: BTreeMap<MemberId, Peer>) -> Result<(), MembersError> {
         self.0.consensus.relocate(peers).await
     }
 
-    /// Takes a member that does not vote out of the cluster.
+    /// Removes a learner from the cluster.
     ///
     /// # Errors
-    /// If this member does not lead, or the change is not possible now.
+    /// If this member is not the leader, or the change is not possible now.
     pub async fn forget(&self, id: MemberId) -> Result<(), MembersError> {
         self.0.consensus.forget(id).await
     }
 
-    /// What this member knows of the others, if it leads.
+    /// The replication progress of all members. `None` unless this member is the leader.
     pub fn view(&self) -> Option<LeaderView> {
         self.0.consensus.view()
     }
 
-    /// The time within which 99 of 100 of the latest writes of the log were durable.
+    /// The 99th percentile of the time that recent log writes took to become durable.
     pub fn flush_p99_us(&self) -> Option<u64> {
         self.0.consensus.flush_p99_us()
     }
 
-    /// Makes these members, which have the log already, the voters. Who voted and is not among
-    /// them leaves the cluster.
+    /// Makes these members, which must already replicate the log, the voters. A former voter that
+    /// is not among them leaves the cluster.
     ///
     /// # Errors
-    /// If this member does not lead, or the change is not possible now.
+    /// If this member is not the leader, or the change is not possible now.
     pub async fn change_membership(&self, voters: BTreeSet<MemberId>) -> Result<(), MembersError> {
         self.0.consensus.change(voters).await
     }
 
-    /// Asks another voter to take the lead. Whether it does shows in [`Handle::leadership`].
+    /// Asks another voter to become the leader. [`Handle::leadership`] shows whether it does.
     ///
     /// # Errors
-    /// If the other one lacks much of the log, or this member has stopped.
+    /// If that voter lags too far behind, or this member has stopped.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembersError> {
         self.0.consensus.transfer(to).await
     }
 
-    /// The voters that could take over, as far as a leader knows, the one with the most of the
-    /// log first.
+    /// The voters that could take over from this leader, the most up-to-date one first. Empty
+    /// unless this member is the leader.
     #[must_use]
     pub fn successors(&self) -> Vec<MemberId> {
         self.0.consensus.successors()
     }
 
-    /// All members that get the log, and how to reach them.
+    /// The addresses of all voters and learners, including this member.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<MemberId, Peer> {
         self.0.consensus.peers()
@@ -435,12 +456,12 @@ impl Handle {
         self.0.consensus.roster_index()
     }
 
-    /// [`Handle::roster_index`] and [`Handle::peers`], read together.
+    /// [`Handle::membership_index`] and [`Handle::peers`], read atomically.
     pub fn roster(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
         self.0.consensus.roster()
     }
 
-    /// Begins to write a snapshot; [`Handle::snapshot`] shows when it is there.
+    /// Starts writing a snapshot. [`Handle::latest_snapshot`] shows when it is complete.
     ///
     /// # Errors
     /// If this member has stopped.
@@ -451,40 +472,40 @@ impl Handle {
         })
     }
 
-    /// The last entry in the latest snapshot, and its size in bytes.
+    /// The index of the latest snapshot's last entry, and the snapshot's size in bytes.
     #[must_use]
     pub fn snapshot(&self) -> Option<(LogIndex, u64)> {
         self.0.consensus.snapshot()
     }
 
-    /// Answers a message of another member. The caller has made sure that a member sent it.
+    /// Handles a request from another member. The caller has authenticated the sender.
     ///
     /// # Errors
-    /// If the message makes no sense, or this member has stopped.
-    pub async fn answer(&self, question: Question, body: &[u8]) -> Result<Bytes, AnswerError> {
-        match question {
+    /// If the request is invalid, the disk is full, or this member has stopped.
+    pub async fn answer(&self, kind: Question, body: &[u8]) -> Result<Bytes, AnswerError> {
+        match kind {
             Question::Compare => self.0.checker.answer(body),
             Question::Append
             | Question::Vote
             | Question::PreVote
             | Question::Snapshot
-            | Question::Transfer => self.0.consensus.answer(question, body).await,
+            | Question::Transfer => self.0.consensus.answer(kind, body).await,
         }
     }
 
-    /// Promises about leases that survive this process.
+    /// This member's durable promises not to renew node leases.
     #[must_use]
     pub fn promises(&self) -> &Promises {
         &self.0.promises
     }
 
-    /// What ended this member, if something did.
+    /// The fatal error that stopped this member, if there was one.
     #[must_use]
     pub fn fatal(&self) -> Option<Arc<FatalError>> {
         self.0.fault.get()
     }
 
-    /// Ends this member because of something that it cannot live with.
+    /// Stops this member with a fatal error.
     pub fn fail(&self, error: FatalError) {
         self.0.fault.set(error);
     }

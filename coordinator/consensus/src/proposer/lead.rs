@@ -1,4 +1,8 @@
-//! The proposing task, as long as this member leads.
+//! The Tokio task that proposes queued commands while this member is the leader, and refuses them
+//! otherwise.
+//!
+//! A new leader first commits a *barrier*, the command `LeaderStarted`. It proposes other commands
+//! only after the barrier is applied.
 
 use super::batch::{Answer, Proposal, Waiters, encode, gather};
 use super::handle::ProposeError;
@@ -17,61 +21,63 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Actor, Cluster, Command, Rejection, Stamp};
 
-/// How often a leader looks whether a majority still answers it.
+/// How often a leader checks that a majority still responds to it.
 const LEASE_LOOK: Duration = Duration::from_millis(200);
-/// So many looks without an answer, one after the other, and the leader is cut off: longer than
-/// the disks of others usually make it wait.
+/// After this many consecutive failed quorum checks, the leader considers itself partitioned. They
+/// span more time than the followers' disks usually delay a response.
 const CUT_OFF_LOOKS: u32 = 8;
-/// Pause before a leader tries again to commit its first entry: it has no lease before a majority
-/// has answered it, and until then nobody can write.
+/// The delay before a leader proposes its barrier again. A proposal fails until a majority has
+/// responded to the new leader. The delay is short because all writes wait for the barrier.
 const BARRIER_AGAIN: Duration = Duration::from_millis(5);
 
-/// Who leads, as far as this member knows.
+/// Which member is the leader, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// This member leads, and its first entry is applied: the work of a leader may begin.
+    /// This member is the leader, and its first entry is applied, so it may act as the leader.
     Leader {
-        /// Its id. What it does ends with this id.
+        /// Identifies this period of leadership. The leader's work must stop when the id changes.
         id: LeaderId,
-        /// Where its first entry is.
+        /// The index of the leader's first entry.
         barrier: LogIndex,
     },
-    /// Another member leads, or nobody, or this one and does not work yet.
+    /// Another member is the leader, there is no leader, or this member was elected and has not
+    /// applied its first entry yet.
     Follower {
-        /// The leader, if it is known and another.
+        /// The leader, if it is known and is another member.
         leader: Option<MemberId>,
     },
 }
 
 impl Leadership {
-    /// Whether it is known that another member than this one leads: what this one was asked it may
-    /// never answer.
+    /// Whether `leader`, which is another member, is known to have been replaced. Requests that
+    /// were sent to it may then never be answered.
     #[must_use]
     pub fn is_past(&self, leader: MemberId) -> bool {
         match self {
             Leadership::Leader { .. } => true,
-            Leadership::Follower { leader: Some(now) } => *now != leader,
+            Leadership::Follower { leader: Some(current_leader) } => *current_leader != leader,
             Leadership::Follower { leader: None } => false,
         }
     }
 }
 
-/// What this member leads as.
+/// This member's current period of leadership.
 struct Lead {
     id: LeaderId,
-    /// Whether its first entry is applied.
+    /// Whether the barrier is applied.
     works: bool,
 }
 
-/// An entry whose fate is known.
+/// A proposed entry that was applied, or whose proposal failed.
 struct Landed {
     leader: LeaderId,
     bytes: u64,
+    /// `None` for the barrier, which has no callers.
     waiters: Option<Waiters>,
     outcome: Result<(LogIndex, Outcomes), NotDone>,
 }
 
-/// The task.
+/// The components and channels of the proposer's Tokio task.
 pub(super) struct Proposer {
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,
@@ -82,29 +88,31 @@ pub(super) struct Proposer {
     pub(super) stop: CancellationToken,
 }
 
-/// What changes while the task runs.
+/// A running proposer, with its mutable state.
 struct Running {
     proposer: Proposer,
     roles: Roles,
+    /// `None` unless Raft has elected this member.
     lead: Option<Lead>,
+    /// The other member that was last known to be the leader.
     known: Option<MemberId>,
     /// A proposal that did not fit into the last entry.
     left_over: Option<Proposal>,
     in_flight: FuturesUnordered<BoxFuture<'static, Landed>>,
-    /// Bytes of these entries: the log may not know yet that they are to be written.
+    /// The total size of the entries in flight, which the log may not have counted yet.
     in_flight_bytes: u64,
-    /// Looks at which no majority answered, one after the other.
+    /// The number of consecutive checks at which no majority had responded.
     unanswered: u32,
 }
 
 impl Proposer {
-    /// Runs until it is stopped.
+    /// Runs until `stop` is cancelled.
     pub(super) async fn run(self) {
-        let roles = self.consensus.roles();
+        let role_watcher = self.consensus.roles();
         let in_flight = FuturesUnordered::new();
-        let mut running = Running {
+        let mut proposer_loop = Running {
             proposer: self,
-            roles,
+            roles: role_watcher,
             lead: None,
             known: None,
             left_over: None,
@@ -112,27 +120,31 @@ impl Proposer {
             in_flight_bytes: 0,
             unanswered: 0,
         };
-        running.follow_role().await;
-        running.work().await;
-        running.end();
+        proposer_loop.follow_role().await;
+        proposer_loop.work().await;
+        proposer_loop.end();
     }
 }
 
 impl Running {
     async fn work(&mut self) {
         let stop = self.proposer.stop.clone();
-        let mut looks = interval(LEASE_LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_timer = interval(LEASE_LOOK);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            // Who was elected and may not work yet lets callers wait a moment.
-            let takes = match &self.lead {
+            // A follower dequeues proposals in order to refuse them. A new leader leaves them
+            // queued until its barrier is applied.
+            let can_dequeue = match &self.lead {
                 None => true,
-                Some(lead) => lead.works && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX,
+                Some(leadership) => {
+                    leadership.works && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
+                }
             };
+            let should_check_quorum = self.lead.is_some() || !self.in_flight.is_empty();
             let queue = &mut self.proposer.queue;
-            let left_over = &mut self.left_over;
-            let next = async move {
-                match left_over.take() {
+            let carried_over = &mut self.left_over;
+            let next_proposal = async move {
+                match carried_over.take() {
                     Some(proposal) => Some(proposal),
                     None => queue.recv().await,
                 }
@@ -140,16 +152,16 @@ impl Running {
             tokio::select! {
                             biased;
                             () = stop.cancelled() => return,
-                            more = self.roles.changed() => if more {
+                            is_raft_running = self.roles.changed() => if is_raft_running {
             self.follow_role().await
             } else {
             return;
             },
-                            _ = looks.tick(), if self.lead.is_some() || !self.in_flight.is_empty() => {
-                                self.refuse_if_cut_off(takes);
+                _ = check_timer.tick(), if should_check_quorum => {
+                                self.refuse_if_cut_off(can_dequeue);
                             }
-                            Some(landed) = self.in_flight.next() => self.land(landed).await,
-                            proposal = next, if takes => match proposal {
+                            Some(entry) = self.in_flight.next() => self.land(entry).await,
+                            proposal = next_proposal, if can_dequeue => match proposal {
                                 Some(proposal) => self.take(proposal).await,
                                 None => return,
                             },
@@ -157,172 +169,181 @@ impl Running {
         }
     }
 
-    /// The role may have changed.
+    /// Updates the leadership from Raft's current role, and proposes the barrier after an election.
     async fn follow_role(&mut self) {
         self.proposer.consensus.adjust_ticks();
         match self.roles.current() {
-            Role::Leads(id) if self.lead.as_ref().is_some_and(|lead| lead.id == id) => (),
+            Role::Leads(id) if self.lead.as_ref().is_some_and(|current| current.id == id) => {}
             Role::Leads(id) => {
                 self.lead = Some(Lead { id, works: false });
                 self.unanswered = 0;
-                self.announce(None, None);
+                self.announce(Leadership::Follower { leader: None });
                 self.raise_barrier(id, Duration::ZERO);
             }
-            Role::Follows(known) => {
+            Role::Follows(leader_hint) => {
                 self.lead = None;
-                self.known = known;
-                self.announce(None, known);
+                self.known = leader_hint;
+                self.announce(Leadership::Follower { leader: leader_hint });
             }
         }
     }
 
-    /// A leader that no majority answers goes on leading, for all it knows; one that was deposed
-    /// may not hear from its successor what became of its entries. Who waits for it should ask
-    /// elsewhere: those behind commands that it cannot commit at once, and those whose commands
-    /// are on their way when it is clear that it is cut off. These may take effect yet.
-    fn refuse_if_cut_off(&mut self, takes: bool) {
+    /// Fails waiting callers while no majority responds, so that they retry on another member.
+    /// Otherwise they could wait indefinitely: a partitioned leader still considers itself the
+    /// leader, and a deposed one may never learn the outcome of its entries.
+    ///
+    /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
+    /// whose commands are in flight are failed only once the partition is evident, and those
+    /// commands may still take effect.
+    fn refuse_if_cut_off(&mut self, can_dequeue: bool) {
         if self.proposer.consensus.holds_lease() {
             self.unanswered = 0;
             return;
         }
         self.unanswered += 1;
-        let is_cut_off = self.unanswered >= CUT_OFF_LOOKS;
-        if !takes || is_cut_off {
-            let left_over = self.left_over.take();
-            let waiting = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
-            for proposal in left_over.into_iter().chain(waiting) {
+        let is_partitioned = self.unanswered >= CUT_OFF_LOOKS;
+        if !can_dequeue || is_partitioned {
+            let carried_over = self.left_over.take();
+            let queued_proposals = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
+            for proposal in carried_over.into_iter().chain(queued_proposals) {
                 proposal.refuse(ProposeError::NotLeader { hint: None });
             }
         }
-        let may_work_yet = self.lead.as_ref().is_some_and(|lead| !lead.works);
-        if is_cut_off && !may_work_yet {
-            // Whoever waits hears that nobody can say yet what comes of it.
+        let awaits_barrier = self.lead.as_ref().is_some_and(|leadership| !leadership.works);
+        if is_partitioned && !awaits_barrier {
+            // Dropping the result channels gives their callers `ProposeError::Unknown`.
             self.in_flight.clear();
             self.in_flight_bytes = 0;
         }
     }
 
-    fn announce(&self, leads: Option<(LeaderId, LogIndex)>, known: Option<MemberId>) {
-        let now = match leads {
-            Some((id, barrier)) => Leadership::Leader { id, barrier },
-            None => Leadership::Follower { leader: known },
-        };
-        self.proposer.leadership.send_if_modified(|told| {
-            let news = *told != now;
-            *told = now;
-            news
+    fn announce(&self, leadership: Leadership) {
+        self.proposer.leadership.send_if_modified(|published| {
+            let has_changed = *published != leadership;
+            *published = leadership;
+            has_changed
         });
     }
 
     fn stamp(&self) -> Stamp {
-        let Proposer { env, shared, .. } = &self.proposer;
-        Stamp { cluster_ms: shared.cluster_ms(env.boot_ms()), wall_ms: env.wall_ms() }
+        let Proposer { env, shared: shared_state, .. } = &self.proposer;
+        Stamp { cluster_ms: shared_state.cluster_ms(env.boot_ms()), wall_ms: env.wall_ms() }
     }
 
-    /// Proposes the first entry of this leader.
-    fn raise_barrier(&mut self, leader: LeaderId, pause: Duration) {
-        let (answer, _) = oneshot::channel();
+    /// Proposes this leader's barrier after `delay`.
+    fn raise_barrier(&mut self, leader: LeaderId, delay: Duration) {
+        let (result_tx, _) = oneshot::channel();
         let command = minicbor::to_vec(Command::Cluster(Cluster::LeaderStarted));
         let command = command.expect("writing to memory does not fail");
-        let barrier =
-            Proposal { actor: Actor::Leader, request: None, command, answer, permit: None };
+        let barrier = Proposal {
+            actor: Actor::Leader,
+            request: None,
+            command,
+            answer: result_tx,
+            permit: None,
+        };
         let (bytes, _) = encode(vec![barrier], leader, self.stamp());
         let consensus = self.proposer.consensus.clone();
-        let land = async move {
-            tokio::time::sleep(pause).await;
+        let completion = async move {
+            tokio::time::sleep(delay).await;
             let outcome = match consensus.propose(leader, bytes).await {
                 Ok(proposed) => proposed.outcome().await,
                 Err(error) => Err(error),
             };
             Landed { leader, bytes: 0, waiters: None, outcome }
         };
-        self.in_flight.push(land.boxed());
+        self.in_flight.push(completion.boxed());
     }
 
-    /// Proposes a command, and those that wait behind it.
+    /// Proposes `first` together with the proposals queued behind it, or refuses it on a follower.
     async fn take(&mut self, first: Proposal) {
         let Some(Lead { id, .. }) = &self.lead else {
             return first.refuse(ProposeError::NotLeader { hint: self.known });
         };
         let leader = *id;
         let stamp = self.stamp();
-        // On a disk that is almost full one that does not fit must not take others with it.
+        // On a nearly full disk, commands are proposed singly, so that one that does not fit does
+        // not fail the others in its batch.
         let batch = if self.proposer.disk_space.is_low() {
             vec![first]
         } else {
             gather(first, &mut self.proposer.queue, &mut self.left_over)
         };
         let (bytes, waiters) = encode(batch, leader, stamp);
-        let len = bytes.len() as u64;
-        if !self.proposer.disk_space.fits(self.in_flight_bytes + len) {
+        let size_bytes = bytes.len() as u64;
+        if !self.proposer.disk_space.fits(self.in_flight_bytes + size_bytes) {
             return answer_all(waiters, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
             Ok(proposed) => {
-                let land = async move {
+                let completion = async move {
                     let outcome = proposed.outcome().await;
-                    Landed { leader, bytes: len, waiters: Some(waiters), outcome }
+                    Landed { leader, bytes: size_bytes, waiters: Some(waiters), outcome }
                 };
-                self.in_flight_bytes += len;
-                self.in_flight.push(land.boxed());
+                self.in_flight_bytes += size_bytes;
+                self.in_flight.push(completion.boxed());
             }
             Err(error) => answer_all(waiters, explain(error, None)),
         }
     }
 
-    /// The fate of an entry is known.
-    async fn land(&mut self, landed: Landed) {
-        let Landed { leader, bytes, waiters, outcome } = landed;
-        let known = self.known;
-        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
+    /// Sends the outcome of an entry to its callers, or handles that of the barrier.
+    async fn land(&mut self, entry: Landed) {
+        let Landed { leader, bytes: size_bytes, waiters, outcome } = entry;
+        let leader_hint = self.known;
+        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(size_bytes);
         match (waiters, outcome) {
             (Some(waiters), Ok((_, outcomes))) => {
                 assert_eq!(waiters.len(), outcomes.len(), "every command has an outcome");
                 for (waiter, outcome) in waiters.into_iter().zip(outcomes) {
-                    // Whoever asked may be gone.
-                    let _ = waiter.send(translate(outcome, known));
+                    // The caller may have stopped waiting.
+                    let _ = waiter.send(translate(outcome, leader_hint));
                 }
             }
-            (Some(waiters), Err(error)) => answer_all(waiters, explain(error, known)),
+            (Some(waiters), Err(error)) => answer_all(waiters, explain(error, leader_hint)),
             (None, outcome) => self.barrier_landed(leader, outcome),
         }
     }
 
     fn barrier_landed(&mut self, leader: LeaderId, outcome: Result<(LogIndex, Outcomes), NotDone>) {
-        let Some(lead) = self.lead.as_mut().filter(|lead| lead.id == leader) else { return };
-        let started = self.proposer.shared.state().1.leader == Some(leader);
+        let own_leadership = self.lead.as_mut().filter(|leadership| leadership.id == leader);
+        let Some(leadership) = own_leadership else { return };
+        let (_, state) = self.proposer.shared.state();
+        let is_leader_in_state = state.leader == Some(leader);
         match outcome {
-            // Refused, and yet there: an earlier try was not lost after all.
-            Ok((barrier, _)) if started => {
-                lead.works = true;
+            // The state decides, not the reply: this barrier is rejected if an earlier attempt was
+            // committed after all.
+            Ok((barrier, _)) if is_leader_in_state => {
+                leadership.works = true;
                 tracing::info!(%leader, %barrier, "this coordinator is now the leader");
-                self.announce(Some((leader, barrier)), None);
+                self.announce(Leadership::Leader { id: leader, barrier });
             }
             Ok(_) | Err(NotDone::Stopped) => (),
-            // It may lack its lease for a moment; if it leads no more, the role says so.
+            // A majority may not have responded yet. If this member was deposed instead, the role
+            // change ends the retries.
             Err(NotDone::NotLeader(_) | NotDone::Unknown) => {
                 self.raise_barrier(leader, BARRIER_AGAIN);
             }
         }
     }
 
-    /// Answers everyone who still waits.
+    /// Refuses all queued proposals.
     fn end(mut self) {
-        self.announce(None, None);
+        self.announce(Leadership::Follower { leader: None });
         self.proposer.queue.close();
-        let left_over = self.left_over.take();
-        let waiting = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
-        for proposal in left_over.into_iter().chain(waiting) {
+        let carried_over = self.left_over.take();
+        let queued_proposals = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
+        for proposal in carried_over.into_iter().chain(queued_proposals) {
             proposal.refuse(ProposeError::Stopped);
         }
-        // What is in flight may take effect yet; its waiters see that nobody will tell them.
+        // Entries in flight may still take effect. Their result channels are dropped here, which
+        // gives their callers `ProposeError::Unknown`.
     }
 }
 
-/// Why an entry was not proposed, as its callers see it.
-fn explain(error: NotDone, known: Option<MemberId>) -> ProposeError {
+fn explain(error: NotDone, leader_hint: Option<MemberId>) -> ProposeError {
     match error {
-        NotDone::NotLeader(hint) => ProposeError::NotLeader { hint: hint.or(known) },
+        NotDone::NotLeader(hint) => ProposeError::NotLeader { hint: hint.or(leader_hint) },
         NotDone::Unknown => ProposeError::Unknown,
         NotDone::Stopped => ProposeError::Stopped,
     }
@@ -330,19 +351,19 @@ fn explain(error: NotDone, known: Option<MemberId>) -> ProposeError {
 
 fn answer_all(waiters: Waiters, error: ProposeError) {
     for waiter in waiters {
-        // Whoever asked may be gone.
+        // The caller may have stopped waiting.
         let _ = waiter.send(Err(error));
     }
 }
 
-/// An outcome as its caller sees it.
+/// Converts the state machine's outcome into the caller's result.
 fn translate(
     outcome: Result<yard_core::command::Reply, Rejection>,
-    known: Option<MemberId>,
+    leader_hint: Option<MemberId>,
 ) -> Answer {
     match outcome {
-        // It came after the first entry of another leader, and had no effect.
-        Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { hint: known }),
+        // The command was committed after another leader's barrier, so it had no effect.
+        Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { hint: leader_hint }),
         outcome => Ok(outcome),
     }
 }
@@ -354,10 +375,10 @@ mod tests {
 
     #[test]
     fn a_command_that_came_after_another_leader_had_no_effect() {
-        let known = Some(MemberId(2));
-        let stale = translate(Err(Rejection::StaleLeader), known);
-        assert_eq!(stale, Err(ProposeError::NotLeader { hint: known }));
-        assert_eq!(translate(Err(Rejection::BadToken), known), Ok(Err(Rejection::BadToken)));
-        assert_eq!(translate(Ok(Reply::Done), known), Ok(Ok(Reply::Done)));
+        let leader_hint = Some(MemberId(2));
+        let stale_result = translate(Err(Rejection::StaleLeader), leader_hint);
+        assert_eq!(stale_result, Err(ProposeError::NotLeader { hint: leader_hint }));
+        assert_eq!(translate(Err(Rejection::BadToken), leader_hint), Ok(Err(Rejection::BadToken)));
+        assert_eq!(translate(Ok(Reply::Done), leader_hint), Ok(Ok(Reply::Done)));
     }
 }

@@ -1,12 +1,12 @@
-//! Proposes commands: what a member offers to everything above the consensus.
+//! The interface of the consensus crate: proposes commands and confirms reads.
 //!
-//! [`Service`] runs it, [`Handle`] is how the others use it. Commands wait in one bounded queue,
-//! are stamped by the leader as they leave it, and go into the log many to an entry, with a few
-//! entries on their way at a time.
+//! [`Service`] runs a member, and [`Handle`] gives the rest of the coordinator access to it.
+//! Commands wait in one queue of limited size. The leader stamps them with its id and the time as
+//! it dequeues them, batches them into log entries, and keeps a few entries in flight at a time.
 //!
-//! **Invariants.** A leader proposes nothing before its own `LeaderStarted` is applied here. A
-//! proposal that was taken gets exactly one answer: what came of it, or that it had no effect, or
-//! that nobody can know yet.
+//! **Invariants.** A leader proposes nothing else before it has applied its own `LeaderStarted`.
+//! Each queued proposal gets exactly one result: the command's outcome, an error that guarantees
+//! that it had no effect, or an error that says that the outcome is unknown.
 
 mod batch;
 mod handle;

@@ -1,4 +1,4 @@
-//! Linearizable reads on the leader: one confirmation of its lead for all that wait.
+//! Linearizable reads on the leader. All waiting reads share one confirmation of its leadership.
 
 use crate::raft::{Consensus, NotDone, Shared};
 use thiserror::Error;
@@ -9,13 +9,13 @@ use yard_common::id::{LogIndex, MemberId};
 /// Why a read cannot be confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReadError {
-    /// Ask the leader.
+    /// This member is not the leader, or could not confirm that it is.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         hint: Option<MemberId>,
     },
-    /// Too many wait.
+    /// Too many reads are waiting.
     #[error("too many pending reads; try again")]
     Overloaded,
     /// This member has stopped.
@@ -23,39 +23,40 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Who waits for a confirmation.
+/// The result channel of a read that waits for confirmation.
 pub(super) type Reader = oneshot::Sender<Result<LogIndex, ReadError>>;
 
-/// Confirms reads until it is stopped.
+/// Confirms reads until `stop` is cancelled.
 pub(super) async fn run(
     consensus: Consensus,
-    shared: Shared,
+    shared_state: Shared,
     mut queue: mpsc::Receiver<Reader>,
     stop: CancellationToken,
 ) {
     loop {
-        let first = tokio::select! {
+        let first_waiter = tokio::select! {
             () = stop.cancelled() => return,
-            reader = queue.recv() => reader,
+            waiter = queue.recv() => waiter,
         };
-        let Some(first) = first else { return };
-        let mut readers = vec![first];
-        while let Ok(reader) = queue.try_recv() {
-            readers.push(reader);
+        let Some(first_waiter) = first_waiter else { return };
+        let mut waiters = vec![first_waiter];
+        while let Ok(waiter) = queue.try_recv() {
+            waiters.push(waiter);
         }
-        // Whoever comes from here on waits for the next round: this one may be under way already.
-        let confirmed = tokio::select! {
+        // Later reads wait for the next round: this confirmation may start before they arrive, so
+        // it could miss a write that they must see.
+        let confirmation = tokio::select! {
             () = stop.cancelled() => return,
-            confirmed = consensus.confirm() => confirmed,
+            confirmation = consensus.confirm() => confirmation,
         };
-        let answer = match confirmed {
-            Ok(()) => Ok(*shared.index().borrow()),
+        let result = match confirmation {
+            Ok(()) => Ok(*shared_state.index().borrow()),
             Err(NotDone::NotLeader(hint)) => Err(ReadError::NotLeader { hint }),
             Err(NotDone::Unknown | NotDone::Stopped) => Err(ReadError::Stopped),
         };
-        for reader in readers {
-            // Whoever asked may be gone.
-            let _ = reader.send(answer);
+        for waiter in waiters {
+            // The caller may have stopped waiting.
+            let _ = waiter.send(result);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Starts and owns the tasks of a member.
+//! Starts and owns the Tokio tasks of a member.
 
 use super::Subscription;
 use super::batch::Proposal;
@@ -23,40 +23,41 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// What a member needs to start.
+/// The settings of a member.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Who it is. A folder keeps the identity that it was made with.
+    /// The member's identity. A data directory is bound to the identity that created it.
     pub identity: Identity,
-    /// Where its files are.
+    /// The directory for the log and the snapshots.
     pub folder: PathBuf,
-    /// How it treats its disk.
+    /// The thresholds for a slow or full disk.
     pub disk: DiskOptions,
     /// The longest usual round trip to another member, in milliseconds.
     pub round_trip_ms: u64,
-    /// What it understands.
+    /// The program's version, and the commands that it supports.
     pub build: Build,
 }
 
-/// Round trips that need no setting, in milliseconds.
+/// The default of [`Options::round_trip_ms`].
 pub const ROUND_TRIP_MS: u64 = 40;
 
-/// How long the parts of a member may take to end whose disk is stuck.
+/// How long [`Service::wait`] waits for a clean shutdown when the disk is stuck.
 const STUCK_GRACE: Duration = Duration::from_millis(500);
 
-/// How a member treats its disk.
+/// The thresholds for a slow or full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// How long a flush of a leader may take until it hands over, in milliseconds.
+    /// A leader whose flush takes longer than this transfers its leadership.
     pub stuck_ms: u64,
-    /// With fewer free bytes than this, and what a snapshot takes, there is no new work.
+    /// New work is rejected when the free space is below this plus the size of a snapshot.
     pub floor_bytes: u64,
-    /// Bytes that are kept for what must go on while the disk is full; 0: none.
+    /// Space that is reserved for essential log entries while the disk is full. 0 disables the
+    /// reserve.
     pub reserve_bytes: u64,
 }
 
 impl DiskOptions {
-    /// What fits a disk of its own.
+    /// The defaults, which suit a dedicated disk.
     pub const DEFAULT: DiskOptions =
         DiskOptions { stuck_ms: 500, floor_bytes: 64 << 20, reserve_bytes: LOG_RESERVE_BYTES };
 }
@@ -64,28 +65,30 @@ impl DiskOptions {
 /// Why a member cannot start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Its files.
+    /// The data directory cannot be opened.
     #[error("cannot open the data directory")]
     Storage(#[from] StorageError),
-    /// The consensus.
+    /// Raft failed to start.
     #[error("cannot start Raft")]
     Consensus(#[source] Arc<FatalError>),
 }
 
-/// A running member. Whoever starts it waits for it.
+/// A running member. The owner must call [`Service::wait`].
 pub struct Service {
     handle: Handle,
     tasks: JoinSet<()>,
+    /// Completes when the log writer has exited.
     writer: BoxFuture<'static, ()>,
+    /// Locks the data directory.
     guard: Box<dyn Guard>,
 }
 
 impl Service {
-    /// Starts a member from its folder, which is made if it does not exist. A new member is part
-    /// of no cluster: [`Handle::init_cluster`] begins one, or a leader adds it to its own.
+    /// Starts a member from its data directory, which is created if necessary. A new member belongs
+    /// to no cluster until [`Handle::init_cluster`] creates one, or a leader adds the member.
     ///
     /// # Errors
-    /// If the folder cannot be used, or what is in it.
+    /// If the data directory or its contents cannot be used.
     pub async fn start(
         options: Options,
         env: Arc<dyn Env>,
@@ -94,119 +97,122 @@ impl Service {
         Service::start_with(options, env, transport, Shared::new()).await
     }
 
-    /// Like [`Service::start`], with a subscription that also gets the replay of the log. The
-    /// log is compacted only as far as [`Handle::compaction_hold`] allows.
+    /// Like [`Service::start`], but also returns a subscription that includes the replay of the log
+    /// at startup. The log is compacted only as far as [`Handle::compaction_hold`] allows.
     pub async fn start_subscribed(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
-        let shared = Shared::new();
-        shared.hold.engage();
-        let updates = Subscription(shared.subscribe().2);
-        Ok((Service::start_with(options, env, transport, shared).await?, updates))
+        let shared_state = Shared::new();
+        shared_state.hold.engage();
+        let (_, _, update_rx) = shared_state.subscribe();
+        let subscription = Subscription(update_rx);
+        Ok((Service::start_with(options, env, transport, shared_state).await?, subscription))
     }
 
     async fn start_with(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
-        shared: Shared,
+        shared_state: Shared,
     ) -> Result<Service, StartError> {
-        let Options { identity, folder, disk, round_trip_ms, build } = options;
-        let Store { log, snapshots, promises, reserve, writer, guard } =
-            Store::open(&env, &folder, identity).await?;
-        let fault = Fault::new();
+        let Options { identity, folder: directory, disk, round_trip_ms, build } = options;
+        let store = Store::open(&env, &directory, identity).await?;
+        let Store { log, snapshots, promises, reserve, writer, guard } = store;
+        let fatal_error = Fault::new();
         let stop = CancellationToken::new();
         let disk_space = DiskSpace::new(log.gauge(), reserve, disk.floor_bytes, disk.reserve_bytes);
         let acks = Acks::default();
-        let parts = raft::Parts {
+        let dependencies = raft::Parts {
             own: identity.member,
             round_trip_ms,
             env: Arc::clone(&env),
             log: log.clone(),
             snapshots,
             transport: Arc::clone(&transport),
-            shared: shared.clone(),
-            fault: fault.clone(),
+            shared: shared_state.clone(),
+            fault: fatal_error.clone(),
             acks: acks.clone(),
             disk_space: disk_space.clone(),
             build,
         };
-        let consensus = Consensus::start(parts).await.map_err(|error| {
-            // The first error says more than the text that came back through openraft.
-            fault.set(error);
-            StartError::Consensus(fault.get().expect("it was just set"))
+        let consensus = Consensus::start(dependencies).await.map_err(|error| {
+            // If a component has already recorded an error, that one is returned: it is more
+            // precise than the text that openraft passes on.
+            fatal_error.set(error);
+            StartError::Consensus(fatal_error.get().expect("it was just set"))
         })?;
         let checker = ConsistencyChecker::new(consistency::Parts {
             own: identity.member,
             consensus: consensus.clone(),
             log: log.gauge(),
-            shared: shared.clone(),
+            shared: shared_state.clone(),
             disk_space: disk_space.clone(),
             acks,
             transport,
             env: Arc::clone(&env),
-            fault: fault.clone(),
+            fault: fatal_error.clone(),
         });
-        let (proposals, queue) = mpsc::channel(PROPOSALS_MAX);
-        let (reads, readers) = mpsc::channel(READS_WAITING_MAX);
-        let (leadership, now) = watch::channel(Leadership::Follower { leader: None });
-        let room_kib = Arc::new(Semaphore::new(PROPOSALS_KIB_MAX as usize));
+        let (proposal_tx, proposal_rx) = mpsc::channel(PROPOSALS_MAX);
+        let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
+        let (leadership_tx, leadership_rx) = watch::channel(Leadership::Follower { leader: None });
+        let queue_capacity_kib = Arc::new(Semaphore::new(PROPOSALS_KIB_MAX as usize));
         let handle = Handle(Arc::new(Parts {
             consensus,
-            shared,
+            shared: shared_state,
             env,
             promises,
             checker,
             disk_space,
             build,
-            proposals,
-            room_kib,
-            reads,
-            leadership: now,
-            fault,
+            proposals: proposal_tx,
+            room_kib: queue_capacity_kib,
+            reads: read_tx,
+            leadership: leadership_rx,
+            fault: fatal_error,
             stop,
         }));
         let mut tasks = JoinSet::new();
-        spawn_work(&mut tasks, &handle, queue, leadership, readers);
+        spawn_work(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
         spawn_care(&mut tasks, &handle, log, disk);
         Ok(Service { handle, tasks, writer, guard })
     }
 
-    /// A handle to it.
+    /// A handle to this member.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Waits until it has stopped: because it was asked to, or because of an error that the
-    /// process should end with. Its files are closed then.
+    /// Waits until the member has stopped, on request or after a fatal error with which the process
+    /// should exit. Its files are then closed, unless the disk is stuck.
     ///
     /// # Errors
     /// The first fatal error.
     pub async fn wait(self) -> Result<(), Arc<FatalError>> {
-        let fault = self.handle.0.fault.clone();
-        // What waits for a disk that does not answer never ends: the process does instead.
-        let stuck = async {
-            fault.wait().await;
-            match fault.get().as_deref() {
+        let fatal_error = self.handle.0.fault.clone();
+        // Tasks that wait for a stuck disk never finish, so return without them and let the process
+        // exit.
+        let stuck_disk_timeout = async {
+            fatal_error.wait().await;
+            match fatal_error.get().as_deref() {
                 Some(FatalError::StuckDisk(_)) => tokio::time::sleep(STUCK_GRACE).await,
                 _ => std::future::pending().await,
             }
         };
         tokio::select! {
             () = self.close() => {}
-            () = stuck => {}
+            () = stuck_disk_timeout => {}
         }
-        fault.get().map_or(Ok(()), Err)
+        fatal_error.get().map_or(Ok(()), Err)
     }
 
     async fn close(mut self) {
-        while let Some(ended) = self.tasks.join_next().await {
-            // The first task to end takes the others with it.
+        while let Some(join_result) = self.tasks.join_next().await {
+            // When one task exits, all others must stop too.
             self.handle.0.stop.cancel();
-            if let Err(error) = ended {
+            if let Err(error) = join_result {
                 self.handle.0.fault.set(FatalError::Consensus(error.to_string()));
             }
         }
@@ -216,60 +222,69 @@ impl Service {
     }
 }
 
-/// What callers wait for.
+/// Spawns the tasks that serve proposals and reads.
 fn spawn_work(
     tasks: &mut JoinSet<()>,
     handle: &Handle,
-    queue: mpsc::Receiver<Proposal>,
-    leadership: watch::Sender<Leadership>,
-    readers: mpsc::Receiver<read_index::Reader>,
+    proposal_rx: mpsc::Receiver<Proposal>,
+    leadership_tx: watch::Sender<Leadership>,
+    read_rx: mpsc::Receiver<read_index::Reader>,
 ) {
-    let Parts { consensus, shared, env, disk_space, stop, .. } = &*handle.0;
+    let Parts { consensus, shared: shared_state, env, disk_space, stop, .. } = &*handle.0;
     let proposer = Proposer {
         consensus: consensus.clone(),
         env: Arc::clone(env),
-        shared: shared.clone(),
+        shared: shared_state.clone(),
         disk_space: disk_space.clone(),
-        queue,
-        leadership,
+        queue: proposal_rx,
+        leadership: leadership_tx,
         stop: stop.clone(),
     };
     tasks.spawn(proposer.run());
-    tasks.spawn(read_index::run(consensus.clone(), shared.clone(), readers, stop.clone()));
+    tasks.spawn(read_index::run(consensus.clone(), shared_state.clone(), read_rx, stop.clone()));
 }
 
-/// What looks after the member itself.
+/// Spawns the tasks that monitor the member's disk, consistency and fatal errors.
 fn spawn_care(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
-    let Parts { consensus, shared, env, checker, disk_space, fault, stop, .. } = &*handle.0;
+    let Parts {
+        consensus,
+        shared: shared_state,
+        env,
+        checker,
+        disk_space,
+        fault: fatal_error,
+        stop,
+        ..
+    } = &*handle.0;
     let watchdog = Watchdog {
         consensus: consensus.clone(),
         log,
-        shared: shared.clone(),
+        shared: shared_state.clone(),
         disk_space: disk_space.clone(),
         stuck_ms: disk.stuck_ms,
-        fault: fault.clone(),
+        fault: fatal_error.clone(),
         stop: stop.clone(),
     };
-    let janitor = Janitor {
+    let disk_monitor = Janitor {
         disk_space: disk_space.clone(),
         checker: checker.clone(),
         consensus: consensus.clone(),
         env: Arc::clone(env),
-        fault: fault.clone(),
+        fault: fatal_error.clone(),
         stop: stop.clone(),
     };
     tasks.spawn(watchdog.run());
-    tasks.spawn(janitor.run());
+    tasks.spawn(disk_monitor.run());
     tasks.spawn(consistency::run(checker.clone(), stop.clone()));
     tasks.spawn(consistency::scan(checker.clone(), stop.clone()));
-    tasks.spawn(look_for_faults(consensus.clone(), fault.clone(), stop.clone()));
+    tasks.spawn(look_for_faults(consensus.clone(), fatal_error.clone(), stop.clone()));
 }
 
-/// Stops everything at the first fatal error.
-async fn look_for_faults(consensus: Consensus, fault: Fault, stop: CancellationToken) {
+/// Returns at the first fatal error, including an exit of Raft, which stops all other tasks.
+async fn look_for_faults(consensus: Consensus, fatal_error: Fault, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
-        () = fault.wait() => stop.cancel(),
-        why = consensus.failed() => fault.set(FatalError::Consensus(why)),
+        () = fatal_error.wait() => stop.cancel(),
+        reason = consensus.failed() => fatal_error.set(FatalError::Consensus(reason)),
     }
 }

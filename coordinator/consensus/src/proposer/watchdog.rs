@@ -1,5 +1,5 @@
-//! The disk watchdog: it takes snapshots when the log has grown, and does not let a leader sit on a
-//! disk that does not answer.
+//! The disk watchdog. It triggers a snapshot when the log has grown, and makes a leader with a
+//! stuck disk transfer its leadership or exit.
 
 use crate::disk_space::DiskSpace;
 use crate::limits::{LOG_HELD_BYTES_MAX, LOG_SNAPSHOT_BYTES};
@@ -10,114 +10,134 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
 
-/// Period of its looks, in milliseconds.
+/// How often the watchdog checks the log.
 const PERIOD_MS: u64 = 100;
 
-/// Looks, one after the other, at which a flush took too long.
+/// Counts the consecutive checks at which the current flush had exceeded its timeout.
 #[derive(Debug, Default)]
-struct Looks(u64);
+struct Looks {
+    stuck_checks: u64,
+}
 
-/// What is seen of a flush.
+/// The condition of the current flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// It has not taken long.
+    /// No flush has exceeded the timeout.
     Fine,
-    /// It takes too long.
+    /// The flush has exceeded the timeout.
     Stuck,
-    /// It takes so long that nothing but the end of the process helps.
+    /// The flush has been stuck for so long that the process must exit.
     Hopeless,
 }
 
 impl Looks {
-    /// Looks at a flush that has taken so long. A process that stood still finds one that began
-    /// before, and that is about to end like everything else that it left behind: what counts is
-    /// for how long it was seen to hang.
-    fn see(&mut self, flushing_ms: u64, stuck_ms: u64) -> Seen {
-        if flushing_ms < stuck_ms {
-            self.0 = 0;
+    /// Records one check of a flush that has been running for `flushing_ms`.
+    ///
+    /// A process that resumes from a suspension finds a flush that looks old, but is about to
+    /// complete. So `Fatal` also requires that the checks themselves have observed the flush as
+    /// stuck for `timeout_ms`.
+    fn see(&mut self, flushing_ms: u64, timeout_ms: u64) -> Seen {
+        if flushing_ms < timeout_ms {
+            self.stuck_checks = 0;
             return Seen::Fine;
         }
-        let seen_ms = self.0 * PERIOD_MS;
-        self.0 += 1;
-        if flushing_ms > 2 * stuck_ms && seen_ms >= stuck_ms { Seen::Hopeless } else { Seen::Stuck }
+        let observed_stuck_ms = self.stuck_checks * PERIOD_MS;
+        self.stuck_checks += 1;
+        if flushing_ms > 2 * timeout_ms && observed_stuck_ms >= timeout_ms {
+            Seen::Hopeless
+        } else {
+            Seen::Stuck
+        }
     }
 }
 
-/// The task.
+/// The components that the watchdog's Tokio task uses.
 pub(super) struct Watchdog {
     pub(super) consensus: Consensus,
     pub(super) log: Log,
     pub(super) shared: Shared,
     pub(super) disk_space: DiskSpace,
-    /// A flush that takes longer makes a leader hand over, in milliseconds; and as long again, and
-    /// nobody has taken over, ends the process.
+    /// A leader transfers its leadership when a flush takes longer than this. If no other member
+    /// has taken over after twice this time, the process exits.
     pub(super) stuck_ms: u64,
     pub(super) fault: Fault,
     pub(super) stop: CancellationToken,
 }
 
 impl Watchdog {
-    /// Runs until it is stopped.
+    /// Runs until `stop` is cancelled, Raft stops, or the disk is fatally stuck.
     pub(super) async fn run(self) {
         let mut ticks = interval(Duration::from_millis(PERIOD_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut written = 0;
-        // What the log had when it was opened must be applied first: a snapshot of less is no help.
-        let begun = self.log.ends().1.map_or(LogIndex(0), |last| last.index);
-        let applied = self.shared.index();
-        let mut handed_over = false;
-        let mut looks = Looks::default();
-        let mut held_since = None;
-        let roles = self.consensus.roles();
+        let mut written_bytes_at_snapshot = 0;
+        // No snapshot is taken until the entries found at startup are applied: an earlier snapshot
+        // would free too little of the log.
+        let (_, last_position) = self.log.ends();
+        let startup_last_index = last_position.map_or(LogIndex(0), |position| position.index);
+        let applied_index = self.shared.index();
+        let mut has_requested_transfer = false;
+        let mut detector = Looks::default();
+        let mut written_bytes_at_hold = None;
+        let role_watcher = self.consensus.roles();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            held_since = self.limit_hold(held_since);
-            let large = self.consensus.snapshot().map_or(0, |(_, bytes)| bytes);
-            let caught_up = *applied.borrow() >= begun;
-            // A snapshot that finds no room costs the member; the log goes on from its reserve.
-            if caught_up
+            written_bytes_at_hold = self.limit_hold(written_bytes_at_hold);
+            let snapshot_bytes = self.consensus.snapshot().map_or(0, |(_, bytes)| bytes);
+            let has_replayed_log = *applied_index.borrow() >= startup_last_index;
+            // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
+            // the log can continue in its reserve.
+            if has_replayed_log
                 && !self.disk_space.is_low()
-                && self.log.written() - written > LOG_SNAPSHOT_BYTES.max(large)
+                && self.log.written() - written_bytes_at_snapshot
+                    > LOG_SNAPSHOT_BYTES.max(snapshot_bytes)
             {
-                written = self.log.written();
+                written_bytes_at_snapshot = self.log.written();
                 if self.consensus.take_snapshot().await.is_err() {
                     return;
                 }
             }
-            let stuck_ms = self.log.flushing_ms();
-            let leads = matches!(roles.current(), Role::Leads(_));
-            let seen = looks.see(if leads { stuck_ms } else { 0 }, self.stuck_ms);
-            if seen == Seen::Fine {
-                handed_over = false;
+            let flushing_ms = self.log.flushing_ms();
+            let is_leader = matches!(role_watcher.current(), Role::Leads(_));
+            let health = detector.see(if is_leader { flushing_ms } else { 0 }, self.stuck_ms);
+            if health == Seen::Fine {
+                has_requested_transfer = false;
                 continue;
             }
-            // Alone there is nobody to hand over to: to wait is all that can be done.
+            // A single voter has no successor, so it can only wait for its disk.
             if self.consensus.voters().len() <= 1 {
                 continue;
             }
-            if seen == Seen::Hopeless {
-                return self.fault.set(FatalError::StuckDisk(stuck_ms));
+            if health == Seen::Hopeless {
+                return self.fault.set(FatalError::StuckDisk(flushing_ms));
             }
             let successor = self.consensus.successors().first().copied();
-            let successor = successor.filter(|_| !handed_over);
+            let successor = successor.filter(|_| !has_requested_transfer);
             if let Some(successor) = successor {
-                tracing::warn!(stuck_ms, %successor, "the disk is stuck; transferring leadership");
-                handed_over = self.consensus.transfer(successor).await.is_ok();
+                tracing::warn!(
+                    stuck_ms = flushing_ms,
+                    %successor,
+                    "the disk is stuck; transferring leadership"
+                );
+                has_requested_transfer = self.consensus.transfer(successor).await.is_ok();
             }
         }
     }
 
-    /// Overrides the compaction hold if the log threatens to fill the disk. Takes and returns the
-    /// bytes that the log had when the waiting snapshot was first seen.
-    fn limit_hold(&self, since_bytes: Option<u64>) -> Option<u64> {
+    /// Overrides the compaction hold if the log threatens to fill the disk.
+    ///
+    /// `written_bytes_at_hold` is the log's write counter at the first check that found the
+    /// snapshot blocked. Returns its value for the next check: `None` if no snapshot is blocked any
+    /// more.
+    fn limit_hold(&self, written_bytes_at_hold: Option<u64>) -> Option<u64> {
         let index = self.shared.hold.blocked_snapshot()?;
-        let written = self.log.written();
-        let since_bytes = since_bytes.unwrap_or(written);
-        if !self.disk_space.is_low() && written - since_bytes <= LOG_HELD_BYTES_MAX {
-            return Some(since_bytes);
+        let written_bytes = self.log.written();
+        let written_bytes_at_hold = written_bytes_at_hold.unwrap_or(written_bytes);
+        if !self.disk_space.is_low() && written_bytes - written_bytes_at_hold <= LOG_HELD_BYTES_MAX
+        {
+            return Some(written_bytes_at_hold);
         }
         tracing::warn!(%index, "compacting log entries that the history has not recorded");
         self.shared.hold.release_through(index);
@@ -131,22 +151,29 @@ mod tests {
 
     #[test]
     fn a_flush_that_hangs_is_hopeless_after_as_long_again() {
-        let mut looks = Looks::default();
-        let seen: Vec<Seen> = (0..=11).map(|nth| looks.see(nth * PERIOD_MS, 500)).collect();
-        assert!(seen[..5].iter().all(|seen| *seen == Seen::Fine), "{seen:?}");
-        assert!(seen[5..11].iter().all(|seen| *seen == Seen::Stuck), "{seen:?}");
-        assert_eq!(seen[11], Seen::Hopeless);
+        let timeout_ms = 500;
+        let mut detector = Looks::default();
+        let results: Vec<Seen> =
+            (0..=11).map(|check| detector.see(check * PERIOD_MS, timeout_ms)).collect();
+        assert!(results[..5].iter().all(|health| *health == Seen::Fine), "{results:?}");
+        assert!(results[5..11].iter().all(|health| *health == Seen::Stuck), "{results:?}");
+        assert_eq!(results[11], Seen::Hopeless);
     }
 
     #[test]
     fn a_process_that_stood_still_gives_its_disk_the_time_to_go_on() {
-        let mut looks = Looks::default();
-        // It was stopped for a minute, in the middle of a flush.
-        assert_eq!(looks.see(60_000, 500), Seen::Stuck);
-        assert_eq!(looks.see(60_100, 500), Seen::Stuck);
-        assert_eq!(looks.see(0, 500), Seen::Fine);
-        assert_eq!(looks.see(60_000, 500), Seen::Stuck, "what was seen before counts no more");
-        let more: Vec<Seen> = (1..=5).map(|nth| looks.see(60_000 + nth * 100, 500)).collect();
-        assert_eq!(more, [Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Hopeless]);
+        let timeout_ms = 500;
+        let mut detector = Looks::default();
+        let mut observe = |flushing_ms: u64| detector.see(flushing_ms, timeout_ms);
+        // The process was suspended for a minute, in the middle of a flush.
+        assert_eq!(observe(60_000), Seen::Stuck);
+        assert_eq!(observe(60_100), Seen::Stuck);
+        assert_eq!(observe(0), Seen::Fine);
+        assert_eq!(observe(60_000), Seen::Stuck, "a completed flush resets the count");
+        let later_results: Vec<Seen> = (1..=5).map(|check| observe(60_000 + check * 100)).collect();
+        assert_eq!(
+            later_results,
+            [Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Hopeless]
+        );
     }
 }
