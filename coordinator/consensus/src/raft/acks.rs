@@ -1,26 +1,27 @@
-//! Acknowledgements of other members to this one, as a leader.
+//! The entries that followers have acknowledged to this member as their leader.
 //!
-//! A member that acked an entry and does not have it any more came back with an older copy of its
-//! folder. It may have forgotten a vote as well, and must not count. The Raft library takes such
-//! an answer for a bug of its own, so it does not get to see it.
+//! A member that no longer has an entry that it acknowledged was restarted from an older copy of
+//! its data directory. It may have lost a vote as well, so it must not count toward a majority.
+//! openraft treats a reply that reveals such a loss as a bug of its own, so that reply is not
+//! passed to it.
 
 use crate::storage::{Position, Vote};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_common::id::MemberId;
 
-/// An entry that is durable at a member, and as whose follower it said so.
+/// A follower's acknowledgement that its log is durable up to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
 pub(crate) struct Acked {
-    /// The leader.
+    /// The vote of the leader that received the acknowledgement.
     #[n(0)]
     pub(crate) vote: Vote,
-    /// The entry.
+    /// The last acknowledged entry.
     #[n(1)]
     pub(crate) last: Position,
 }
 
-/// The last entry that each member acked. Clones are the same.
+/// The latest acknowledgement of each member. Clones share one map.
 #[derive(Clone, Default)]
 pub(crate) struct Acks(Arc<Mutex<BTreeMap<MemberId, Acked>>>);
 
@@ -29,27 +30,29 @@ impl Acks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a member acked last.
+    /// The latest acknowledgement of `member`.
     pub(crate) fn of(&self, member: MemberId) -> Option<Acked> {
         self.lock().get(&member).copied()
     }
 
-    /// A member has acked entries up to this one. As the follower of one leader it acks more and
-    /// more; another leader may have taken entries back.
-    pub(super) fn note(&self, member: MemberId, vote: Vote, last: Position) {
+    /// Records that `member` has acknowledged the entries up to `last_position`. Under one leader,
+    /// the position only rises. Under another leader it may fall, since that leader may truncate
+    /// the log.
+    pub(super) fn note(&self, member: MemberId, vote: Vote, last_position: Position) {
         let mut acks = self.lock();
-        let new = Acked { vote, last };
-        let known = acks.entry(member).or_insert(new);
-        if known.vote != vote || known.last < last {
-            *known = new;
+        let new_ack = Acked { vote, last: last_position };
+        let stored_ack = acks.entry(member).or_insert(new_ack);
+        if stored_ack.vote != vote || stored_ack.last < last_position {
+            *stored_ack = new_ack;
         }
     }
 }
 
 impl Acked {
-    /// Whether a follower of this leader that lacks the entry at this position has lost it.
-    pub(super) fn covers(&self, vote: Vote, lacking: Option<Position>) -> bool {
-        self.vote == vote && lacking.is_some_and(|lacking| lacking.index <= self.last.index)
+    /// Whether this acknowledgement, given under `vote`, includes `missing_entry`. If so, the
+    /// follower has lost that entry.
+    pub(super) fn covers(&self, vote: Vote, missing_entry: Option<Position>) -> bool {
+        self.vote == vote && missing_entry.is_some_and(|position| position.index <= self.last.index)
     }
 }
 
@@ -62,18 +65,20 @@ mod tests {
     fn what_was_acked_to_one_leader_says_nothing_to_another() {
         let leader = |term| LeaderId { term, member: MemberId(1) };
         let vote = |term| Vote { leader: leader(term), committed: true };
-        let at = |term, index| Position { leader: leader(term), index: LogIndex(index) };
+        let position = |term, index| Position { leader: leader(term), index: LogIndex(index) };
         let acks = Acks::default();
         let member = MemberId(2);
         assert!(acks.of(member).is_none());
-        acks.note(member, vote(1), at(1, 9));
-        acks.note(member, vote(1), at(1, 7));
-        let acked = acks.of(member).unwrap();
-        assert_eq!(acked.last, at(1, 9), "an answer that comes late takes nothing back");
-        assert!(acked.covers(vote(1), Some(at(1, 9))) && acked.covers(vote(1), Some(at(1, 3))));
-        assert!(!acked.covers(vote(1), Some(at(1, 10))) && !acked.covers(vote(1), None));
-        assert!(!acked.covers(vote(2), Some(at(1, 3))), "another leader may have taken it back");
-        acks.note(member, vote(3), at(3, 5));
-        assert_eq!(acks.of(member).unwrap().last, at(3, 5));
+        acks.note(member, vote(1), position(1, 9));
+        acks.note(member, vote(1), position(1, 7));
+        let ack = acks.of(member).unwrap();
+        assert_eq!(ack.last, position(1, 9), "a late reply does not lower the position");
+        assert!(
+            ack.covers(vote(1), Some(position(1, 9))) && ack.covers(vote(1), Some(position(1, 3)))
+        );
+        assert!(!ack.covers(vote(1), Some(position(1, 10))) && !ack.covers(vote(1), None));
+        assert!(!ack.covers(vote(2), Some(position(1, 3))), "another leader may truncate it");
+        acks.note(member, vote(3), position(3, 5));
+        assert_eq!(acks.of(member).unwrap().last, position(3, 5));
     }
 }

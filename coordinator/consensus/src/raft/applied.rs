@@ -1,4 +1,4 @@
-//! The applied state, and its subscribers.
+//! The state to which this member applies the log, and its publication to readers and subscribers.
 
 use super::compaction::CompactionHold;
 use super::rollback::Rollback;
@@ -14,32 +14,35 @@ use yard_core::command::{Command, Envelope};
 use yard_core::event::Applied;
 use yard_core::state::State;
 
-/// Something that was applied here.
+/// A change of the applied state, as subscribers receive it.
 #[derive(Clone, Debug)]
 pub enum Update {
-    /// An entry.
+    /// A log entry was applied.
     Entry(Arc<AppliedEntry>),
-    /// A leader's snapshot took the place of the state: what was applied in between is unknown.
+    /// A snapshot that ends at this index replaced the state. The skipped entries are not
+    /// delivered.
     Replaced(LogIndex),
 }
 
-/// An entry that was applied.
+/// A log entry that was applied.
 #[derive(Debug)]
 pub struct AppliedEntry {
-    /// Its index. The state that has it has all of its commands.
+    /// The entry's index. An entry is applied atomically: a state at this index includes all of its
+    /// commands.
     pub index: LogIndex,
-    /// Its commands in order, each with what came of it.
+    /// The entry's commands in order, each with its envelope and its result.
     pub outcomes: Vec<(Envelope, Command, Applied)>,
-    /// None for an entry that was replayed in a batch.
+    /// The states before and after the entry. `None` if the entry was replayed in a batch.
     pub states: Option<Transition>,
 }
 
-/// The states around an entry. To keep them, the next entry must copy the pages that it changes.
+/// The states before and after an entry. They are copy-on-write clones: while they are alive, the
+/// next entry must copy the pages that it changes.
 #[derive(Debug)]
 pub struct Transition {
-    /// The state before it.
+    /// The state before the entry.
     pub before: Arc<State>,
-    /// The state after it.
+    /// The state after the entry.
     pub after: Arc<State>,
 }
 
@@ -49,20 +52,22 @@ impl AppliedEntry {
     }
 }
 
-/// The state and how far it is.
+/// The state and its position in the log, guarded by the lock of [`SharedState`].
 pub(super) struct Inner {
     pub(super) state: State,
     pub(super) last: Option<Position>,
     pub(super) members: Members,
+    /// The entry that defined `members`.
     pub(super) members_at: Option<Position>,
-    /// What came of the latest entries.
+    /// The state hashes after each of the latest entries, oldest first.
     opinions: VecDeque<StateHashes>,
-    /// Slices that are to be hashed as they are at an entry, and the state once it is there.
+    /// A consistency scan whose entry has not been applied yet.
     ordered: Option<ScanRequest>,
+    /// A consistency scan that is ready to run, with a clone of the state at its entry.
     captured: Option<(ScanRequest, State)>,
-    /// The way back from an entry that breaks a rule.
+    /// Rebuilds the state if an entry violates one of its rules.
     pub(super) rollback: Rollback,
-    /// The last one that did, and the rule.
+    /// The last entry that violated a rule, and that rule.
     pub(super) broken: Option<(LogIndex, String)>,
     /// Entries up to this one are published in batches, without their [`Transition`].
     batched_through: LogIndex,
@@ -71,42 +76,45 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    /// A state from a snapshot.
+    /// Replaces the state with that of a snapshot.
     fn replace(&mut self, state: State, meta: SnapshotMeta) {
         let SnapshotMeta { last, members, members_at } = meta;
-        (self.state, self.last) = (state, Some(last));
-        (self.members, self.members_at) = (members, members_at);
+        self.state = state;
+        self.last = Some(last);
+        self.members = members;
+        self.members_at = members_at;
         self.opinions.clear();
         self.rollback.begin(&self.state);
         self.compare();
     }
 
-    /// One more entry is applied.
+    /// Records an entry that was just applied, for rollback and for the consistency check.
     pub(super) fn note(&mut self, entry: Entry) {
         self.rollback.note(entry, &self.state);
         self.compare();
     }
 
-    /// Keeps what other members ask for.
+    /// Stores the current state's hashes, and clones the state if a pending scan names this entry.
     fn compare(&mut self) {
-        let Some(last) = self.last else { return };
-        self.opinions.push_back(StateHashes::of(last.index, &self.state));
+        let Some(last_applied) = self.last else { return };
+        self.opinions.push_back(StateHashes::of(last_applied.index, &self.state));
         if self.opinions.len() > OPINIONS_KEPT_MAX {
             self.opinions.pop_front();
         }
-        if let Some(order) = self.ordered
-            && order.at <= last.index
+        if let Some(request) = self.ordered
+            && request.at <= last_applied.index
         {
             self.ordered = None;
-            // Nobody knows any more how it was there.
-            if order.at == last.index {
-                self.captured = Some((order, self.state.clone()));
+            // If a snapshot skipped the requested entry, its state is unavailable and the scan is
+            // dropped.
+            if request.at == last_applied.index {
+                self.captured = Some((request, self.state.clone()));
             }
         }
     }
 }
 
-/// The applied state, shared. Clones are the same one.
+/// The applied state, shared between the state machine and its readers. Clones share one state.
 #[derive(Clone)]
 pub(crate) struct Shared {
     inner: Arc<Mutex<Inner>>,
@@ -145,13 +153,14 @@ impl Shared {
         }
     }
 
-    /// Held for one entry at a time.
+    /// Locks the state. The state machine holds the lock for one entry at a time.
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nobody sees a half-applied state: an entry that breaks a rule is taken back in here.
+        // A half-applied state is never visible: an entry that violates a rule is rolled back
+        // before the lock is released.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last applied entry and the state there.
+    /// The index of the last published entry, and the state at that index.
     pub(crate) fn state(&self) -> (LogIndex, Arc<State>) {
         self.published().clone()
     }
@@ -164,76 +173,81 @@ impl Shared {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cluster's time when the boot clock of this member shows this.
+    /// The cluster time at the moment when this member's boot clock reads `boot_ms`.
     pub(crate) fn cluster_ms(&self, boot_ms: u64) -> u64 {
         self.clock().now_ms(boot_ms)
     }
 
-    /// Another member has told its time when the boot clock of this member showed this.
+    /// Records the cluster time that another member reported when this member's boot clock read
+    /// `boot_ms`.
     pub(crate) fn learn_time(&self, cluster_ms: u64, boot_ms: u64) {
         self.clock().learn(cluster_ms, boot_ms);
     }
 
-    /// It was this late at least when the boot clock of this member showed this.
+    /// Records the time of an applied entry or snapshot: the cluster time was at least `cluster_ms`
+    /// when this member's boot clock read `boot_ms`.
     pub(crate) fn hear_time(&self, cluster_ms: u64, boot_ms: u64) {
         self.clock().hear(cluster_ms, boot_ms);
     }
 
-    /// What is applied from now on, with the state as of now: nothing falls between the two.
+    /// The last applied index, the state at that index, and a receiver of all later updates. No
+    /// entry is missed in between.
     pub(crate) fn subscribe(&self) -> (LogIndex, State, broadcast::Receiver<Update>) {
         let mut inner = self.lock();
         self.publish_batch(&mut inner);
-        let updates = self.updates.subscribe();
-        (inner.last.map_or(LogIndex(0), |last| last.index), inner.state.clone(), updates)
+        let update_rx = self.updates.subscribe();
+        (inner.last.map_or(LogIndex(0), |position| position.index), inner.state.clone(), update_rx)
     }
 
-    /// The index of the last applied entry, as it rises.
+    /// Watches the index of the last applied entry.
     pub(crate) fn index(&self) -> watch::Receiver<LogIndex> {
         self.index.subscribe()
     }
 
-    /// What came of the entries up to this one, or of the last one if that comes earlier. None:
-    /// it was too long ago.
+    /// The state hashes at `index`, or at the last applied entry if that is earlier. `None` if
+    /// `index` is too old.
     pub(crate) fn opinion(&self, index: LogIndex) -> Option<StateHashes> {
         let inner = self.lock();
-        let last = inner.opinions.back()?;
-        let first = inner.opinions.front()?.index;
-        let at = index.min(last.index).0.checked_sub(first.0)?;
-        // One for each entry, so the place follows from the index.
-        inner.opinions.get(usize::try_from(at).ok()?).copied()
+        let newest = inner.opinions.back()?;
+        let oldest_index = inner.opinions.front()?.index;
+        let offset = index.min(newest.index).0.checked_sub(oldest_index.0)?;
+        // There is one element per entry, without gaps.
+        inner.opinions.get(usize::try_from(offset).ok()?).copied()
     }
 
-    /// Keeps the state as it is at an entry, for [`Shared::captured`].
-    pub(crate) fn order(&self, order: ScanRequest) {
+    /// Requests a clone of the state at the scan's entry, for [`SharedState::next_ready_scan`].
+    /// Replaces any pending request.
+    pub(crate) fn order(&self, request: ScanRequest) {
         let mut inner = self.lock();
-        inner.ordered = Some(order).filter(|order| inner.last.is_none_or(|l| l.index < order.at));
-        if inner.last.is_some_and(|last| last.index == order.at) {
-            inner.captured = Some((order, inner.state.clone()));
+        inner.ordered = Some(request)
+            .filter(|request| inner.last.is_none_or(|position| position.index < request.at));
+        if inner.last.is_some_and(|position| position.index == request.at) {
+            inner.captured = Some((request, inner.state.clone()));
             self.capture.notify_one();
         }
     }
 
-    /// The state that was ordered, once it is there.
+    /// Waits for a requested scan whose entry has been applied, and returns it with the state at
+    /// that entry.
     pub(crate) async fn captured(&self) -> (ScanRequest, State) {
         loop {
-            if let Some(captured) = self.lock().captured.take() {
-                return captured;
+            if let Some(ready_scan) = self.lock().captured.take() {
+                return ready_scan;
             }
             self.capture.notified().await;
         }
     }
 
-    /// The last entry that broke a rule of the state, and the rule, since this member started.
+    /// The last entry that violated a rule of the state since this member started, and that rule.
     pub(crate) fn broken(&self) -> Option<(LogIndex, String)> {
         self.lock().broken.clone()
     }
 
-    /// Whether anybody wants to know of updates.
     pub(super) fn is_watched(&self) -> bool {
         self.updates.receiver_count() > 0
     }
 
-    /// Replaces the state by that of a snapshot.
+    /// Replaces the state with that of a snapshot, and publishes it.
     pub(super) fn install(&self, state: State, meta: SnapshotMeta) {
         let mut inner = self.lock();
         let index = meta.last.index;
@@ -241,7 +255,7 @@ impl Shared {
         self.publish(&inner, |_| Some(Update::Replaced(index)));
     }
 
-    /// No subscriber needs the [`Transition`] of the entries up to this one.
+    /// Publishes the entries up to `index` in batches, without their [`Transition`].
     pub(crate) fn batch_through(&self, index: LogIndex) {
         self.lock().batched_through = index;
     }
@@ -253,9 +267,9 @@ impl Shared {
                 AppliedEntry { states: Some(states), ..entry }.into_update()
             });
         }
-        let is_last = entry.index == inner.batched_through;
+        let is_end_of_batching = entry.index == inner.batched_through;
         inner.batch.push(entry);
-        if is_last {
+        if is_end_of_batching {
             self.publish_batch(inner);
         }
     }
@@ -267,18 +281,19 @@ impl Shared {
         }
     }
 
-    /// Shows the state to readers, and notifies subscribers. The caller holds the lock of `inner`,
-    /// so that updates arrive in order.
+    /// Makes the state visible to readers, and notifies subscribers. The caller holds the lock of
+    /// `inner`, so that updates arrive in order.
     fn publish<U: IntoIterator<Item = Update>>(
         &self,
         inner: &Inner,
-        updates: impl FnOnce(Transition) -> U,
+        make_updates: impl FnOnce(Transition) -> U,
     ) {
-        let index = inner.last.map_or(LogIndex(0), |last| last.index);
-        let after = Arc::new(inner.state.clone());
-        let (_, before) = std::mem::replace(&mut *self.published(), (index, Arc::clone(&after)));
-        for update in updates(Transition { before, after }) {
-            // It fails only without subscribers.
+        let index = inner.last.map_or(LogIndex(0), |position| position.index);
+        let state_after = Arc::new(inner.state.clone());
+        let (_, state_before) =
+            std::mem::replace(&mut *self.published(), (index, Arc::clone(&state_after)));
+        for update in make_updates(Transition { before: state_before, after: state_after }) {
+            // Sending fails only if there are no subscribers.
             let _ = self.updates.send(update);
         }
         if inner.captured.is_some() {

@@ -7,7 +7,7 @@
 use tokio::sync::watch;
 use yard_common::id::LogIndex;
 
-/// The recorder's hold on the log. Clones are the same one.
+/// The history recorder's hold on the log. Clones share one hold.
 #[derive(Clone)]
 pub struct CompactionHold(watch::Sender<Progress>);
 
@@ -26,38 +26,38 @@ impl Progress {
 }
 
 impl CompactionHold {
-    /// One that holds nothing.
+    /// Creates a hold that blocks nothing until it is engaged.
     pub(super) fn new() -> CompactionHold {
-        let progress = Progress { released: LogIndex(u64::MAX), requested: LogIndex(0) };
-        CompactionHold(watch::Sender::new(progress))
+        let hold = Progress { released: LogIndex(u64::MAX), requested: LogIndex(0) };
+        CompactionHold(watch::Sender::new(hold))
     }
 
-    /// Holds all entries.
+    /// Blocks the compaction of all entries, until they are released.
     pub(crate) fn engage(&self) {
-        self.0.send_modify(|progress| progress.released = LogIndex(0));
+        self.0.send_modify(|hold| hold.released = LogIndex(0));
     }
 
-    /// Allows the compaction of the entries up to this one.
+    /// Allows the compaction of the entries up to `index`.
     pub fn release_through(&self, index: LogIndex) {
-        self.0.send_modify(|progress| progress.released = progress.released.max(index));
+        self.0.send_modify(|hold| hold.released = hold.released.max(index));
     }
 
-    /// The last entry of the snapshot that is waiting, if one is.
+    /// The last index of the snapshot that the hold is blocking, if there is one.
     #[must_use]
     pub fn blocked_snapshot(&self) -> Option<LogIndex> {
-        let progress = *self.0.borrow();
-        progress.is_blocking().then_some(progress.requested)
+        let hold = *self.0.borrow();
+        hold.is_blocking().then_some(hold.requested)
     }
 
-    /// Returns when a snapshot is waiting.
+    /// Waits until the hold is blocking a snapshot.
     pub async fn blocks_snapshot(&self) {
         // The sender is `self`, so the channel stays open.
         let _ = self.0.subscribe().wait_for(Progress::is_blocking).await;
     }
 
-    /// Registers a snapshot that ends with this entry.
+    /// Registers a snapshot whose last entry is `index`.
     pub(super) fn request(&self, index: LogIndex) -> CompactionPermit {
-        self.0.send_modify(|progress| progress.requested = index);
+        self.0.send_modify(|hold| hold.requested = index);
         CompactionPermit { progress: self.0.subscribe(), index }
     }
 }
@@ -69,9 +69,9 @@ pub(super) struct CompactionPermit {
 }
 
 impl CompactionPermit {
-    /// Waits for the permission. False: the coordinator has stopped.
+    /// Waits for the permission. Returns false if the member stops first.
     pub(super) async fn granted(&mut self) -> bool {
-        let index = self.index;
-        self.progress.wait_for(|progress| progress.released >= index).await.is_ok()
+        let snapshot_index = self.index;
+        self.progress.wait_for(|hold| hold.released >= snapshot_index).await.is_ok()
     }
 }

@@ -1,4 +1,4 @@
-//! Fatal errors: the first one that a member cannot live with ends it.
+//! Fatal errors. The first one stops the member.
 
 use crate::storage::StorageError;
 use std::fmt;
@@ -8,120 +8,122 @@ use tokio::sync::watch;
 use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
 
-/// Why a member had to stop. Whoever runs it ends the process with this.
+/// Why a member had to stop. The process exits with this error.
 #[derive(Debug, Error)]
 pub enum FatalError {
-    /// The disk failed, or its content is damaged. What was not durable by then is not acked.
+    /// The disk failed, or its content is damaged. Writes that were not yet durable are not
+    /// acknowledged.
     #[error("storage failed")]
     Storage(#[source] StorageError),
-    /// The cluster is at a feature level that this program does not understand.
+    /// The cluster is at a feature level that this program does not support.
     #[error(
         "the cluster is at feature level {level}, and this program supports levels up to \
          {max}; {missing}"
     )]
     TooOld {
-        /// The level of the cluster.
+        /// The cluster's level.
         level: FeatureLevel,
-        /// The highest that the program understands.
+        /// The highest level that this program supports.
         max: FeatureLevel,
-        /// What to install.
+        /// The version to install.
         missing: Missing,
     },
-    /// An entry of the log cannot be read: a newer version wrote it.
+    /// A log entry cannot be decoded, because a newer version wrote it.
     #[error("log entry {index} has a format that this program does not know; {missing}")]
     UnknownEntry {
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
-        /// What to install.
+        /// The version to install.
         missing: Missing,
-        /// What the decoder says.
+        /// The decoder's error.
         #[source]
         source: minicbor::decode::Error,
     },
-    /// A snapshot cannot be read.
+    /// A snapshot cannot be decoded.
     #[error(
         "the snapshot at entry {index} has a format that this program does not know; \
          {missing}"
     )]
     UnknownSnapshot {
-        /// The last entry in it.
+        /// The index of the snapshot's last entry.
         index: LogIndex,
-        /// What to install.
+        /// The version to install.
         missing: Missing,
-        /// What the decoder says.
+        /// The decoder's error.
         #[source]
         source: minicbor::decode::Error,
     },
-    /// An entry broke a rule of the state, and cannot even be refused.
+    /// An entry violated a rule of the state, and rolling back to reject it failed too.
     #[error("log entry {index} breaks a rule of the state, and could not be rejected")]
     Broken {
-        /// The entry that was applied.
+        /// The index of the entry.
         index: LogIndex,
     },
-    /// This member holds something else than the others. What it would answer may be wrong.
+    /// This member's state differs from that of the others, so its replies may be wrong.
     #[error(
         "this coordinator differs from the others at log entry {index}: {what}. It stops to \
          avoid serving inconsistent state"
     )]
     Differs {
-        /// An entry that both had applied.
+        /// An entry that both members had applied.
         index: LogIndex,
-        /// What differs, and from whose.
+        /// Which part of the state differs, and from which member.
         what: String,
     },
-    /// The folder is an older copy of itself.
+    /// The data directory was replaced by an older copy of itself.
     #[error(
         "the data directory was rolled back to an older copy: coordinator {from} has a \
          record of {what}, which the directory lacks. Do not use it again: Raft is unsafe \
          with lost votes or entries"
     )]
     OldCopy {
-        /// Who knows.
+        /// The member that has a record of the lost data.
         from: MemberId,
-        /// What is missing.
+        /// The lost data: a vote or log entries.
         what: &'static str,
     },
-    /// It is no member any more.
+    /// This member was removed from the cluster.
     #[error(
         "this coordinator was removed from the cluster, according to coordinator {by}; its \
          data directory is out of date"
     )]
     Removed {
-        /// Who says so.
+        /// The member that reported the removal.
         by: MemberId,
     },
-    /// The consensus stopped by itself.
+    /// Raft, or another Tokio task of the member, exited unexpectedly.
     #[error("Raft stopped: {0}")]
     Consensus(String),
-    /// The disk does not answer, and nobody took the lead over.
+    /// A flush has been stuck for this many milliseconds, and no other member has taken over the
+    /// leadership.
     #[error("the disk has not finished a flush for {0} ms, and no other coordinator took over")]
     StuckDisk(u64),
 }
 
-/// The program that would understand, as far as this one can tell.
+/// Identifies the version to install when this program is too old. Displays as advice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// The version that runs.
+    /// The running version.
     pub own: &'static str,
-    /// The version that asked for the level of the cluster; empty: it is not known. If it
-    /// is the one that runs, a later one is wanted, whose number nobody wrote down.
+    /// The version that raised the cluster to its feature level, or empty if that is unknown. If it
+    /// equals the running version, a later version is needed whose number was not recorded.
     pub version: String,
 }
 
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Missing { own, version } = self;
-        write!(f, "this is version {own}: install ")?;
-        if version.is_empty() || version == own {
+        let Missing { own: running_version, version: required_version } = self;
+        write!(f, "this is version {running_version}: install ")?;
+        if required_version.is_empty() || required_version == running_version {
             write!(f, "the version that the others have")
         } else {
-            write!(f, "version {version} or a later one")
+            write!(f, "version {required_version} or a later one")
         }
     }
 }
 
 impl FatalError {
-    /// Whether another version of the program is wanted. The folder is well.
+    /// Whether the error calls for a newer version of the program. The data directory is intact.
     #[must_use]
     pub fn is_of_version(&self) -> bool {
         match self {
@@ -138,7 +140,7 @@ impl FatalError {
         }
     }
 
-    /// The page that says more.
+    /// The error code, which names a page of the manual.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -153,7 +155,7 @@ impl FatalError {
         }
     }
 
-    /// Whether what is in the folder cannot be relied on: to start the process again does not
+    /// Whether the contents of the data directory cannot be trusted, so that a restart does not
     /// help.
     #[must_use]
     pub fn is_of_content(&self) -> bool {
@@ -172,13 +174,13 @@ impl FatalError {
 }
 
 impl From<std::io::Error> for FatalError {
-    /// Work that was cut off because the process ends.
+    /// Converts the error of blocking work that was interrupted because the process is exiting.
     fn from(source: std::io::Error) -> FatalError {
         FatalError::Storage(source.into())
     }
 }
 
-/// Where the first fatal error is kept. Clones are the same place.
+/// Holds the first fatal error. Clones share one slot.
 #[derive(Clone, Debug)]
 pub(crate) struct Fault(watch::Sender<Option<Arc<FatalError>>>);
 
@@ -187,16 +189,16 @@ impl Fault {
         Fault(watch::Sender::new(None))
     }
 
-    /// Keeps the error, unless there was one before it.
+    /// Stores and logs the error, unless the slot already has one.
     pub(crate) fn set(&self, error: FatalError) {
-        self.0.send_if_modified(|kept| {
-            let first = kept.is_none();
-            if first {
+        self.0.send_if_modified(|slot| {
+            let is_first = slot.is_none();
+            if is_first {
                 let error_chain: &dyn std::error::Error = &error;
                 tracing::error!(error = error_chain, "fatal error; the coordinator stops");
-                *kept = Some(Arc::new(error));
+                *slot = Some(Arc::new(error));
             }
-            first
+            is_first
         });
     }
 

@@ -1,4 +1,4 @@
-//! The state of a member that does not run.
+//! Rebuilds the state of a stopped member from its snapshot and its log.
 
 use super::applied::Shared;
 use super::fault::{FatalError, Fault};
@@ -12,44 +12,52 @@ use std::sync::Arc;
 use yard_common::id::LogIndex;
 use yard_core::state::State;
 
-/// A state and what it stands for.
+/// The state of a stopped member, with its position in the log.
 pub struct Held {
     /// The state after the last entry.
     pub state: State,
-    /// The last entry; none: there is nothing.
+    /// The last entry. `None` if there is neither a snapshot nor an entry.
     pub last: Option<Position>,
-    /// The members there.
+    /// The membership as of that entry.
     pub members: Members,
 }
 
-/// The last snapshot with the whole log applied to it. Nothing here tells which of the last entries
-/// a majority had: all of them count, since whatever was answered is among them.
+/// Loads the last snapshot and applies the whole log to it. The files do not record which of the
+/// last entries were committed. All are applied, because they include every acknowledged write.
 ///
 /// # Errors
 /// If the snapshot or an entry cannot be read or applied.
 pub async fn held(log: &Log, snapshots: Snapshots, build: Build) -> Result<Held, FatalError> {
-    let shared = Shared::new();
-    let found = snapshots.found().cloned();
-    if let Some(snapshot) = found {
+    let shared_state = Shared::new();
+    let latest_snapshot = snapshots.found().cloned();
+    if let Some(snapshot) = latest_snapshot {
         let meta = snapshot.meta().clone();
         let state = run_blocking(&**snapshots.env(), move || load(&snapshot, &build)).await?;
-        shared.install(state, meta);
+        shared_state.install(state, meta);
     }
-    let current = Arc::default();
-    let fault = Fault::new();
-    let machine = StateMachine { shared: shared.clone(), snapshots, current, build, fault };
-    let end = log.ends().1.map_or(0, |last| last.index.0 + 1);
+    let current_snapshot = Arc::default();
+    let fatal_error = Fault::new();
+    let state_machine = StateMachine {
+        shared: shared_state.clone(),
+        snapshots,
+        current: current_snapshot,
+        build,
+        fault: fatal_error,
+    };
+    let (_, last_position) = log.ends();
+    let end_index = last_position.map_or(0, |position| position.index.0 + 1);
     loop {
-        let next = LogIndex(shared.state().0.0 + 1);
-        let read = log.read(next, LogIndex(end), ENTRIES_READ_BYTES_MAX).await;
-        let entries = read.map_err(FatalError::Storage)?;
+        let (applied_index, _) = shared_state.state();
+        let next_index = LogIndex(applied_index.0 + 1);
+        let read_result = log.read(next_index, LogIndex(end_index), ENTRIES_READ_BYTES_MAX).await;
+        let entries = read_result.map_err(FatalError::Storage)?;
         if entries.is_empty() {
             break;
         }
         for entry in entries {
-            machine.apply_entry(entry_to_raft(entry))?;
+            state_machine.apply_entry(entry_to_raft(entry))?;
         }
     }
-    let inner = shared.lock();
+    let inner = shared_state.lock();
     Ok(Held { state: inner.state.clone(), last: inner.last, members: inner.members.clone() })
 }

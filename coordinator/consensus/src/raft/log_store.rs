@@ -18,7 +18,7 @@ use std::ops::{Bound, RangeBounds};
 use tokio::time::Instant;
 use yard_common::id::LogIndex;
 
-/// The log of this member.
+/// This member's log, behind openraft's storage traits.
 #[derive(Clone)]
 pub(super) struct LogStore {
     pub(super) log: Log,
@@ -27,34 +27,42 @@ pub(super) struct LogStore {
 }
 
 impl LogStore {
-    /// Remembers what ends the process, in our words; openraft gets the text.
+    /// Records a storage error as fatal, and returns its message as an error for openraft.
     fn fail(&self, error: StorageError) -> io::Error {
-        let text = error.to_string();
+        let message = error.to_string();
         self.fault.set(FatalError::Storage(error));
-        io::Error::other(text)
+        io::Error::other(message)
     }
 
-    async fn read(&self, from: u64, to: u64, max: usize) -> Result<Vec<RaftEntry>, io::Error> {
-        let from = index_to_ours(from);
-        let to = LogIndex(to.saturating_add(1));
-        let entries = self.log.read(from, to, max).await.map_err(|error| self.fail(error))?;
+    /// Reads the entries `start..end`, given in openraft's numbering, up to about `bytes_max`.
+    async fn read(
+        &self,
+        start: u64,
+        end: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        let start_index = index_to_ours(start);
+        // Like `index_to_ours`, but `end` may be `u64::MAX`.
+        let end_index = LogIndex(end.saturating_add(1));
+        let read_result = self.log.read(start_index, end_index, bytes_max).await;
+        let entries = read_result.map_err(|error| self.fail(error))?;
         Ok(entries.into_iter().map(entry_to_raft).collect())
     }
 }
 
-/// A range as `from .. to`.
+/// The inclusive start and the exclusive end of a range.
 fn ends(range: &impl RangeBounds<u64>) -> (u64, u64) {
-    let from = match range.start_bound() {
-        Bound::Included(from) => *from,
-        Bound::Excluded(before) => before.saturating_add(1),
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(excluded) => excluded.saturating_add(1),
         Bound::Unbounded => 0,
     };
-    let to = match range.end_bound() {
-        Bound::Included(last) => last.saturating_add(1),
-        Bound::Excluded(to) => *to,
+    let end = match range.end_bound() {
+        Bound::Included(included) => included.saturating_add(1),
+        Bound::Excluded(end) => *end,
         Bound::Unbounded => u64::MAX,
     };
-    (from, to)
+    (start, end)
 }
 
 impl RaftLogReader<Config> for LogStore {
@@ -62,8 +70,8 @@ impl RaftLogReader<Config> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = ends(&range);
-        self.read(from, to, usize::MAX).await
+        let (start, end) = ends(&range);
+        self.read(start, end, usize::MAX).await
     }
 
     async fn limited_get_log_entries(
@@ -74,7 +82,7 @@ impl RaftLogReader<Config> for LogStore {
         self.read(start, end, ENTRIES_READ_BYTES_MAX).await
     }
 
-    /// Piece by piece: after a restart the whole log may have to be applied.
+    /// Reads in batches, because after a restart the whole log may have to be applied.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -82,20 +90,21 @@ impl RaftLogReader<Config> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = ends(&range);
-        let pieces = stream::unfold((self.clone(), from), move |(store, from)| async move {
-            if from >= to {
+        let (start, end) = ends(&range);
+        let batches = stream::unfold((self.clone(), start), move |(store, start)| async move {
+            if start >= end {
                 return None;
             }
-            let piece = store.read(from, to, ENTRIES_READ_BYTES_MAX).await;
-            // The first piece may begin after entries that were purged.
-            let next = match &piece {
+            let batch = store.read(start, end, ENTRIES_READ_BYTES_MAX).await;
+            // The first batch begins after `start` if entries were purged, so continue after the
+            // last entry that was read.
+            let next_start = match &batch {
                 Ok(entries) => entries.last().map(|entry| entry.log_id.index + 1)?,
-                Err(_) => to,
+                Err(_) => end,
             };
-            Some((piece, (store, next)))
+            Some((batch, (store, next_start)))
         });
-        let entries = pieces.flat_map(|piece| match piece {
+        let entries = batches.flat_map(|batch| match batch {
             Ok(entries) => stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
             Err(error) => stream::iter(vec![Err(error)]),
         });
@@ -111,10 +120,10 @@ impl RaftLogStorage<Config> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<Config>, io::Error> {
-        let (purged, last) = self.log.ends();
+        let (last_purged, last_position) = self.log.ends();
         Ok(LogState {
-            last_purged_log_id: purged.map(position_to_raft),
-            last_log_id: last.map(position_to_raft),
+            last_purged_log_id: last_purged.map(position_to_raft),
+            last_log_id: last_position.map(position_to_raft),
         })
     }
 
@@ -123,8 +132,8 @@ impl RaftLogStorage<Config> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf<Config>) -> Result<(), io::Error> {
-        let saved = self.log.save_vote(vote_to_ours(vote)).await;
-        saved.map_err(|error| self.fail(error))
+        let save_result = self.log.save_vote(vote_to_ours(vote)).await;
+        save_result.map_err(|error| self.fail(error))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Config>) -> Result<(), io::Error>
@@ -134,23 +143,27 @@ impl RaftLogStorage<Config> for LogStore {
     {
         let entries = entries.into_iter().map(entry_to_ours).collect();
         let store = self.clone();
-        let begun = Instant::now();
-        let done = move |outcome: Result<(), StorageError>| {
-            store.flushes.record(begun.elapsed());
+        let started_at = Instant::now();
+        let on_flushed = move |outcome: Result<(), StorageError>| {
+            store.flushes.record(started_at.elapsed());
             callback.io_completed(outcome.map_err(|error| store.fail(error)));
         };
-        let queued = self.log.append(entries, Box::new(done)).await;
-        queued.map_err(|error| self.fail(error))
+        let enqueue_result = self.log.append(entries, Box::new(on_flushed)).await;
+        enqueue_result.map_err(|error| self.fail(error))
     }
 
-    async fn truncate_after(&mut self, last: Option<LogIdOf<Config>>) -> Result<(), io::Error> {
-        let after = last.map_or(LogIndex(0), |last| index_to_ours(last.index));
-        let queued = self.log.truncate_after(after).await;
-        queued.map_err(|error| self.fail(error))
+    async fn truncate_after(
+        &mut self,
+        last_retained: Option<LogIdOf<Config>>,
+    ) -> Result<(), io::Error> {
+        let last_retained_index =
+            last_retained.map_or(LogIndex(0), |log_id| index_to_ours(log_id.index));
+        let enqueue_result = self.log.truncate_after(last_retained_index).await;
+        enqueue_result.map_err(|error| self.fail(error))
     }
 
-    async fn purge(&mut self, upto: LogIdOf<Config>) -> Result<(), io::Error> {
-        let queued = self.log.purge(position_to_ours(&upto)).await;
-        queued.map_err(|error| self.fail(error))
+    async fn purge(&mut self, last_purged: LogIdOf<Config>) -> Result<(), io::Error> {
+        let enqueue_result = self.log.purge(position_to_ours(&last_purged)).await;
+        enqueue_result.map_err(|error| self.fail(error))
     }
 }

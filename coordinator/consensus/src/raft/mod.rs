@@ -1,9 +1,11 @@
-//! The consensus: openraft, with our bytes for everything that is stored or sent.
+//! Raft, implemented by openraft, with our own formats for everything that is stored or sent.
 //!
-//! **Invariants.** openraft's types stay in here, so that it can be replaced in one module. A
-//! leader's id is (term, member): two leaders may share a term. An entry is applied as a whole, and
-//! its index is the index of all of its commands; a change of the members is applied as the
-//! command `Members` by every member alike, at the entry that makes it.
+//! **Invariants.**
+//!
+//! - openraft's types stay inside this module, so that the library can be replaced in one place.
+//! - A leader's id is (term, member), because two leaders may share a term.
+//! - An entry is applied atomically, and all of its commands share its index.
+//! - Every member applies a membership entry as the command `Members`, at that entry's index.
 
 mod acks;
 mod applied;
@@ -72,7 +74,7 @@ use yard_common::id::{LeaderId, LogIndex, MemberId};
 /// openraft with our types.
 type RaftNode = openraft::Raft<Config, StateMachine>;
 
-/// The consensus of one member. Clones are the same one.
+/// The Raft node of one member. Clones share one node.
 #[derive(Clone)]
 pub(crate) struct Consensus {
     raft: RaftNode,
@@ -83,45 +85,46 @@ pub(crate) struct Consensus {
     snapshot: Arc<Mutex<Option<Snapshot>>>,
 }
 
-/// What this member is at the moment.
+/// This member's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It was elected. It may have been deposed already and not know it.
+    /// This member was elected. It may have been deposed since, without knowing it.
     Leads(LeaderId),
-    /// It follows, if it knows whom.
+    /// This member is not the leader. Holds the leader's id, if that is known.
     Follows(Option<MemberId>),
 }
 
-/// Tells of changes of the role.
+/// Watches this member's role.
 pub(crate) struct Roles {
     metrics: WatchReceiverOf<Config, openraft::metrics::RaftServerMetrics<Config>>,
     own: MemberId,
 }
 
-/// Why something that only a leader does was not done.
+/// Why a Raft operation, such as a write or a read confirmation, did not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotDone {
-    /// It has had no effect; this member may know who leads.
+    /// This member is not the leader, and the operation had no effect. Holds the leader's id, if
+    /// that is known.
     NotLeader(Option<MemberId>),
-    /// It may take effect yet, or not.
+    /// The operation may or may not take effect.
     Unknown,
-    /// This member has stopped; it has had no effect.
+    /// This member has stopped, and the operation had no effect.
     Stopped,
 }
 
-/// Why a change of the members was not made.
+/// Why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembersError {
-    /// Only the leader can.
+    /// Only the leader can change the membership.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         hint: Option<MemberId>,
     },
-    /// The change is not possible as things are.
+    /// The change is not possible now, for this reason.
     #[error("{0}")]
     Refused(String),
-    /// The lead was lost meanwhile; whether the change was made will be seen.
+    /// Leadership was lost during the change, which may or may not take effect.
     #[error("leadership was lost; check `yard cluster status` to see whether the change was made")]
     Unknown,
     /// This member has stopped.
@@ -129,30 +132,38 @@ pub enum MembersError {
     Stopped,
 }
 
-/// An entry that was handed to the consensus.
-pub(crate) struct Proposed(OneshotReceiverOf<Config, ClientWriteResult<Config>>, MemberId);
+/// An entry that was submitted to Raft, and whose outcome is pending.
+pub(crate) struct Proposed {
+    result_rx: OneshotReceiverOf<Config, ClientWriteResult<Config>>,
+    own_id: MemberId,
+}
 
 impl Proposed {
-    /// What came of it: its index, and the outcome of each command.
+    /// Waits until the entry is applied. Returns its index, and the outcome of each command.
     pub(crate) async fn outcome(self) -> Result<(LogIndex, Outcomes), NotDone> {
-        match self.0.await {
+        match self.result_rx.await {
             Ok(Ok(written)) => Ok((types::index_to_ours(written.log_id.index), written.data)),
-            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(forwarded(&forward, self.1)),
+            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+                Err(forwarded(&forward, self.own_id))
+            }
             Ok(Err(ClientWriteError::PreconditionFailed(_))) => Err(NotDone::NotLeader(None)),
-            // Cut off by a new leader here, but it may have kept it elsewhere.
+            // A new leader truncated the entry from this log, but it may survive on other members.
             Ok(Err(_)) | Err(_) => Err(NotDone::Unknown),
         }
     }
 }
 
-fn forwarded(forward: &ForwardToLeader<Config>, own: MemberId) -> NotDone {
-    // A leader without its lease names nobody; one that was asked to hand over may name itself.
-    NotDone::NotLeader(forward.leader_id.map(MemberId).filter(|hint| *hint != own))
+fn forwarded(forward: &ForwardToLeader<Config>, own_id: MemberId) -> NotDone {
+    // The hint is empty on a leader without its lease, and may be the member's own id during a
+    // leadership transfer.
+    NotDone::NotLeader(forward.leader_id.map(MemberId).filter(|hint| *hint != own_id))
 }
 
-/// The settings for links with this round trip. A heartbeat whose answer takes longer than the
-/// period of heartbeats counts as lost, however often it arrives: a leader without answers has no
-/// lease and commits nothing. A vote must be answered within the shortest election timeout.
+/// The openraft settings for a network with this round-trip time.
+///
+/// The heartbeat interval must exceed the round trip. A later reply counts as lost, and a leader
+/// without replies has no lease and commits nothing. Likewise, a vote request must be answered
+/// within the shortest election timeout.
 fn config(round_trip_ms: u64) -> openraft::Config {
     let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_ms();
     openraft::Config {
@@ -160,13 +171,13 @@ fn config(round_trip_ms: u64) -> openraft::Config {
         heartbeat_interval: heartbeat_ms,
         election_timeout_min: 3 * heartbeat_ms,
         election_timeout_max: 8 * heartbeat_ms,
-        // One candidate that cannot win must not depose a leader that is well.
+        // A candidate that cannot win must not depose a healthy leader.
         enable_pre_vote: Some(true),
-        // A leader that restarts has forgotten what it applied: it stands for election again.
+        // A restarted leader has lost its applied state, so it must be elected again.
         enable_leader_restore: Some(false),
-        // By bytes of the log, not by entries; `Service` sees to it.
+        // The watchdog triggers snapshots by the log's size in bytes, not by its number of entries.
         snapshot_policy: SnapshotPolicy::Never,
-        // For the last piece, after which all of the state is decoded.
+        // Applies to the last chunk, whose reply waits until the whole state is decoded.
         install_snapshot_timeout: 120_000,
         max_in_snapshot_log_to_keep: LOG_KEPT_ENTRIES,
         replication_lag_threshold: LOG_KEPT_ENTRIES,
@@ -174,7 +185,7 @@ fn config(round_trip_ms: u64) -> openraft::Config {
     }
 }
 
-/// What the consensus is built on.
+/// The components and settings that Raft needs.
 pub(crate) struct Parts {
     pub(crate) own: MemberId,
     /// The longest usual round trip between members.
@@ -191,86 +202,106 @@ pub(crate) struct Parts {
 }
 
 impl Consensus {
-    /// This member.
+    /// This member's id.
     pub(crate) fn own(&self) -> MemberId {
         self.own
     }
 
-    /// Starts it. The state is that of the last snapshot until a leader is known.
-    pub(crate) async fn start(parts: Parts) -> Result<Consensus, FatalError> {
-        let Parts { own, round_trip_ms, env, log, snapshots, transport, .. } = parts;
-        let Parts { shared, fault, acks, disk_space, build, .. } = parts;
-        let incoming = Incoming::new(snapshots.clone(), disk_space);
-        let snapshot = Arc::new(Mutex::new(snapshots.found().cloned()));
-        let current = Arc::clone(&snapshot);
-        let machine = StateMachine { shared, snapshots, current, build, fault: fault.clone() };
-        let network = Network { transport, env: Arc::clone(&env), own, acks };
-        let flushes = FsyncLatency::new();
+    /// Starts Raft. The state remains that of the last snapshot until a leader is known.
+    pub(crate) async fn start(dependencies: Parts) -> Result<Consensus, FatalError> {
+        let Parts { own: own_id, round_trip_ms, env, log, snapshots, transport, .. } = dependencies;
+        let Parts { shared: shared_state, fault: fatal_error, acks, disk_space, build, .. } =
+            dependencies;
+        let snapshot_receiver = Incoming::new(snapshots.clone(), disk_space);
+        let current_snapshot = Arc::new(Mutex::new(snapshots.found().cloned()));
+        let state_machine = StateMachine {
+            shared: shared_state,
+            snapshots,
+            current: Arc::clone(&current_snapshot),
+            build,
+            fault: fatal_error.clone(),
+        };
+        let network = Network { transport, env: Arc::clone(&env), own: own_id, acks };
+        let fsync_latency = FsyncLatency::new();
         let gauge = log.gauge();
-        let store = LogStore { log, fault, flushes: flushes.clone() };
+        let log_store = LogStore { log, fault: fatal_error, flushes: fsync_latency.clone() };
         let config = config(round_trip_ms).validate().expect("the settings are checked by a test");
-        let raft = RaftNode::new(own.0, Arc::new(config), network, store, machine);
-        let raft = runtime::within(env, raft).await;
-        let raft = raft.map_err(|error| FatalError::Consensus(error.to_string()))?;
+        let raft_startup =
+            RaftNode::new(own_id.0, Arc::new(config), network, log_store, state_machine);
+        let start_result = runtime::within(env, raft_startup).await;
+        let raft = start_result.map_err(|error| FatalError::Consensus(error.to_string()))?;
         let voters: Vec<u64> = raft.voter_ids().collect();
-        if voters == [own.0] {
-            // Nobody else could be elected, so there is nothing to wait for.
-            let elected = raft.trigger().elect(false).await;
-            elected.map_err(|error| FatalError::Consensus(error.to_string()))?;
+        if voters == [own_id.0] {
+            // The only voter need not wait for an election timeout.
+            let uses_pre_vote = false;
+            let election_result = raft.trigger().elect(uses_pre_vote).await;
+            election_result.map_err(|error| FatalError::Consensus(error.to_string()))?;
         }
-        Ok(Consensus { raft, own, incoming, flushes, log: gauge, snapshot })
+        Ok(Consensus {
+            raft,
+            own: own_id,
+            incoming: snapshot_receiver,
+            flushes: fsync_latency,
+            log: gauge,
+            snapshot: current_snapshot,
+        })
     }
 
-    /// The role, and its changes.
+    /// Watches this member's role.
     pub(crate) fn roles(&self) -> Roles {
         Roles { metrics: self.raft.server_metrics(), own: self.own }
     }
 
-    /// Pauses Raft's timer while this member leads alone: it has no heartbeats to send and no
-    /// election to start. Call it after each change of [`Roles`], which includes the membership.
+    /// Pauses Raft's timer while this member is the leader and the only member: it has no
+    /// heartbeats to send and no election to start. Call it after each change that [`RoleWatcher`]
+    /// reports, which includes membership changes.
     pub(crate) fn adjust_ticks(&self) {
-        let leads = matches!(self.roles().current(), Role::Leads(_));
-        self.raft.runtime_config().tick(!(leads && self.peers().into_keys().eq([self.own])));
+        let is_leader = matches!(self.roles().current(), Role::Leads(_));
+        let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own]);
+        self.raft.runtime_config().tick(!is_sole_leader);
     }
 
-    /// Hands commands over that `leader`, which is this member, has stamped. Order is kept.
+    /// Submits encoded commands as one entry. `leader` is this member's leader id, with which the
+    /// commands were stamped. Entries enter the log in the order of the calls.
     pub(crate) async fn propose(
         &self,
         leader: LeaderId,
         commands: Bytes,
     ) -> Result<Proposed, NotDone> {
-        let (responder, outcome) = ProgressResponder::complete_only();
+        let (responder, result_rx) = ProgressResponder::complete_only();
         let write = self.raft.write(Commands(commands));
         let write = write.with_leader(leader_to_raft(leader)).responder(responder);
         write.await.map_err(|_| NotDone::Stopped)?;
-        Ok(Proposed(outcome, self.own))
+        Ok(Proposed { result_rx, own_id: self.own })
     }
 
-    /// Whether this member leads and a majority answered it lately. Alone it always does.
+    /// Whether this member is the leader, and a majority has responded within the longest election
+    /// timeout. A leader that is the only voter always holds this lease.
     pub(crate) fn holds_lease(&self) -> bool {
         if self.raft.voter_ids().count() <= 1 {
             return self.raft.is_leader();
         }
-        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
-        let acked = self.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
-        acked.is_some_and(|acked| acked.elapsed() < lease)
+        let lease_duration = Duration::from_millis(self.raft.config().election_timeout_max);
+        let quorum_acked_at =
+            self.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
+        quorum_acked_at.is_some_and(|quorum_acked_at| quorum_acked_at.elapsed() < lease_duration)
     }
 
-    /// Makes sure that this member leads, and that everything that was acked before this call is
-    /// applied here.
+    /// Confirms that this member is the leader, and waits until it has applied every write that was
+    /// acknowledged before this call.
     pub(crate) async fn confirm(&self) -> Result<(), NotDone> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(forwarded(&forward, self.own))
             }
-            // No majority answered: somebody else may lead by now.
+            // No majority responded, so another member may be the leader by now.
             Err(RaftError::APIError(_)) => Err(NotDone::NotLeader(None)),
             Err(RaftError::Fatal(_)) => Err(NotDone::Stopped),
         }
     }
 
-    /// Makes this member the only one of a cluster that has no log yet.
+    /// Creates a cluster with this member as its only voter. The log must be empty.
     pub(crate) async fn initialize(&self, peer: Peer) -> Result<(), MembersError> {
         match self.raft.initialize(BTreeMap::from([(self.own.0, peer)])).await {
             Ok(()) => Ok(()),
@@ -279,20 +310,21 @@ impl Consensus {
         }
     }
 
-    /// Adds a member that listens; with `wait`, once it is almost up to date.
+    /// Adds a learner. With `should_wait`, returns only once the learner has nearly caught up.
     pub(crate) async fn add_learner(
         &self,
         id: MemberId,
         peer: Peer,
-        wait: bool,
+        should_wait: bool,
     ) -> Result<(), MembersError> {
-        self.explain(self.raft.add_learner(id.0, peer, wait).await.map(|_| ()))
+        self.explain(self.raft.add_learner(id.0, peer, should_wait).await.map(|_| ()))
     }
 
-    /// Makes these the voters. Who votes no more leaves the cluster.
+    /// Makes these members the voters. A former voter that is not among them leaves the cluster.
     pub(crate) async fn change(&self, voters: BTreeSet<MemberId>) -> Result<(), MembersError> {
         let voters: BTreeSet<u64> = voters.into_iter().map(|id| id.0).collect();
-        self.explain(self.raft.change_membership(voters, false).await.map(|_| ()))
+        let retains_removed_voters = false;
+        self.explain(self.raft.change_membership(voters, retains_removed_voters).await.map(|_| ()))
     }
 
     fn explain(
@@ -313,12 +345,12 @@ impl Consensus {
         }
     }
 
-    /// The time within which 99 of 100 of the latest writes of the log were durable.
+    /// The 99th percentile of the time that recent log writes took to become durable.
     pub(crate) fn flush_p99_us(&self) -> Option<u64> {
         self.flushes.p99_us()
     }
 
-    /// Begins to write a snapshot.
+    /// Starts writing a snapshot.
     pub(crate) async fn take_snapshot(&self) -> Result<(), NotDone> {
         self.raft.trigger().snapshot().await.map_err(|_| NotDone::Stopped)
     }
@@ -328,80 +360,79 @@ impl Consensus {
         Replay::new(self.log.clone(), Arc::clone(&self.snapshot), build)
     }
 
-    /// The last entry and the size in bytes of the latest snapshot.
+    /// The index of the latest snapshot's last entry, and the snapshot's size in bytes.
     pub(crate) fn snapshot(&self) -> Option<(LogIndex, u64)> {
         let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
         snapshot.as_ref().map(|snapshot| (snapshot.meta().last.index, snapshot.bytes()))
     }
 
-    /// Who gets the log, and how to reach them, as of the last entry of the log.
+    /// The addresses of all voters and learners, as of the last entry of the log.
     pub(crate) fn peers(&self) -> BTreeMap<MemberId, Peer> {
-        self.roster().1
+        let (_, peers) = self.roster();
+        peers
     }
 
-    /// The same with the entry that says so. Who keeps a list takes a later one for it: a list with
-    /// the number of an earlier one would never be replaced.
+    /// The index of the latest membership entry, and the addresses in that entry. They are read
+    /// atomically, because callers that cache the list use the index as its version: with a
+    /// mismatched index, a stale list might never be replaced.
     pub(crate) fn roster(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let known = &metrics.membership_config;
-        let peers = known.nodes().map(|(id, peer)| (MemberId(*id), peer.clone()));
-        (types::position_of(known), peers.collect())
+        let membership = &metrics.membership_config;
+        let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone()));
+        (types::position_of(membership), peers.collect())
     }
 
-    /// The number of that entry.
+    /// The index of the latest membership entry.
     pub(crate) fn roster_index(&self) -> LogIndex {
         types::position_of(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    /// Whose word counts, as of the last entry of the log.
+    /// The voters, as of the last entry of the log.
     pub(crate) fn voters(&self) -> BTreeSet<MemberId> {
         self.raft.voter_ids().map(MemberId).collect()
     }
 
-    /// Answers a message of another member.
-    pub(crate) async fn answer(
-        &self,
-        question: Question,
-        body: &[u8],
-    ) -> Result<Bytes, AnswerError> {
-        inbound::answer(&self.raft, &self.incoming, question, body).await
+    /// Handles a Raft request from another member.
+    pub(crate) async fn answer(&self, kind: Question, body: &[u8]) -> Result<Bytes, AnswerError> {
+        inbound::answer(&self.raft, &self.incoming, kind, body).await
     }
 
-    /// Waits until it has stopped by itself, and says why.
+    /// Waits until the Raft task has exited, and returns the reason.
     pub(crate) async fn failed(&self) -> String {
-        // These close when the task exits. The complete metrics change with every log entry.
-        let mut roles = self.raft.server_metrics();
-        while roles.changed().await.is_ok() {}
+        // The channel closes when the task exits. The full metrics would do too, but they change
+        // with every log entry.
+        let mut server_metrics = self.raft.server_metrics();
+        while server_metrics.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {
             Err(Fatal::Stopped) | Ok(()) => "the Raft task exited".into(),
             Err(error) => error.to_string(),
         }
     }
 
-    /// Stops it.
+    /// Stops Raft.
     pub(crate) async fn shutdown(&self) {
-        // It has stopped by itself, or it stops now: both are what is wanted.
+        // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;
     }
 }
 
 impl Roles {
-    /// What this member is now.
+    /// This member's current role.
     pub(crate) fn current(&self) -> Role {
         let metrics = self.metrics.borrow_watched();
         let leader = leader_to_ours(&metrics.vote.leader_id);
-        let elected = metrics.vote.committed && leader.member == self.own;
+        let is_elected = metrics.vote.committed && leader.member == self.own;
         match metrics.state {
-            ServerState::Leader if elected => Role::Leads(leader),
+            ServerState::Leader if is_elected => Role::Leads(leader),
             _ => {
-                let known = metrics.current_leader.map(MemberId);
-                Role::Follows(known.filter(|known| *known != self.own))
+                let leader_hint = metrics.current_leader.map(MemberId);
+                Role::Follows(leader_hint.filter(|id| *id != self.own))
             }
         }
     }
 
-    /// Waits for a change. False: there will be none any more.
+    /// Waits for a change of the role or the membership. Returns false once Raft has stopped.
     pub(crate) async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }

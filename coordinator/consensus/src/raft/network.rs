@@ -1,4 +1,4 @@
-//! Outgoing Raft messages.
+//! Sends Raft requests to other members.
 
 use super::acks::Acks;
 use super::piggyback::piggyback;
@@ -33,15 +33,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_common::id::MemberId;
 
-/// How long the flush of entries at a follower may take. openraft's own limit is the period of
-/// heartbeats: on a slow disk everything would be sent again and again.
+/// How long a follower may take to flush entries. openraft's own timeout is the heartbeat interval,
+/// with which a follower on a slow disk would receive every entry many times.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one piece of a snapshot may take, the last one apart.
+/// The timeout for each snapshot chunk except the last.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<Config>, RPCError<Config>>>;
 
-/// Reaches all members.
+/// Creates the links to other members.
 #[derive(Clone)]
 pub(super) struct Network {
     pub(super) transport: Arc<dyn Transport>,
@@ -50,7 +50,7 @@ pub(super) struct Network {
     pub(super) acks: Acks,
 }
 
-/// Reaches one member on one lane.
+/// Sends requests to one member on one lane.
 pub(super) struct Link {
     network: Network,
     to: MemberId,
@@ -59,122 +59,124 @@ pub(super) struct Link {
 }
 
 impl Network {
-    fn link(&self, to: u64, peer: &Peer, lane: Lane) -> Link {
-        Link { network: self.clone(), to: MemberId(to), peer: peer.clone(), lane }
+    fn link(&self, target: u64, peer: &Peer, lane: Lane) -> Link {
+        Link { network: self.clone(), to: MemberId(target), peer: peer.clone(), lane }
     }
 }
 
 impl RaftNetworkFactory<Config> for Network {
     type Network = Link;
 
-    async fn new_client(&mut self, to: u64, peer: &Peer) -> Link {
-        self.link(to, peer, Lane::Log)
+    async fn new_client(&mut self, target: u64, peer: &Peer) -> Link {
+        self.link(target, peer, Lane::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, to: u64, peer: &Peer) -> Link {
-        self.link(to, peer, Lane::Control)
+    async fn new_heartbeat_client(&mut self, target: u64, peer: &Peer) -> Link {
+        self.link(target, peer, Lane::Control)
     }
 
-    async fn new_snapshot_client(&mut self, to: u64, peer: &Peer) -> Link {
-        self.link(to, peer, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, target: u64, peer: &Peer) -> Link {
+        self.link(target, peer, Lane::Snapshot)
     }
 }
 
 impl Link {
-    async fn ask<A, S>(
+    /// Sends a request, and decodes its reply.
+    async fn ask<Rpc, Reply>(
         &self,
-        question: Question,
-        ask: &A,
-        deadline: Duration,
-    ) -> Result<S, RPCError<Config>>
+        kind: Question,
+        rpc: &Rpc,
+        timeout: Duration,
+    ) -> Result<Reply, RPCError<Config>>
     where
-        A: Encode<()>,
-        S: for<'b> Decode<'b, ()>,
+        Rpc: Encode<()>,
+        Reply: for<'b> Decode<'b, ()>,
     {
-        let lane = match question {
+        let lane = match kind {
             Question::Vote | Question::PreVote | Question::Transfer | Question::Compare => {
                 Lane::Control
             }
             Question::Append | Question::Snapshot => self.lane,
         };
-        let to = self.to;
+        let target = self.to;
         let peer = self.peer.clone();
-        let body = pack(ask);
-        let letter = Letter { to, peer, lane, question, body, deadline };
-        let answer = self.network.transport.ask(letter);
-        let answer = match tokio::time::timeout(deadline, answer).await {
-            Ok(answer) => answer.map_err(|error| self.explain(error, question, deadline))?,
-            Err(_) => return Err(self.too_late(question, deadline)),
+        let body = pack(rpc);
+        let request = Letter { to: target, peer, lane, question: kind, body, deadline: timeout };
+        let pending_reply = self.network.transport.ask(request);
+        let reply_bytes = match tokio::time::timeout(timeout, pending_reply).await {
+            Ok(result) => result.map_err(|error| self.explain(error, kind, timeout))?,
+            Err(_) => return Err(self.too_late(kind, timeout)),
         };
-        minicbor::decode(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        minicbor::decode(&reply_bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 
-    fn too_late(&self, question: Question, timeout: Duration) -> RPCError<Config> {
-        let action = match question {
+    fn too_late(&self, kind: Question, timeout: Duration) -> RPCError<Config> {
+        let action = match kind {
             Question::Append => RPCTypes::AppendEntries,
             Question::Vote | Question::PreVote => RPCTypes::Vote,
             Question::Snapshot => RPCTypes::InstallSnapshot,
             Question::Transfer | Question::Compare => RPCTypes::TransferLeader,
         };
-        let id = self.network.own.0;
+        let own_id = self.network.own.0;
         let target = self.to.0;
-        RPCError::Timeout(Timeout { action, id, target, timeout })
+        RPCError::Timeout(Timeout { action, id: own_id, target, timeout })
     }
 
     fn explain(
         &self,
         error: TransportError,
-        question: Question,
-        deadline: Duration,
+        kind: Question,
+        timeout: Duration,
     ) -> RPCError<Config> {
         match error {
             TransportError::Unreachable(..) => RPCError::Unreachable(Unreachable::new(&error)),
-            TransportError::Timeout(_) => self.too_late(question, deadline),
+            TransportError::Timeout(_) => self.too_late(kind, timeout),
             TransportError::Failed(..) => RPCError::Network(NetworkError::new(&error)),
         }
     }
 
     async fn ask_for_vote(
         &self,
-        question: Question,
-        rpc: VoteRequest<Config>,
-        deadline: Duration,
+        kind: Question,
+        request: VoteRequest<Config>,
+        timeout: Duration,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        let last = rpc.last_log_id.as_ref().map(position_to_ours);
-        let vote = vote_to_ours(&rpc.vote);
-        let ask = VoteRpc { vote, last, transfer: rpc.leadership_transfer };
-        let say: VoteReply = self.ask(question, &ask, deadline).await?;
-        let last = say.last.map(position_to_raft);
-        Ok(VoteResponse::new(vote_to_raft(say.vote), last, say.granted))
+        let last_position = request.last_log_id.as_ref().map(position_to_ours);
+        let vote = vote_to_ours(&request.vote);
+        let rpc = VoteRpc { vote, last: last_position, transfer: request.leadership_transfer };
+        let reply: VoteReply = self.ask(kind, &rpc, timeout).await?;
+        let last_log_id = reply.last.map(position_to_raft);
+        Ok(VoteResponse::new(vote_to_raft(reply.vote), last_log_id, reply.granted))
     }
 
-    /// Sends a snapshot piece by piece.
+    /// Sends a snapshot chunk by chunk.
     async fn send(
         &self,
         vote: VoteOf<Config>,
         snapshot: Snapshot,
-        last_timeout: Duration,
+        last_chunk_timeout: Duration,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let chunks = snapshot.chunks().max(1);
-        let mut chunk = 0;
-        while chunk < chunks {
-            let last = chunk + 1 == chunks;
-            let reading = snapshot.clone();
-            let read = run_blocking(&*self.network.env, move || reading.chunk(chunk)).await;
-            let bytes = read.map_err(|error: StorageError| {
+        let chunk_count = snapshot.chunks().max(1);
+        let mut chunk_index = 0;
+        while chunk_index < chunk_count {
+            let is_last_chunk = chunk_index + 1 == chunk_count;
+            let snapshot_clone = snapshot.clone();
+            let read_result =
+                run_blocking(&*self.network.env, move || snapshot_clone.chunk(chunk_index)).await;
+            let bytes = read_result.map_err(|error: StorageError| {
                 StreamingError::Network(NetworkError::new(&error))
             })?;
             let vote = vote_to_ours(&vote);
             let meta = snapshot.meta().clone();
-            let ask = SnapshotRpc { vote, meta, chunk, last, bytes };
-            let deadline = if last { last_timeout } else { CHUNK_TIMEOUT };
-            match self.ask(Question::Snapshot, &ask, deadline).await? {
-                SnapshotReply::Next => chunk += 1,
+            let rpc = SnapshotRpc { vote, meta, chunk: chunk_index, last: is_last_chunk, bytes };
+            let timeout = if is_last_chunk { last_chunk_timeout } else { CHUNK_TIMEOUT };
+            match self.ask(Question::Snapshot, &rpc, timeout).await? {
+                SnapshotReply::Next => chunk_index += 1,
                 SnapshotReply::Done(vote) => return Ok(SnapshotResponse::new(vote_to_raft(vote))),
                 SnapshotReply::Again => break,
             }
         }
-        // Another transfer came in between; openraft tries again after a pause.
+        // Another transfer has interrupted this one. openraft retries after a delay.
         Err(StreamingError::Unreachable(Unreachable::from_string(
             "snapshot chunks arrived out of order",
         )))
@@ -186,39 +188,42 @@ impl RaftNetworkV2<Config> for Link {
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Config>,
+        request: AppendEntriesRequest<Config>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Config>, RPCError<Config>> {
-        let ask = AppendRpc {
-            vote: vote_to_ours(&rpc.vote),
-            previous: rpc.prev_log_id.as_ref().map(position_to_ours),
-            entries: rpc.entries.into_iter().map(entry_to_ours).collect(),
-            commit: rpc.leader_commit.as_ref().map(position_to_ours),
+        let rpc = AppendRpc {
+            vote: vote_to_ours(&request.vote),
+            previous: request.prev_log_id.as_ref().map(position_to_ours),
+            entries: request.entries.into_iter().map(entry_to_ours).collect(),
+            commit: request.leader_commit.as_ref().map(position_to_ours),
         };
-        let deadline = match self.lane {
+        let timeout = match self.lane {
             Lane::Log => APPEND_TIMEOUT.max(option.hard_ttl()),
             Lane::Control | Lane::Snapshot => option.hard_ttl(),
         };
         let acks = &self.network.acks;
-        // As of now: a heartbeat may be overtaken by the entries that its answer lacks.
-        let acked = acks.of(self.to);
-        let last = ask.entries.last().map(|entry| entry.position);
-        let say = self.ask(Question::Append, &ask, deadline).await?;
-        if let AppendReply::All = say
-            && let Some(last) = last
+        // Read before sending. Entries may overtake a heartbeat and be acknowledged first, and the
+        // heartbeat's reply would then look as if the follower had lost them.
+        let previous_ack = acks.of(self.to);
+        let last_sent = rpc.entries.last().map(|entry| entry.position);
+        let reply = self.ask(Question::Append, &rpc, timeout).await?;
+        if let AppendReply::All = reply
+            && let Some(last_sent) = last_sent
         {
-            acks.note(self.to, ask.vote, last);
+            acks.note(self.to, rpc.vote, last_sent);
         }
-        Ok(match say {
+        Ok(match reply {
             AppendReply::All => AppendEntriesResponse::Success,
-            AppendReply::UpTo(last) => {
-                AppendEntriesResponse::PartialSuccess(last.map(position_to_raft))
+            AppendReply::UpTo(last_accepted) => {
+                AppendEntriesResponse::PartialSuccess(last_accepted.map(position_to_raft))
             }
-            AppendReply::Conflict if acked.is_some_and(|a| a.covers(ask.vote, ask.previous)) => {
+            AppendReply::Conflict
+                if previous_ack.is_some_and(|ack| ack.covers(rpc.vote, rpc.previous)) =>
+            {
                 tracing::error!(member = %self.to, "peer lost acknowledged entries: rolled back?");
-                let text =
+                let message =
                     format!("coordinator {} lacks log entries that it acknowledged", self.to);
-                return Err(RPCError::Unreachable(Unreachable::from_string(text)));
+                return Err(RPCError::Unreachable(Unreachable::from_string(message)));
             }
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
             AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote_to_raft(vote)),
@@ -234,26 +239,26 @@ impl RaftNetworkV2<Config> for Link {
         S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
     {
         let transport = Arc::clone(&self.network.transport);
-        let to = self.to;
+        let target = self.to;
         let lane = self.lane;
-        let is_urgent = move || !matches!(lane, Lane::Log) || transport.awaits_commits(to);
+        let is_urgent = move || !matches!(lane, Lane::Log) || transport.awaits_commits(target);
         stream_append_sequential(self, piggyback(input, is_urgent).boxed(), option)
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<Config>,
+        request: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_for_vote(Question::Vote, rpc, option.hard_ttl()).await
+        self.ask_for_vote(Question::Vote, request, option.hard_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
-        rpc: VoteRequest<Config>,
+        request: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_for_vote(Question::PreVote, rpc, option.hard_ttl()).await
+        self.ask_for_vote(Question::PreVote, request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -263,25 +268,25 @@ impl RaftNetworkV2<Config> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let send = self.send(vote, snapshot.snapshot, option.hard_ttl());
-        match select(pin!(send), pin!(cancel)).await {
-            Either::Left((sent, _)) => sent,
+        let transfer = self.send(vote, snapshot.snapshot, option.hard_ttl());
+        match select(pin!(transfer), pin!(cancel)).await {
+            Either::Left((result, _)) => result,
             Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
         }
     }
 
     async fn transfer_leader(
         &mut self,
-        rpc: TransferLeaderRequest<Config>,
+        request: TransferLeaderRequest<Config>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Config>, RPCError<Config>> {
-        let ask = TransferRpc {
-            from: vote_to_ours(rpc.from_leader()),
-            to: MemberId(*rpc.to_node_id()),
-            last: rpc.last_log_id().map(position_to_ours),
+        let rpc = TransferRpc {
+            from: vote_to_ours(request.from_leader()),
+            to: MemberId(*request.to_node_id()),
+            last: request.last_log_id().map(position_to_ours),
         };
-        let say = self.ask(Question::Transfer, &ask, option.hard_ttl()).await?;
-        Ok(match say {
+        let reply = self.ask(Question::Transfer, &rpc, option.hard_ttl()).await?;
+        Ok(match reply {
             TransferReply::Yes => Ok(()),
             TransferReply::OtherVote { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged {

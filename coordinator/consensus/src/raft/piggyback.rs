@@ -1,6 +1,7 @@
 //! Sends a new commit index with the next log entries, instead of in a message of its own.
 //!
-//! A follower handles one append at a time, so that message would delay the entries behind it.
+//! A follower handles one append at a time, so a separate message would delay the entries behind
+//! it.
 
 use super::types::Config;
 use futures_util::{Stream, StreamExt, stream};
@@ -8,13 +9,14 @@ use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long a commit index waits for entries.
+/// How long an append without entries waits for a later append to supersede it.
 const DELAY: Duration = Duration::from_millis(1);
 
 type Append = AppendEntriesRequest<Config>;
 
-/// Drops an append without entries if another follows soon, unless `is_urgent`. The next one of a
-/// stream starts at the same position, and has at least the same commit index.
+/// Drops an append without entries if another append follows within the delay, unless `is_urgent`
+/// returns true. Nothing is lost: the next append starts at the same position, and has at least the
+/// same commit index.
 pub(super) fn piggyback(
     appends: impl Stream<Item = Append> + Unpin,
     is_urgent: impl Fn() -> bool,
@@ -23,9 +25,9 @@ pub(super) fn piggyback(
         let mut append = appends.next().await?;
         if append.entries.is_empty()
             && !is_urgent()
-            && let Ok(Some(next)) = timeout(DELAY, appends.next()).await
+            && let Ok(Some(next_append)) = timeout(DELAY, appends.next()).await
         {
-            append = next;
+            append = next_append;
         }
         Some((append, (appends, is_urgent)))
     })
@@ -38,12 +40,20 @@ mod tests {
     use crate::storage::{Entry, Payload, Position, Vote};
     use yard_common::id::{LeaderId, LogIndex, MemberId};
 
-    async fn append((commit, pause_ms, has_entry): (u64, u64, bool)) -> Append {
-        if pause_ms > 0 {
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+    /// One append of the input stream.
+    #[derive(Clone, Copy)]
+    struct Input {
+        commit_index: u64,
+        delay_ms: u64,
+        has_entry: bool,
+    }
+
+    async fn append(Input { commit_index, delay_ms, has_entry }: Input) -> Append {
+        if delay_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
         let leader = LeaderId { term: 1, member: MemberId(1) };
-        let position = Position { leader, index: LogIndex(commit) };
+        let position = Position { leader, index: LogIndex(commit_index) };
         let entry = has_entry.then(|| entry_to_raft(Entry { position, payload: Payload::Blank }));
         Append {
             vote: vote_to_raft(Vote { leader, committed: true }),
@@ -55,11 +65,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_commit_that_is_superseded_in_time_is_dropped() {
-        let input = [(1, 0, true), (2, 0, false), (3, 0, true), (4, 0, false), (5, 9, false)];
+        let inputs = [
+            Input { commit_index: 1, delay_ms: 0, has_entry: true },
+            Input { commit_index: 2, delay_ms: 0, has_entry: false },
+            Input { commit_index: 3, delay_ms: 0, has_entry: true },
+            Input { commit_index: 4, delay_ms: 0, has_entry: false },
+            Input { commit_index: 5, delay_ms: 9, has_entry: false },
+        ];
         for (is_urgent, expected) in [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])] {
-            let sent = piggyback(stream::iter(input).then(append).boxed(), || is_urgent);
-            let commits = sent.map(|it| position_to_ours(&it.leader_commit.unwrap()).index.0);
-            assert_eq!(commits.collect::<Vec<_>>().await, expected);
+            let sent_appends = piggyback(stream::iter(inputs).then(append).boxed(), || is_urgent);
+            let commit_indexes = sent_appends
+                .map(|request| position_to_ours(&request.leader_commit.unwrap()).index.0);
+            assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected);
         }
     }
 }

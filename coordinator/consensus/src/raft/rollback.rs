@@ -1,16 +1,16 @@
-//! Rollback: the state as it was a moment ago, and what was applied since, where a member goes back
-//! to when an entry cannot be applied (docs/adr/0026).
+//! A recent copy of the state, and the entries applied since. When an entry fails halfway, the
+//! member rebuilds the state before that entry from them (docs/adr/0026).
 
 use crate::storage::{Entry, Payload};
 use yard_core::state::State;
 
-/// Entries from one copy of the state to the next. A copy costs nothing, but what is changed first
-/// after it is copied.
+/// A new copy of the state is taken after this many entries. Taking one is cheap, but the first
+/// change to each page afterwards copies that page.
 const ENTRIES_MAX: usize = 256;
-/// The same in bytes of commands.
+/// A new copy is also taken after this many bytes of commands.
 const BYTES_MAX: usize = 4 << 20;
 
-/// A copy of the state, and the entries after it.
+/// A copy of the state, and the entries that were applied after it.
 #[derive(Default)]
 pub(super) struct Rollback {
     base: State,
@@ -19,12 +19,12 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    /// Goes back no further than to this state.
+    /// Makes `state` the base, and discards the recorded entries.
     pub(super) fn begin(&mut self, state: &State) {
         *self = Rollback { base: state.clone(), since: Vec::new(), bytes: 0 };
     }
 
-    /// One more entry was applied, and led to this state.
+    /// Records an entry that was just applied, and that resulted in `state`.
     pub(super) fn note(&mut self, entry: Entry, state: &State) {
         self.bytes += match &entry.payload {
             Payload::Commands(bytes) => bytes.len(),
@@ -36,11 +36,12 @@ impl Rollback {
         }
     }
 
-    /// The state before the entry that comes next: `again` applies one as it was applied before.
+    /// Rebuilds the state after the last recorded entry. `reapply` must apply an entry exactly as
+    /// it was applied before.
     pub(super) fn state<E>(
         &self,
-        again: impl FnMut(State, &Entry) -> Result<State, E>,
+        reapply: impl FnMut(State, &Entry) -> Result<State, E>,
     ) -> Result<State, E> {
-        self.since.iter().try_fold(self.base.clone(), again)
+        self.since.iter().try_fold(self.base.clone(), reapply)
     }
 }

@@ -1,5 +1,7 @@
-//! tokio for openraft, with the chance of [`Env`]: when a member stands for election must come from
-//! the seed of a test, and openraft asks for it without a context.
+//! The Tokio runtime for openraft, with randomness from [`Env`].
+//!
+//! Election timeouts must derive from a test's seed. openraft requests random numbers without
+//! passing a context, so the environment is kept in a task-local variable.
 
 use crate::env::Env;
 use openraft::OptionalSend;
@@ -11,27 +13,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 tokio::task_local! {
-    /// Whose tasks these are.
+    /// The environment of the member that owns the current Tokio task.
     static ENV: Arc<dyn Env>;
 }
 
-/// Runs work, and all tasks that it starts, with the chance of this environment.
-pub(super) async fn within<F: Future>(env: Arc<dyn Env>, work: F) -> F::Output {
-    ENV.scope(env, work).await
+/// Runs `future` so that it, and all tasks that it spawns through openraft, draw their random
+/// numbers from `env`.
+pub(super) async fn within<F: Future>(env: Arc<dyn Env>, future: F) -> F::Output {
+    ENV.scope(env, future).await
 }
 
-/// The runtime of openraft.
+/// openraft's Tokio runtime, except for its source of random numbers.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
-/// Random numbers of the environment whose task asks.
+/// A random number generator that draws from the current task's environment.
 pub(crate) struct EnvRng(Option<Arc<dyn Env>>);
 
 impl EnvRng {
     fn next(&self) -> u64 {
         match &self.0 {
             Some(env) => env.random(),
-            // A call from outside of its tasks; there is none that needs chance at present.
+            // Called outside of a member's tasks. No such caller needs random numbers at present.
             None => rand::random(),
         }
     }
@@ -49,8 +52,8 @@ impl rand::TryRng for EnvRng {
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        for part in bytes.chunks_mut(8) {
-            part.copy_from_slice(&self.next().to_le_bytes()[..part.len()]);
+        for chunk in bytes.chunks_mut(8) {
+            chunk.copy_from_slice(&self.next().to_le_bytes()[..chunk.len()]);
         }
         Ok(())
     }
@@ -137,18 +140,18 @@ mod tests {
     use crate::env::{MemoryDisk, TestEnv};
     use rand::RngExt;
 
-    /// What openraft would draw, at once and in a task of its own.
+    /// Draws election timeouts as openraft would: directly, in a spawned task, and in a nested one.
     async fn drawn(seed: u64) -> Vec<u64> {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), seed, 0));
         let draw = || Runtime::thread_rng().random_range(150..400);
         within(env, async move {
-            let here = draw();
-            let there = Runtime::spawn(async move {
-                let inner = Runtime::spawn(async move { draw() });
-                (draw(), inner.await.unwrap())
+            let direct_draw = draw();
+            let outer_task = Runtime::spawn(async move {
+                let inner_task = Runtime::spawn(async move { draw() });
+                (draw(), inner_task.await.unwrap())
             });
-            let (task, task_of_task) = there.await.unwrap();
-            vec![here, task, task_of_task, draw(), draw(), draw()]
+            let (outer_draw, inner_draw) = outer_task.await.unwrap();
+            vec![direct_draw, outer_draw, inner_draw, draw(), draw(), draw()]
         })
         .await
     }
@@ -162,12 +165,13 @@ mod tests {
     #[test]
     fn bytes_come_from_it_too() {
         use rand::TryRng;
-        let env = || Some(Arc::new(TestEnv::new(MemoryDisk::default(), 3, 0)) as Arc<dyn Env>);
-        let mut some = [0; 11];
-        let mut more = [0; 16];
-        EnvRng(env()).try_fill_bytes(&mut some).unwrap();
-        EnvRng(env()).try_fill_bytes(&mut more).unwrap();
-        assert_eq!(some, more[..11]);
-        assert_ne!(some, [0; 11]);
+        let seeded_env =
+            || Some(Arc::new(TestEnv::new(MemoryDisk::default(), 3, 0)) as Arc<dyn Env>);
+        let mut short_buffer = [0; 11];
+        let mut long_buffer = [0; 16];
+        EnvRng(seeded_env()).try_fill_bytes(&mut short_buffer).unwrap();
+        EnvRng(seeded_env()).try_fill_bytes(&mut long_buffer).unwrap();
+        assert_eq!(short_buffer, long_buffer[..11]);
+        assert_ne!(short_buffer, [0; 11]);
     }
 }

@@ -1,4 +1,4 @@
-//! The state machine of Raft: it applies what is committed, and makes and takes snapshots.
+//! Raft's state machine: applies committed entries, and builds and installs snapshots.
 
 use super::applied::{AppliedEntry, Inner, Shared};
 use super::compaction::CompactionPermit;
@@ -32,7 +32,7 @@ pub(super) struct StateMachine {
     pub(super) fault: Fault,
 }
 
-/// Writes one snapshot, of a state that is a clone.
+/// Writes one snapshot from a clone of the state.
 pub(super) struct Builder {
     state: State,
     meta: SnapshotMeta,
@@ -42,27 +42,27 @@ pub(super) struct Builder {
     fault: Fault,
 }
 
-/// A long replay lets heartbeats and subscribers run after this many entries.
+/// A long replay yields after this many entries, so that heartbeats and subscribers can run.
 const ENTRIES_PER_TURN: usize = 64;
 
-/// Before the first entry.
+/// The position before the first entry.
 const START: Position =
     Position { leader: LeaderId { term: 0, member: MemberId(0) }, index: LogIndex(0) };
 
-/// Remembers what ends the process; openraft gets the text.
-fn fail(fault: &Fault, error: FatalError) -> io::Error {
-    let text = error.to_string();
-    fault.set(error);
-    io::Error::other(text)
+/// Records a fatal error, and returns its message as an error for openraft.
+fn fail(slot: &Fault, error: FatalError) -> io::Error {
+    let message = error.to_string();
+    slot.set(error);
+    io::Error::other(message)
 }
 
-/// What came of an entry: for those who asked, and for those who watch.
+/// The results of an entry: the replies for its proposers, and the full outcomes for subscribers.
 type Done = (Outcomes, Vec<(Envelope, Command, Applied)>);
 
-/// Applies the commands of one entry.
+/// Applies the commands of one entry. Without `records_outcomes`, only the replies are collected.
 pub(super) fn apply_all(
     commands: Commands,
-    watched: bool,
+    records_outcomes: bool,
     mut apply: impl FnMut(&Envelope, &Command) -> Applied,
 ) -> Done {
     let mut replies = Vec::with_capacity(commands.len());
@@ -70,15 +70,15 @@ pub(super) fn apply_all(
     for (envelope, command) in commands {
         let applied = apply(&envelope, &command);
         replies.push(applied.reply.clone());
-        if watched {
+        if records_outcomes {
             outcomes.push((envelope, command, applied));
         }
     }
     (replies, outcomes)
 }
 
-/// The command that a change of the members stands for. It has the time that the state has: who
-/// proposed it had no say in its stamp.
+/// The command that represents a membership entry. Such an entry has no timestamp of its own, so
+/// the command gets the state's current time.
 fn members_command(state: &State, position: Position, members: &Members) -> (Envelope, Command) {
     let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
     let leader = position.leader;
@@ -88,29 +88,30 @@ fn members_command(state: &State, position: Position, members: &Members) -> (Env
     (envelope, Command::Cluster(Cluster::Members { voters, joint }))
 }
 
-/// Whether a program understands all that may be in a state, and in the log after it.
+/// Fails if the state's feature level is above this program's, since the state and later entries
+/// may then contain data that it cannot interpret.
 fn understood(build: &Build, state: &State) -> Result<(), FatalError> {
     let level = state.feature_level;
-    let max = build.feature_level_max;
-    if level <= max {
+    let level_max = build.feature_level_max;
+    if level <= level_max {
         return Ok(());
     }
-    let missing = Missing { own: build.version, version: state.level_version.to_string() };
-    Err(FatalError::TooOld { level, max, missing })
+    let advice = Missing { own: build.version, version: state.level_version.to_string() };
+    Err(FatalError::TooOld { level, max: level_max, missing: advice })
 }
 
-/// The state in a snapshot. Blocks.
+/// Reads and decodes the state in a snapshot. Blocks.
 pub(super) fn load(snapshot: &Snapshot, build: &Build) -> Result<State, FatalError> {
     let bytes = snapshot.read().map_err(FatalError::Storage)?;
     let state = State::from_bytes(&bytes).map_err(|source| {
-        let missing = Missing { own: build.version, version: State::version_of(&bytes) };
-        FatalError::UnknownSnapshot { index: snapshot.meta().last.index, missing, source }
+        let advice = Missing { own: build.version, version: State::version_of(&bytes) };
+        FatalError::UnknownSnapshot { index: snapshot.meta().last.index, missing: advice, source }
     })?;
     understood(build, &state)?;
     Ok(state)
 }
 
-/// What is written in an entry.
+/// Decodes the commands in an entry's payload. Blank and membership entries have none.
 pub(super) fn read_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
     match &entry.payload {
         Payload::Blank | Payload::Members(_) => Ok(Vec::new()),
@@ -118,16 +119,17 @@ pub(super) fn read_commands(build: &Build, entry: &Entry) -> Result<Commands, De
     }
 }
 
-/// The commands of an entry that was read, for the state that they are applied to.
+/// The commands to apply to `state` for an entry: those in `decoded`, or the command that
+/// represents a membership entry.
 pub(super) fn commands_of(
     build: &Build,
     state: &State,
     entry: &Entry,
-    read: Result<Commands, DecodeError>,
+    decoded: Result<Commands, DecodeError>,
 ) -> Result<Commands, FatalError> {
-    let mut commands = read.map_err(|source| {
-        let missing = Missing { own: build.version, version: state.level_version.to_string() };
-        FatalError::UnknownEntry { index: entry.position.index, missing, source }
+    let mut commands = decoded.map_err(|source| {
+        let advice = Missing { own: build.version, version: state.level_version.to_string() };
+        FatalError::UnknownEntry { index: entry.position.index, missing: advice, source }
     })?;
     if let Payload::Members(members) = &entry.payload {
         commands.push(members_command(state, entry.position, members));
@@ -136,63 +138,73 @@ pub(super) fn commands_of(
 }
 
 impl StateMachine {
-    /// Applies an entry anew that broke a rule of the state: what breaks one is refused, the rest
-    /// of the entry holds.
+    /// Recovers from an entry that violated a rule of the state. Rolls the state back, and applies
+    /// the entry again: the offending commands are rejected, and the others take effect.
     fn apply_with_care(
         &self,
         inner: &mut Inner,
         entry: &Entry,
-        watched: bool,
+        records_outcomes: bool,
     ) -> Result<Done, FatalError> {
-        let again = |mut state: State, entry: &Entry| {
+        let reapply = |mut state: State, entry: &Entry| {
             let commands =
                 commands_of(&self.build, &state, entry, read_commands(&self.build, entry))?;
             let index = entry.position.index;
-            apply_all(commands, false, |envelope, command| state.apply(index, envelope, command));
+            // Subscribers have already received the outcomes of these entries.
+            let records_earlier_outcomes = false;
+            apply_all(commands, records_earlier_outcomes, |envelope, command| {
+                state.apply(index, envelope, command)
+            });
             Ok::<_, FatalError>(state)
         };
-        inner.state = inner.rollback.state(again)?;
+        inner.state = inner.rollback.state(reapply)?;
         let index = entry.position.index;
-        let read = read_commands(&self.build, entry);
-        let commands = commands_of(&self.build, &inner.state, entry, read)?;
-        let done = apply_all(commands, watched, |envelope, command| {
-            let (applied, broken) = inner.state.apply_or_refuse(index, envelope, command);
-            if let Some(rule) = broken {
+        let decoded = read_commands(&self.build, entry);
+        let commands = commands_of(&self.build, &inner.state, entry, decoded)?;
+        let results = apply_all(commands, records_outcomes, |envelope, command| {
+            let (applied, violated_rule) = inner.state.apply_or_refuse(index, envelope, command);
+            if let Some(rule) = violated_rule {
                 tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
                 inner.broken = Some((index, rule));
             }
             applied
         });
-        // What was refused would not be refused by applying it again.
+        // A later rollback must not replay this entry, because a plain `apply` would not reject the
+        // offending commands.
         inner.rollback.begin(&inner.state);
-        Ok(done)
+        Ok(results)
     }
 
-    /// Applies one entry; none of it is seen before all of it is applied.
+    /// Applies one entry atomically: readers see none of its effects until all are applied.
     pub(super) fn apply_entry(&self, entry: RaftEntry) -> Result<Outcomes, FatalError> {
         let entry = entry_to_ours(entry);
         let position = entry.position;
         let index = entry.position.index;
-        // Nobody waits for the lock meanwhile.
-        let read = read_commands(&self.build, &entry);
-        let watched = self.shared.is_watched();
+        // Decode before taking the lock, so that no reader waits for the decoding.
+        let decoded = read_commands(&self.build, &entry);
+        let has_subscribers = self.shared.is_watched();
         let mut inner = self.shared.lock();
-        let commands = commands_of(&self.build, &inner.state, &entry, read)?;
+        let commands = commands_of(&self.build, &inner.state, &entry, decoded)?;
         if let Payload::Members(members) = &entry.payload {
-            (inner.members, inner.members_at) = (members.clone(), Some(position));
+            inner.members = members.clone();
+            inner.members_at = Some(position);
         }
         let state = &mut inner.state;
         let apply = AssertUnwindSafe(|| {
-            apply_all(commands, watched, |envelope, command| state.apply(index, envelope, command))
+            apply_all(commands, has_subscribers, |envelope, command| {
+                state.apply(index, envelope, command)
+            })
         });
         let (replies, outcomes) = match catch_unwind(apply) {
-            Ok(done) => done,
+            Ok(results) => results,
             Err(_) => {
-                let care = AssertUnwindSafe(|| self.apply_with_care(&mut inner, &entry, watched));
-                catch_unwind(care).map_err(|_| FatalError::Broken { index })??
+                let recover =
+                    AssertUnwindSafe(|| self.apply_with_care(&mut inner, &entry, has_subscribers));
+                catch_unwind(recover).map_err(|_| FatalError::Broken { index })??
             }
         };
-        // What came of it is seen by nobody: this member may have understood half of it.
+        // Checked before publishing: if the entry raised the feature level beyond this program's,
+        // it may have been only partly understood.
         understood(&self.build, &inner.state)?;
         inner.last = Some(position);
         inner.note(entry);
@@ -203,36 +215,39 @@ impl StateMachine {
 
     async fn install(&self, snapshot: Snapshot) -> Result<(), FatalError> {
         let meta = snapshot.meta().clone();
-        let read = snapshot.clone();
+        let snapshot_clone = snapshot.clone();
         // A large state takes seconds to decode.
         let build = self.build;
-        let state = run_blocking(&**self.snapshots.env(), move || load(&read, &build)).await?;
-        let kept = keep(&self.snapshots, &self.current, snapshot).await;
-        kept.map_err(FatalError::Storage)?;
+        let state =
+            run_blocking(&**self.snapshots.env(), move || load(&snapshot_clone, &build)).await?;
+        let store_result = keep(&self.snapshots, &self.current, snapshot).await;
+        store_result.map_err(FatalError::Storage)?;
         self.shared.hear_time(state.now_ms(), self.snapshots.env().boot_ms());
         self.shared.install(state, meta);
         Ok(())
     }
 }
 
-/// This snapshot is the current one now, unless a leader's came in that is newer.
+/// Makes `snapshot` the current one, on disk and in memory, unless a newer one has arrived from the
+/// leader.
 async fn keep(
     snapshots: &Snapshots,
-    current: &Mutex<Option<Snapshot>>,
+    current_snapshot: &Mutex<Option<Snapshot>>,
     snapshot: Snapshot,
 ) -> Result<(), StorageError> {
-    let keeping = snapshots.clone();
-    let kept = snapshot.clone();
-    run_blocking(&**snapshots.env(), move || keeping.keep(&kept)).await?;
-    let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
-    let overtakes = |known: &Snapshot| known.meta().last.index <= snapshot.meta().last.index;
-    if current.as_ref().is_none_or(overtakes) {
-        *current = Some(snapshot);
+    let snapshots_clone = snapshots.clone();
+    let snapshot_clone = snapshot.clone();
+    run_blocking(&**snapshots.env(), move || snapshots_clone.keep(&snapshot_clone)).await?;
+    let mut current_snapshot = current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_superseded =
+        |existing: &Snapshot| existing.meta().last.index <= snapshot.meta().last.index;
+    if current_snapshot.as_ref().is_none_or(is_superseded) {
+        *current_snapshot = Some(snapshot);
     }
     Ok(())
 }
 
-/// A snapshot as openraft sees it.
+/// Converts a snapshot into openraft's type.
 pub(super) fn to_raft(snapshot: Snapshot) -> SnapshotOf<Config, Snapshot> {
     let meta = snapshot.meta();
     let meta = SnapshotMetaOf::<Config> {
@@ -258,15 +273,15 @@ impl RaftStateMachine<Config> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Config>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut applied = 0;
+        let mut applied_count = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             let outcomes = self.apply_entry(entry).map_err(|error| fail(&self.fault, error))?;
             if let Some(responder) = responder {
                 self.shared.publish_batch(&mut self.shared.lock());
                 responder.send(outcomes);
             }
-            applied += 1;
-            if applied % ENTRIES_PER_TURN == 0 {
+            applied_count += 1;
+            if applied_count % ENTRIES_PER_TURN == 0 {
                 self.shared.publish_batch(&mut self.shared.lock());
                 tokio::task::yield_now().await;
             }
@@ -303,8 +318,8 @@ impl RaftStateMachine<Config> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<Config, Snapshot>>, io::Error> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(current.clone().map(to_raft))
+        let current_snapshot = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(current_snapshot.clone().map(to_raft))
     }
 }
 
@@ -323,24 +338,27 @@ impl RaftSnapshotBuilder<Config> for Builder {
                 Err(error) => Err(error.into_write().expect("encoding fails only on write errors")),
             }
         };
-        let built = run_blocking(&**self.snapshots.env(), write).await;
-        if built.is_ok() && !self.permit.granted().await {
+        let write_result = run_blocking(&**self.snapshots.env(), write).await;
+        if write_result.is_ok() && !self.permit.granted().await {
             return Err(io::Error::other("the coordinator has stopped"));
         }
-        let kept = match built {
-            Ok(built) => keep(&self.snapshots, &self.current, built.clone()).await.map(|()| built),
+        let store_result = match write_result {
+            Ok(snapshot) => {
+                keep(&self.snapshots, &self.current, snapshot.clone()).await.map(|()| snapshot)
+            }
             Err(error) => Err(error),
         };
-        let last = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let kept = match (kept, last) {
-            // The log is as long as it was, and the one before is as good as it was.
-            (Err(error), Some(last)) if error.is_full() => {
+        let current_snapshot = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let result = match (store_result, current_snapshot) {
+            // A full disk is not fatal: the previous snapshot and the log after it are intact.
+            (Err(error), Some(previous_snapshot)) if error.is_full() => {
                 tracing::warn!(%error, "cannot write a snapshot: the disk is full");
-                Ok(last)
+                Ok(previous_snapshot)
             }
-            (kept, _) => kept,
+            (store_result, _) => store_result,
         };
-        // openraft purges the log before it, which is safe for a newer one too.
-        kept.map(to_raft).map_err(|error| fail(&self.fault, FatalError::Storage(error)))
+        // openraft purges the log up to the returned snapshot. That is safe even if a newer
+        // snapshot has become the current one.
+        result.map(to_raft).map_err(|error| fail(&self.fault, FatalError::Storage(error)))
     }
 }

@@ -10,10 +10,11 @@ use std::path::Path;
 use yard_common::id::{ClusterId, Incarnation, PrincipalId, WorkspaceId};
 use yard_core::command::{Actor, Cluster, Command, Envelope, Holder, Rejection, Stamp};
 
-/// Builds a store on a disk of its own for each test of openraft's suite.
+/// Builds a store on a new in-memory disk, for each test of openraft's suite and for the tests
+/// here.
 struct Builder;
 
-/// What must live as long as the store.
+/// The lock on the data directory, which must live as long as the store.
 struct Kept(#[allow(dead_code)] Box<dyn crate::env::Guard>);
 
 impl StoreBuilder<Config, LogStore, StateMachine, Kept> for Builder {
@@ -23,14 +24,24 @@ impl StoreBuilder<Config, LogStore, StateMachine, Kept> for Builder {
         let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(0) };
         let store = Store::open(&env, Path::new("data"), identity).await.unwrap();
-        let shared = Shared::new();
-        let fault = Fault::new();
-        let current = Arc::new(Mutex::new(None));
+        let shared_state = Shared::new();
+        let fatal_error = Fault::new();
+        let current_snapshot = Arc::new(Mutex::new(None));
         let snapshots = store.snapshots;
         let log = store.log;
         let build = crate::version::Build::CURRENT;
-        let machine = StateMachine { shared, snapshots, current, build, fault: fault.clone() };
-        Ok((Kept(store.guard), LogStore { log, fault, flushes: FsyncLatency::new() }, machine))
+        let machine = StateMachine {
+            shared: shared_state,
+            snapshots,
+            current: current_snapshot,
+            build,
+            fault: fatal_error.clone(),
+        };
+        Ok((
+            Kept(store.guard),
+            LogStore { log, fault: fatal_error, flushes: FsyncLatency::new() },
+            machine,
+        ))
     }
 }
 
@@ -43,17 +54,17 @@ async fn the_store_passes_openrafts_own_suite() {
 fn the_settings_are_legal() {
     for round_trip_ms in [0, 1, 40, 41, 150, 400] {
         let config = config(round_trip_ms).validate().unwrap();
-        let modes = (config.enable_pre_vote, config.enable_leader_restore);
-        assert_eq!(modes, (Some(true), Some(false)));
-        assert!(config.heartbeat_interval > round_trip_ms, "answers come in time");
-        assert!(config.election_timeout_min > 2 * round_trip_ms, "so do votes");
+        assert_eq!(config.enable_pre_vote, Some(true));
+        assert_eq!(config.enable_leader_restore, Some(false));
+        assert!(config.heartbeat_interval > round_trip_ms, "heartbeat replies arrive in time");
+        assert!(config.election_timeout_min > 2 * round_trip_ms, "votes arrive in time");
     }
-    let times = |round_trip_ms| {
+    let timings_ms = |round_trip_ms| {
         let config = config(round_trip_ms);
         [config.heartbeat_interval, config.election_timeout_min, config.election_timeout_max]
     };
-    assert_eq!(times(40), [50, 150, 400], "what links need that nobody thinks about");
-    assert_eq!(times(200), [250, 750, 2_000]);
+    assert_eq!(timings_ms(40), [50, 150, 400], "the default round trip gives the minimum timings");
+    assert_eq!(timings_ms(200), [250, 750, 2_000]);
 }
 
 #[test]
@@ -64,30 +75,32 @@ fn our_types_come_back_from_openrafts() {
     let vote = Vote { leader, committed: true };
     assert_eq!(types::vote_to_ours(&types::vote_to_raft(vote)), vote);
     let peer = Peer { address: "a:1".into() };
-    let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-    let joint = Members {
-        voters: ids(&[1, 2]),
-        joint: Some(ids(&[2, 3])),
+    let member_ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
+    let joint_members = Members {
+        voters: member_ids(&[1, 2]),
+        joint: Some(member_ids(&[2, 3])),
         peers: [1, 2, 3, 4].map(|id| (MemberId(id), peer.clone())).into(),
     };
     let payloads = [
         Payload::Blank,
         Payload::Commands(Bytes::from_static(b"abc")),
-        Payload::Members(joint.clone()),
+        Payload::Members(joint_members.clone()),
         Payload::Members(Members::default()),
     ];
     for payload in payloads {
         let entry = Entry { position, payload };
         assert_eq!(types::entry_to_ours(types::entry_to_raft(entry.clone())), entry);
     }
-    assert!(types::members_are_sound(&joint) && types::members_are_sound(&Members::default()));
-    let lost = Members { peers: BTreeMap::new(), ..joint.clone() };
-    assert!(!types::members_are_sound(&lost));
-    let odd = Members { voters: ids(&[]), ..joint };
-    assert!(!types::members_are_sound(&odd));
+    assert!(
+        types::members_are_sound(&joint_members) && types::members_are_sound(&Members::default())
+    );
+    let without_addresses = Members { peers: BTreeMap::new(), ..joint_members.clone() };
+    assert!(!types::members_are_sound(&without_addresses));
+    let without_old_voters = Members { voters: member_ids(&[]), ..joint_members };
+    assert!(!types::members_are_sound(&without_old_voters));
 }
 
-/// An entry with these commands of the leader and of the first user.
+/// An entry with these commands, stamped with `index` as its time.
 fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
     let leader = LeaderId { term: 1, member: MemberId(0) };
     let envelope = |actor| {
@@ -102,29 +115,39 @@ fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
 
 #[tokio::test]
 async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
-    let (_kept, _, machine) = Builder.build().await.unwrap();
+    let (_lock, _, machine) = Builder.build().await.unwrap();
     let cluster = ClusterId::from_u128(7);
     let admin = "ann".to_string();
     let user = Actor::User(PrincipalId(0));
-    let add = |name: &str| (user, Command::Holder(Holder::AddWorkspace(name.into())));
-    let own = |command| (Actor::Leader, Command::Cluster(command));
-    let begin = own(Cluster::Initialise { cluster, admin, unix: None });
-    let first = entry(1, vec![own(Cluster::LeaderStarted), begin, add("a"), add("b")]);
-    assert!(machine.apply_entry(first).unwrap().iter().all(Result::is_ok));
+    let add_workspace = |name: &str| (user, Command::Holder(Holder::AddWorkspace(name.into())));
+    let leader_command = |command| (Actor::Leader, Command::Cluster(command));
+    let initialise = leader_command(Cluster::Initialise { cluster, admin, unix: None });
+    let first_entry = entry(
+        1,
+        vec![
+            leader_command(Cluster::LeaderStarted),
+            initialise,
+            add_workspace("a"),
+            add_workspace("b"),
+        ],
+    );
+    assert!(machine.apply_entry(first_entry).unwrap().iter().all(Result::is_ok));
     {
-        // A fault has damaged a record: its name belongs to nobody.
+        // Corrupt the state: rename a workspace without updating the name index.
         let mut inner = machine.shared.lock();
         inner.state.workspaces[WorkspaceId(1)].name = "c".into();
         let state = inner.state.clone();
         inner.rollback.begin(&state);
     }
-    machine.apply_entry(entry(2, vec![add("d")])).unwrap();
-    let remove = |id| (user, Command::Holder(Holder::RemoveWorkspace(WorkspaceId(id))));
-    let replies = machine.apply_entry(entry(3, vec![remove(1), remove(2), add("e")])).unwrap();
+    machine.apply_entry(entry(2, vec![add_workspace("d")])).unwrap();
+    let remove_workspace = |id| (user, Command::Holder(Holder::RemoveWorkspace(WorkspaceId(id))));
+    let replies = machine
+        .apply_entry(entry(3, vec![remove_workspace(1), remove_workspace(2), add_workspace("e")]))
+        .unwrap();
     assert_eq!(replies[0], Err(Rejection::BreaksRule));
     assert!(replies[1..].iter().all(Result::is_ok), "{replies:?}");
     let (index, state) = machine.shared.state();
-    let names: Vec<_> = state.workspaces.iter().map(|(_, one)| &*one.name).collect();
+    let names: Vec<_> = state.workspaces.iter().map(|(_, workspace)| &*workspace.name).collect();
     assert_eq!((index, names.join(" ")), (LogIndex(3), "default c d e".into()));
     let (index, rule) = machine.shared.broken().unwrap();
     assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
@@ -132,24 +155,30 @@ async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
 
 #[tokio::test]
 async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
-    let (_kept, _, machine) = Builder.build().await.unwrap();
+    let (_lock, _, machine) = Builder.build().await.unwrap();
     let apply = |index| {
         let tick = (Actor::Leader, Command::Cluster(Cluster::Tick));
         machine.apply_entry(entry(index, vec![tick])).unwrap();
     };
-    let (_, _, early) = machine.shared.subscribe();
+    let (_, _, early_rx) = machine.shared.subscribe();
     machine.shared.batch_through(LogIndex(4));
     (1..=2).for_each(apply);
-    assert_eq!(machine.shared.state().0, LogIndex(0));
-    let (index, state, late) = machine.shared.subscribe();
+    let (published_index, _) = machine.shared.state();
+    assert_eq!(published_index, LogIndex(0));
+    let (index, state, late_rx) = machine.shared.subscribe();
     assert_eq!((index, state.applied), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 
-    let all = [(1, None), (2, None), (3, None), (4, None), (5, Some((4, 5))), (6, Some((5, 6)))];
-    for (mut updates, expected) in [(early, &all[..]), (late, &all[2..])] {
+    // Each entry's index, and the applied indexes of the states before and after it.
+    let all_updates =
+        [(1, None), (2, None), (3, None), (4, None), (5, Some((4, 5))), (6, Some((5, 6)))];
+    for (mut update_rx, expected) in [(early_rx, &all_updates[..]), (late_rx, &all_updates[2..])] {
         let mut received = Vec::new();
-        while let Ok(Update::Entry(entry)) = updates.try_recv() {
-            let states = entry.states.as_ref().map(|it| (it.before.applied.0, it.after.applied.0));
+        while let Ok(Update::Entry(entry)) = update_rx.try_recv() {
+            let states = entry
+                .states
+                .as_ref()
+                .map(|transition| (transition.before.applied.0, transition.after.applied.0));
             received.push((entry.index.0, states));
         }
         assert_eq!(received, expected);

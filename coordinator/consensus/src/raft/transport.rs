@@ -1,4 +1,4 @@
-//! How members reach each other. The bytes are opaque to whoever carries them.
+//! The interface for sending requests between members. Message bodies are opaque to the transport.
 
 use crate::storage::Peer;
 use bytes::Bytes;
@@ -7,73 +7,74 @@ use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::MemberId;
 
-/// What a message asks. The receiver gives it to `Handle::answer` as it is.
+/// The kind of a request. The receiver passes it unchanged to `Handle::handle_rpc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// Take entries, or just a heartbeat.
+    /// Raft's `AppendEntries`, which is also the heartbeat.
     Append,
-    /// Give me your vote.
+    /// Raft's `RequestVote`.
     Vote,
-    /// Would you give me your vote?
+    /// Asks whether the receiver would grant its vote.
     PreVote,
-    /// Take a piece of a snapshot.
+    /// One chunk of a snapshot.
     Snapshot,
-    /// Take the lead.
+    /// A leadership transfer.
     Transfer,
-    /// Tell me what you hold.
+    /// A consistency check: requests the hashes of the receiver's state.
     Compare,
 }
 
-/// Messages of different lanes must not wait for each other: a heartbeat behind a piece of a
-/// snapshot would cost the leader its lead.
+/// A class of traffic with a connection of its own. Lanes must not block each other: a heartbeat
+/// that waits behind a snapshot chunk could cost the leader its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Votes and heartbeats: small and urgent.
+    /// Small, urgent messages, such as votes and heartbeats.
     Control,
-    /// Entries.
+    /// Log entries.
     Log,
-    /// Snapshots.
+    /// Snapshot chunks.
     Snapshot,
 }
 
-/// A message to a member.
+/// A request to another member.
 #[derive(Clone, Debug)]
 pub struct Letter {
-    /// To whom.
+    /// The recipient.
     pub to: MemberId,
-    /// Where to find it.
+    /// The recipient's address.
     pub peer: Peer,
-    /// Which connection.
+    /// The lane to send it on.
     pub lane: Lane,
-    /// What it asks.
+    /// The kind of the request.
     pub question: Question,
-    /// The message.
+    /// The encoded request.
     pub body: Bytes,
-    /// When the answer comes too late.
+    /// How long to wait for the reply.
     pub deadline: Duration,
 }
 
-/// Why there is no answer.
+/// Why a request got no reply.
 #[derive(Clone, Debug, Error)]
 pub enum TransportError {
-    /// There is no connection; a pause before the next try helps.
+    /// There is no connection. The caller should wait before it retries.
     #[error("coordinator {0} cannot be reached: {1}")]
     Unreachable(MemberId, String),
-    /// It took too long.
+    /// The timeout expired.
     #[error("coordinator {0} did not answer in time")]
     Timeout(MemberId),
-    /// The other side refused or failed; the next message may do better.
+    /// The recipient refused the request or failed to handle it. The next request may succeed.
     #[error("the request to coordinator {0} failed: {1}")]
     Failed(MemberId, String),
 }
 
-/// Carries messages between members. Whoever implements it knows for sure that the member at the
-/// other end is the one that is meant, and keeps the deadline.
+/// Carries requests between members. An implementation must authenticate the recipient, and enforce
+/// the request's timeout.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a message and brings the answer.
-    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+    /// Sends a request, and returns the encoded reply.
+    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// Whether clients of this follower wait until it learns of a commit.
+    /// Whether clients of this follower are waiting for it to learn of a commit. If so, a new
+    /// commit index is sent without delay.
     fn awaits_commits(&self, _follower: MemberId) -> bool {
         true
     }

@@ -1,6 +1,7 @@
-//! Our types in the places that openraft leaves open, and the way there and back.
+//! openraft's type configuration, and the conversions between its types and ours.
 //!
-//! openraft counts entries from 0, we count from 1, so that index 0 means "before the first".
+//! openraft numbers entries from 0. We number them from 1, so that index 0 means "before the first
+//! entry".
 
 use super::runtime::Runtime;
 use crate::storage::{Entry, Members, Payload, Peer, Position, Vote};
@@ -14,15 +15,15 @@ use std::fmt;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Rejection, Reply};
 
-/// Commands with their envelopes, encoded.
+/// The payload of an entry: encoded commands with their envelopes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Commands(pub(crate) Bytes);
 
-/// What came of the commands of an entry, in order.
+/// The result of each command of an entry, in order.
 pub(crate) type Outcomes = Vec<Result<Reply, Rejection>>;
 
 openraft::declare_raft_types!(
-    /// openraft with our types.
+    /// openraft's type configuration.
     pub(crate) Config:
         D = Commands,
         R = Outcomes,
@@ -30,7 +31,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// The entries of [`Config`].
+/// openraft's log entry for [`Config`].
 pub(crate) type RaftEntry = <Config as RaftTypeConfig>::Entry;
 
 impl fmt::Debug for Commands {
@@ -55,9 +56,9 @@ pub(super) fn index_to_raft(index: LogIndex) -> u64 {
     index.0.checked_sub(1).expect("entries are numbered from 1")
 }
 
-/// The number of the entry that members are from; 0: of none.
-pub(super) fn position_of(members: &StoredMembershipOf<Config>) -> LogIndex {
-    members.log_id().as_ref().map_or(LogIndex(0), |entry| index_to_ours(entry.index))
+/// The index of the entry that defined this membership, or 0 if there is none.
+pub(super) fn position_of(membership: &StoredMembershipOf<Config>) -> LogIndex {
+    membership.log_id().as_ref().map_or(LogIndex(0), |log_id| index_to_ours(log_id.index))
 }
 
 pub(super) fn leader_to_ours(leader: &RaftLeader<u64, u64>) -> LeaderId {
@@ -68,8 +69,8 @@ pub(super) fn leader_to_raft(leader: LeaderId) -> RaftLeader<u64, u64> {
     RaftLeader::new(leader.term, leader.member.0)
 }
 
-pub(super) fn position_to_ours(id: &LogIdOf<Config>) -> Position {
-    Position { leader: leader_to_ours(&id.leader_id), index: index_to_ours(id.index) }
+pub(super) fn position_to_ours(log_id: &LogIdOf<Config>) -> Position {
+    Position { leader: leader_to_ours(&log_id.leader_id), index: index_to_ours(log_id.index) }
 }
 
 pub(super) fn position_to_raft(position: Position) -> LogIdOf<Config> {
@@ -85,45 +86,49 @@ pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
 }
 
 pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
-    let mut halves = membership.get_joint_config().iter().map(|half| {
-        let ids: BTreeSet<MemberId> = half.iter().copied().map(MemberId).collect();
-        ids
-    });
-    let voters = halves.next().unwrap_or_default();
-    let joint = halves.next();
-    assert!(halves.next().is_none(), "a joint configuration has at most two voter sets");
+    let to_member_ids =
+        |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
+    let mut voter_sets = membership.get_joint_config().iter().map(to_member_ids);
+    let voters = voter_sets.next().unwrap_or_default();
+    let joint = voter_sets.next();
+    assert!(voter_sets.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
     Members { voters, joint, peers }
 }
 
 /// # Panics
-/// If a voter has no address: nobody writes such an entry.
+/// If a voter has no address. No member writes such an entry.
 pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
-    let half = |half: &BTreeSet<MemberId>| half.iter().map(|id| id.0).collect::<BTreeSet<u64>>();
-    let mut halves = Vec::new();
+    let to_raft_ids =
+        |ids: &BTreeSet<MemberId>| ids.iter().map(|id| id.0).collect::<BTreeSet<u64>>();
+    let mut voter_sets = Vec::new();
     if !members.voters.is_empty() {
-        halves.push(half(&members.voters));
-        halves.extend(members.joint.as_ref().map(half));
+        voter_sets.push(to_raft_ids(&members.voters));
+        voter_sets.extend(members.joint.as_ref().map(to_raft_ids));
     }
     let peers: std::collections::BTreeMap<u64, Peer> =
         members.peers.iter().map(|(id, peer)| (id.0, peer.clone())).collect();
-    Membership::new(halves, peers).expect("every voter has an address")
+    Membership::new(voter_sets, peers).expect("every voter has an address")
 }
 
-/// Whether [`members_to_raft`] takes them: what comes over the wire may be anything.
+/// Whether [`members_to_raft`] accepts this membership. Data from the network must be checked
+/// first.
 pub(super) fn members_are_sound(members: &Members) -> bool {
-    let known = |half: &BTreeSet<MemberId>| half.iter().all(|id| members.peers.contains_key(id));
-    let joint_is_set = members.joint.as_ref().is_none_or(|half| !half.is_empty() && known(half));
-    known(&members.voters)
-        && joint_is_set
+    let have_addresses =
+        |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
+    let is_joint_valid =
+        members.joint.as_ref().is_none_or(|ids| !ids.is_empty() && have_addresses(ids));
+    have_addresses(&members.voters)
+        && is_joint_valid
         && (!members.voters.is_empty() || members.joint.is_none())
 }
 
+/// Converts a membership together with the position of the entry that defined it.
 pub(super) fn stored_to_raft(
     members: &Members,
-    at: Option<Position>,
+    position: Option<Position>,
 ) -> StoredMembershipOf<Config> {
-    openraft::StoredMembership::new(at.map(position_to_raft), members_to_raft(members))
+    openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(members))
 }
 
 pub(super) fn entry_to_ours(entry: RaftEntry) -> Entry {

@@ -1,107 +1,119 @@
-//! Raft messages as bytes: CBOR with numbered fields, as in the log.
+//! The wire format of Raft messages: CBOR with numbered fields, as in the log.
 
 use crate::storage::{Entry, Position, SnapshotMeta, Vote};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use yard_common::id::MemberId;
 
-/// Take these entries.
+/// Raft's `AppendEntries` request. Without entries, it is a heartbeat.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct AppendRpc {
+    /// The leader's vote.
     #[n(0)]
     pub(super) vote: Vote,
-    /// The entry before the first of them.
+    /// The entry that precedes `entries`.
     #[n(1)]
     pub(super) previous: Option<Position>,
     #[n(2)]
     pub(super) entries: Vec<Entry>,
+    /// The last entry that the leader has committed.
     #[n(3)]
     pub(super) commit: Option<Position>,
 }
 
-/// What became of them.
+/// The reply to an [`AppendRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum AppendReply {
+    /// All entries were appended.
     #[n(0)]
     All,
+    /// Only the entries up to this position were appended.
     #[n(1)]
     UpTo(#[n(0)] Option<Position>),
+    /// The follower does not have the preceding entry.
     #[n(2)]
     Conflict,
+    /// The follower has this vote, which is higher than the leader's.
     #[n(3)]
     HigherVote(#[n(0)] Vote),
 }
 
-/// Vote for me, or: would you?
+/// A request for a vote or a pre-vote.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct VoteRpc {
     #[n(0)]
     pub(super) vote: Vote,
+    /// The last entry of the candidate's log.
     #[n(1)]
     pub(super) last: Option<Position>,
-    /// The leader asked the candidate to take over.
+    /// Whether the leader has asked the candidate to take over.
     #[n(2)]
     pub(super) transfer: bool,
 }
 
-/// Yes or no.
+/// The reply to a [`VoteRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct VoteReply {
+    /// The voter's current vote.
     #[n(0)]
     pub(super) vote: Vote,
     #[n(1)]
     pub(super) granted: bool,
+    /// The last entry of the voter's log.
     #[n(2)]
     pub(super) last: Option<Position>,
 }
 
-/// A piece of a snapshot, in order.
+/// One chunk of a snapshot. Chunks are sent in order.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SnapshotRpc {
     #[n(0)]
     pub(super) vote: Vote,
     #[n(1)]
     pub(super) meta: SnapshotMeta,
-    /// Its number, from 0.
+    /// Counts from 0.
     #[n(2)]
     pub(super) chunk: u64,
-    /// Whether it is the last one.
     #[n(3)]
     pub(super) last: bool,
     #[cbor(n(4), with = "minicbor::bytes")]
     pub(super) bytes: Vec<u8>,
 }
 
-/// What became of it.
+/// The reply to a [`SnapshotRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum SnapshotReply {
-    /// The next piece, please.
+    /// The chunk was stored; send the next one.
     #[n(0)]
     Next,
-    /// Another piece was due; begin anew.
+    /// Another chunk was expected; restart from the first one.
     #[n(1)]
     Again,
-    /// All of it was taken, or refused because of this higher vote.
+    /// The transfer is complete. Holds the receiver's vote: if that is higher than the sender's,
+    /// the snapshot was refused.
     #[n(2)]
     Done(#[n(0)] Vote),
 }
 
-/// Take the lead, or let somebody take it.
+/// Announces a leadership transfer. The successor starts an election, and other members allow it.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct TransferRpc {
+    /// The vote of the leader that steps down.
     #[n(0)]
     pub(super) from: Vote,
     #[n(1)]
     pub(super) to: MemberId,
+    /// The entry that the successor must have flushed.
     #[n(2)]
     pub(super) last: Option<Position>,
 }
 
-/// Whether it was taken up.
+/// The reply to a [`TransferRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum TransferReply {
     #[n(0)]
     Yes,
+    /// The receiver's vote is not that of the leader that steps down.
     #[n(1)]
     OtherVote {
         #[n(0)]
@@ -109,6 +121,7 @@ pub(super) enum TransferReply {
         #[n(1)]
         actual: Vote,
     },
+    /// The successor has not flushed enough of the log.
     #[n(2)]
     NotFlushed {
         #[n(0)]
@@ -118,7 +131,7 @@ pub(super) enum TransferReply {
     },
 }
 
-/// The bytes of a message.
+/// Encodes a request or a reply.
 pub(super) fn pack<T: Encode<()>>(message: &T) -> Bytes {
     minicbor::to_vec(message).expect("writing to memory does not fail").into()
 }
