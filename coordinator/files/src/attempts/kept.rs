@@ -1,4 +1,4 @@
-//! The record of one allocation.
+//! The attempt history's record of one allocation.
 
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -9,36 +9,38 @@ use yard_core::agent::ChainLink;
 use yard_core::command::Stamp;
 use yard_core::state::State;
 
-/// One allocation, with the attempts that ran on it in turn.
+/// The record of one allocation, and of the attempts that ran on it: one attempt of a gang, or
+/// those of a chain of tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Kept {
-    /// The job.
+    /// The job that the allocation belongs to.
     #[n(0)]
     pub job: JobId,
-    /// The attempts.
+    /// The attempts that were granted on the allocation, as task ranges with an attempt number.
     #[n(1)]
     pub links: Vec<ChainLink>,
-    /// Node and group of each share, in the order of the gang.
+    /// The node and the group index of each assignment, in the order of the gang.
     #[n(2)]
     pub shares: Vec<(NodeId, u8)>,
-    /// When it was granted.
+    /// When the allocation was granted.
     #[n(3)]
     pub granted: Stamp,
-    /// When ranks of attempts were first told to run, in order. A member that came later does not
-    /// know it of what ran then.
+    /// When each attempt was first reported as started, in that order. A coordinator that joined
+    /// later lacks the starts from before it joined.
     #[n(4)]
     pub starts: Vec<Start>,
-    /// How attempts ended, in order.
+    /// How the attempts finished, in that order.
     #[n(5)]
     pub ends: Vec<End>,
-    /// What nodes reported of ends that were no success, in order; each share once an attempt.
+    /// The unsuccessful exits that nodes reported, in that order. There is one per assignment and
+    /// attempt.
     #[n(6)]
     pub faults: Vec<Fault>,
-    /// Whether its job saves files, which can be downloaded only while this is remembered.
+    /// Whether the job saves files, which can be downloaded only while this record exists.
     #[n(7)]
     #[cbor(default)]
     pub saves: bool,
-    /// The names of its nodes.
+    /// The names of the allocation's nodes.
     #[n(8)]
     #[cbor(default)]
     pub names: NodeNames,
@@ -47,15 +49,15 @@ pub struct Kept {
     pub network: Option<String>,
 }
 
-/// The names of nodes, which the state forgets when they are removed.
+/// The names of nodes, recorded because the state drops a node's name when the node is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct NodeNames(#[n(0)] BTreeMap<NodeId, String>);
 
 impl NodeNames {
-    /// Adds the nodes of these shares.
-    pub(super) fn learn(&mut self, state: &State, shares: &[(NodeId, u8)]) {
-        for (id, _) in shares {
+    /// Records the names of those nodes of the assignments that are still in the state.
+    pub(super) fn learn(&mut self, state: &State, assignments: &[(NodeId, u8)]) {
+        for (id, _) in assignments {
             if let Some(node) = state.nodes.get(*id) {
                 self.0.insert(*id, node.name.to_string());
             }
@@ -72,58 +74,58 @@ impl NodeNames {
 
     /// The name of a node, even if it was removed.
     pub fn of(&self, state: &State, node: NodeId) -> String {
-        let removed = self.0.get(&node).filter(|_| state.nodes.get(node).is_none());
-        removed.cloned().unwrap_or_else(|| yard_convert::node_name(state, node))
+        let name_if_removed = self.0.get(&node).filter(|_| state.nodes.get(node).is_none());
+        name_if_removed.cloned().unwrap_or_else(|| yard_convert::node_name(state, node))
     }
 }
 
-/// An allocation, and what is remembered of it.
+/// An entry of the attempt history: an allocation's id and its record.
 pub type Noted = (AllocationId, Kept);
 
-/// The start of attempts.
+/// The start of one attempt of a range of tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Start {
-    /// Which tasks, and their attempt.
+    /// The tasks, and their attempt number.
     #[n(0)]
     pub link: ChainLink,
-    /// When.
+    /// When the start was reported.
     #[n(1)]
     pub at: Stamp,
 }
 
-/// The end of attempts.
+/// The end of one attempt of a range of tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct End {
-    /// Which tasks.
+    /// The tasks.
     #[n(0)]
     pub tasks: TaskRange,
-    /// Their attempt.
+    /// Their attempt number.
     #[n(1)]
     pub attempt: AttemptNumber,
-    /// Why.
+    /// Why the attempt finished.
     #[n(2)]
     pub cause: ExitCause,
-    /// When.
+    /// When the attempt finished.
     #[n(3)]
     pub at: Stamp,
 }
 
-/// An end that was no success, as its node told it.
+/// An unsuccessful exit of one assignment, as its node reported it, or the loss of that node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Fault {
-    /// Which tasks, and their attempt.
+    /// The tasks, and their attempt number.
     #[n(0)]
     pub link: ChainLink,
-    /// The node.
+    /// The assignment's node.
     #[n(1)]
     pub node: NodeId,
-    /// The group of the share.
+    /// The assignment's group index.
     #[n(2)]
     pub group: u8,
-    /// The rank on that node, if one is to blame.
+    /// The local rank on that node that caused the failure, if there is one.
     #[n(3)]
     pub rank: Option<u32>,
-    /// How the ranks there ended.
+    /// How the assignment's ranks exited.
     #[n(4)]
     pub cause: ExitCause,
 }
@@ -141,142 +143,163 @@ impl Fault {
 }
 
 impl Kept {
-    /// The rank of the attempt that a node blamed. One that the share has not got was made up.
-    pub fn rank_of(&self, state: &State, fault: &Fault) -> Option<u32> {
+    /// The global rank that caused a failure. `None` if the node reported no rank, or one that its
+    /// assignment does not have.
+    pub fn rank_of(&self, state: &State, failure: &Fault) -> Option<u32> {
         let groups = &state.jobs.get(self.job)?.plan.shape.groups;
-        let ranks = groups.get(usize::from(fault.group))?.ranks_per_node;
-        let local = fault.rank.filter(|local| *local < ranks)?;
-        self.first_rank(state, fault.node, fault.group)?.checked_add(local)
+        let ranks_per_node = groups.get(usize::from(failure.group))?.ranks_per_node;
+        let local_rank = failure.rank.filter(|local_rank| *local_rank < ranks_per_node)?;
+        self.first_rank(state, failure.node, failure.group)?.checked_add(local_rank)
     }
 
-    /// The first rank of a share within its attempt, as far as the job is still known.
+    /// The global rank of an assignment's first rank. `None` if the job has left the state.
     pub fn first_rank(&self, state: &State, node: NodeId, group: u8) -> Option<u32> {
         let shape = &state.jobs.get(self.job)?.plan.shape;
-        let mut first = 0u32;
-        for share in &self.shares {
-            if *share == (node, group) {
-                return Some(first);
+        let mut first_rank = 0u32;
+        for &(assignment_node, assignment_group) in &self.shares {
+            if (assignment_node, assignment_group) == (node, group) {
+                return Some(first_rank);
             }
-            let ranks = shape.groups.get(usize::from(share.1))?.ranks_per_node;
-            first = first.saturating_add(ranks);
+            let ranks_per_node = shape.groups.get(usize::from(assignment_group))?.ranks_per_node;
+            first_rank = first_rank.saturating_add(ranks_per_node);
         }
         None
     }
 
-    /// Whether it has an attempt of a task; 0: any.
+    /// Whether this attempt of a task ran on the allocation. Attempt number 0 matches any attempt.
     pub fn has(&self, task: TaskIndex, attempt: AttemptNumber) -> bool {
-        let is = |link: &ChainLink| {
+        let is_match = |link: &ChainLink| {
             link.tasks.contains(task) && (attempt.0 == 0 || link.attempt == attempt)
         };
-        self.links.iter().any(is)
+        self.links.iter().any(is_match)
     }
 
-    /// The number of the attempt of a task.
+    /// The number of the task's attempt on this allocation.
     pub fn attempt_of(&self, task: TaskIndex) -> Option<AttemptNumber> {
         let link = self.links.iter().find(|link| link.tasks.contains(task));
         link.map(|link| link.attempt)
     }
 
-    /// When ranks of a task's attempt had started.
+    /// When the task's attempt started.
     pub fn start_of(&self, task: TaskIndex) -> Option<Stamp> {
         let start = self.starts.iter().find(|start| start.link.tasks.contains(task));
         start.map(|start| start.at)
     }
 
-    /// Takes the first word on each task: a gang has one from each of its nodes, and what was told
-    /// is told again after a connection broke.
-    pub(super) fn started(&mut self, link: ChainLink, at: Stamp) {
-        let known = self
-            .links
-            .iter()
-            .any(|known| known.attempt == link.attempt && known.tasks.contains(link.tasks.first));
-        if !known || self.start_of(link.tasks.first).is_some() {
+    /// Records the first start report for each task, and ignores later ones: each node of a gang
+    /// reports the start, and reports are repeated after a reconnection.
+    pub(super) fn started(&mut self, link: ChainLink, started_at: Stamp) {
+        let is_granted = self.links.iter().any(|granted_link| {
+            granted_link.attempt == link.attempt && granted_link.tasks.contains(link.tasks.first)
+        });
+        if !is_granted || self.start_of(link.tasks.first).is_some() {
             return;
         }
-        let full = self.starts.len() >= CHAIN_TASKS_MAX as usize;
+        let is_full = self.starts.len() >= CHAIN_TASKS_MAX as usize;
         match self.starts.last_mut() {
-            Some(last) if last.at == at && follows(&last.link, &link) => {
-                last.link.tasks.len += link.tasks.len;
+            Some(last_start) if last_start.at == started_at && follows(&last_start.link, &link) => {
+                last_start.link.tasks.len += link.tasks.len;
             }
-            _ if full => {}
-            _ => self.starts.push(Start { link, at }),
+            _ if is_full => {}
+            _ => self.starts.push(Start { link, at: started_at }),
         }
     }
 
-    /// The same allocation as another member knows it. What that one has not heard yet came later.
+    /// Merges this record into another coordinator's record of the same allocation. Events that
+    /// only this record has are the later ones, so they are appended.
     pub(super) fn merge(self, mut theirs: Kept) -> Kept {
-        let Kept { links, starts, ends, faults, saves, names, network, .. } = self;
-        theirs.names.0.extend(names.0);
-        theirs.saves |= saves;
+        let Kept {
+            links,
+            starts,
+            ends,
+            faults: failures,
+            saves: saves_files,
+            names: node_names,
+            network,
+            ..
+        } = self;
+        theirs.names.0.extend(node_names.0);
+        theirs.saves |= saves_files;
         theirs.network = theirs.network.or(network);
-        let is_known = |known: &[Start], new: &Start| {
-            known.iter().any(|known| known.link.tasks.contains(new.link.tasks.first))
+        let is_in_theirs = |start: &Start| {
+            let first_task = start.link.tasks.first;
+            theirs.starts.iter().any(|their_start| their_start.link.tasks.contains(first_task))
         };
-        let starts = starts.into_iter().filter(|new| !is_known(&theirs.starts, new));
-        theirs.starts.extend(starts.collect::<Vec<Start>>());
-        add(&mut theirs.links, links, |known, new| known == new);
+        let new_starts: Vec<Start> =
+            starts.into_iter().filter(|start| !is_in_theirs(start)).collect();
+        theirs.starts.extend(new_starts);
+        add(&mut theirs.links, links, |their_link, link| their_link == link);
         add(&mut theirs.ends, ends, End::is_of);
-        add(&mut theirs.faults, faults, Fault::is_of);
+        add(&mut theirs.faults, failures, Fault::is_of);
         theirs
     }
 
-    /// The shares of a node are over without a word from it.
+    /// Records a `NodeLost` failure for each assignment on a lost node, which cannot report an
+    /// exit.
     pub(super) fn lost(&mut self, node: NodeId) {
-        let groups = self.shares.iter().filter(|share| share.0 == node).map(|share| share.1);
-        for group in groups {
+        let assignments_on_node =
+            self.shares.iter().filter(|(assignment_node, _)| *assignment_node == node);
+        for &(_, group) in assignments_on_node {
             for link in &self.links {
-                let fault =
+                let failure =
                     Fault { link: *link, node, group, rank: None, cause: ExitCause::NodeLost };
-                // Bounded: a gang has one link, and a chain one share.
-                if !self.faults.contains(&fault) {
-                    self.faults.push(fault);
+                // The list stays short: a gang has one link, and a chain has one assignment.
+                if !self.faults.contains(&failure) {
+                    self.faults.push(failure);
                 }
             }
         }
     }
 
-    /// How the attempt of a task ended.
+    /// How the task's attempt finished.
     pub fn end_of(&self, task: TaskIndex) -> Option<&End> {
         self.ends.iter().find(|end| end.tasks.contains(task))
     }
 
-    /// How the share of a node ended, of tasks that ended together; nothing where nobody told.
-    pub fn exit_of(&self, share: (NodeId, u8), end: &End) -> Option<ExitCause> {
-        let is = |fault: &&Fault| {
-            let of = fault.link.tasks.contains(end.tasks.first);
-            // That the node was lost is no word of how its ranks ended.
-            of && (fault.node, fault.group) == share && fault.cause != ExitCause::NodeLost
+    /// How one assignment, given as node and group index, exited in the attempt that `end`
+    /// describes. `None` if the attempt failed and the node reported no exit of its own.
+    pub fn exit_of(&self, assignment: (NodeId, u8), end: &End) -> Option<ExitCause> {
+        let is_reported_exit = |failure: &&Fault| {
+            let is_same_attempt = failure.link.tasks.contains(end.tasks.first);
+            // The loss of a node does not show how its ranks exited.
+            is_same_attempt
+                && (failure.node, failure.group) == assignment
+                && failure.cause != ExitCause::NodeLost
         };
-        let told = self.faults.iter().find(is).map(|fault| fault.cause);
-        told.or(end.cause.is_success().then_some(end.cause))
+        let reported_cause = self.faults.iter().find(is_reported_exit).map(|failure| failure.cause);
+        reported_cause.or(end.cause.is_success().then_some(end.cause))
     }
 
-    /// Who failed first in the attempt of a task, and for whom it ended. Ranks that were stopped
-    /// since, for a lost node or a time limit, are not to blame.
+    /// The failure that ended the task's attempt: the first one with the attempt's exit cause.
+    /// Ranks that were only stopped as a consequence, such as after a node loss or a time limit, do
+    /// not count.
     pub fn fault_of(&self, task: TaskIndex) -> Option<&Fault> {
-        let cause = self.end_of(task).map(|end| end.cause);
-        let mut told = self.faults.iter().filter(|fault| fault.link.tasks.contains(task));
-        told.find(|fault| cause.is_none_or(|cause| fault.cause == cause))
+        let attempt_cause = self.end_of(task).map(|end| end.cause);
+        let mut failures = self.faults.iter().filter(|failure| failure.link.tasks.contains(task));
+        failures.find(|failure| {
+            attempt_cause.is_none_or(|attempt_cause| failure.cause == attempt_cause)
+        })
     }
 
-    /// Whose last words tell most of an attempt of a task: who is to blame, else whoever ended
-    /// first.
+    /// The failure whose logs best explain the task's attempt: the root failure, or else the first
+    /// one.
     pub fn telling_of(&self, task: TaskIndex) -> Option<&Fault> {
-        let first = self.faults.iter().find(|fault| fault.link.tasks.contains(task));
-        self.fault_of(task).or(first)
+        let first_failure = self.faults.iter().find(|failure| failure.link.tasks.contains(task));
+        self.fault_of(task).or(first_failure)
     }
 }
 
-/// Adds what is not there yet.
-fn add<T>(known: &mut Vec<T>, new: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
-    for one in new {
-        if !known.iter().any(|known| is_same(known, &one)) {
-            known.push(one);
+/// Appends those of `new_items` that `items` does not have yet.
+fn add<T>(items: &mut Vec<T>, new_items: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+    for new_item in new_items {
+        if !items.iter().any(|item| is_same(item, &new_item)) {
+            items.push(new_item);
         }
     }
 }
 
-/// Whether a link goes on where another one ends.
-fn follows(before: &ChainLink, link: &ChainLink) -> bool {
-    before.attempt == link.attempt && before.tasks.end() == link.tasks.first
+/// Whether `link` has the same attempt number as `previous`, and its tasks come right after those
+/// of `previous`.
+fn follows(previous: &ChainLink, link: &ChainLink) -> bool {
+    previous.attempt == link.attempt && previous.tasks.end() == link.tasks.first
 }

@@ -14,37 +14,39 @@ use yard_proto::EVACUATED_LOGS;
 pub struct Copies {
     /// The outputs and evacuated logs that have an intact copy.
     pub outputs: BTreeSet<Label>,
-    /// Those that have only damaged ones.
+    /// The outputs and evacuated logs that have only damaged copies.
     pub damaged: BTreeSet<Label>,
     /// The attempts that have a log replica.
     pub logs: BTreeSet<(JobId, TaskIndex, AttemptNumber)>,
 }
 
-/// What is searched.
+/// The scope of a search for uncopied data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Search {
-    /// None: all nodes.
+    /// The node to search, or `None` for all nodes.
     pub node: Option<NodeId>,
-    /// Whether logs count, in addition to outputs.
+    /// Whether to include logs, in addition to outputs.
     pub with_logs: bool,
 }
 
-/// An output, or the logs of an attempt, on one node. Only the node knows whether it has any files.
+/// An output, or the logs of an attempt, on one node and without an intact copy. Only the node
+/// knows whether the files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uncopied {
-    /// The name of logs is [`EVACUATED_LOGS`].
+    /// Identifies the item. For logs, the label's name is [`EVACUATED_LOGS`].
     pub label: Label,
-    /// Its copies are damaged.
+    /// Whether the item has copies, all of which are damaged.
     pub is_damaged: bool,
-    /// Its attempt ran before the cluster was restored.
+    /// Whether the attempt ran before the cluster was restored.
     pub is_restored: bool,
+    /// Whether the attempt succeeded.
     is_successful: bool,
-    /// Another node of the gang has copied its part of the output.
+    /// Whether another node of the gang has copied its part of the output.
     is_partly_copied: bool,
 }
 
 impl Uncopied {
-    /// Whether it stands for logs.
+    /// Whether the item is an attempt's logs, and not an output.
     #[must_use]
     pub fn is_logs(&self) -> bool {
         self.label.name == EVACUATED_LOGS
@@ -56,95 +58,107 @@ impl Uncopied {
         self.is_damaged || if self.is_logs() { self.is_restored } else { self.is_successful }
     }
 
-    /// The same, but assuming that only one node of a gang writes each output, as is usual.
+    /// Like [`UncopiedData::may_have_files`], but assumes that only one node of a gang writes each
+    /// output, as is usual.
     #[must_use]
     pub fn is_likely(&self) -> bool {
         self.is_possible() && !self.is_partly_copied
     }
 }
 
-/// What the nodes keep of a job's attempts.
+/// The stored outputs that a job declares, and how long nodes retain its files.
 struct Declared {
     outputs: Vec<String>,
     keep_ms: u64,
 }
 
-/// An allocation, and whether it was granted before a restore.
+/// An allocation's record, and whether the allocation was granted before a restore.
 type Record = (Kept, bool);
 
 impl Attempts {
-    /// What lacks a copy and has not expired, by node. Blocks.
+    /// The items, grouped by node, that have no intact copy and have not expired. Blocks.
     pub fn uncopied(
         &self,
         state: &State,
         copies: &Copies,
-        search: Search,
-        wall_ms: u64,
+        scope: Search,
+        now_wall_ms: u64,
     ) -> BTreeMap<NodeId, Vec<Uncopied>> {
-        let declared = |job: JobId| {
+        let retention_of = |job: JobId| {
             let spec = JobSpec::from_json(&state.jobs.get(job)?.spec).ok()?;
-            let stored = spec.outputs.0.iter().filter(|(_, output)| output.is_stored());
-            let outputs = stored.map(|(name, _)| name.as_str().to_string()).collect();
-            Some(Declared { outputs, keep_ms: spec.logs.keep.ms() })
+            let stored_outputs = spec.outputs.0.iter().filter(|(_, output)| output.is_stored());
+            let output_names = stored_outputs.map(|(name, _)| name.as_str().to_string()).collect();
+            Some(Declared { outputs: output_names, keep_ms: spec.logs.keep.ms() })
         };
-        let records = self.map(|id, kept| {
-            let is_on_node = |node: NodeId| kept.shares.iter().any(|(at, _)| *at == node);
-            let is_wanted = (kept.saves || search.with_logs) && search.node.is_none_or(is_on_node);
-            is_wanted.then(|| (kept.clone(), id.0 < state.incarnation.first_number()))
+        let candidates = self.map(|id, record| {
+            let is_on_node = |node: NodeId| {
+                record.shares.iter().any(|(assignment_node, _)| *assignment_node == node)
+            };
+            let is_in_scope =
+                (record.saves || scope.with_logs) && scope.node.is_none_or(is_on_node);
+            is_in_scope.then(|| {
+                let predates_restore = id.0 < state.incarnation.first_number();
+                (record.clone(), predates_restore)
+            })
         });
-        uncopied(records.into_iter().flatten().rev(), declared, copies, search, wall_ms)
+        uncopied(candidates.into_iter().flatten().rev(), retention_of, copies, scope, now_wall_ms)
     }
 }
 
+/// `candidates` must be ordered newest first, so that the per-node limit on logs drops the oldest.
 fn uncopied(
-    records: impl Iterator<Item = Record>,
-    declared: impl Fn(JobId) -> Option<Declared>,
+    candidates: impl Iterator<Item = Record>,
+    retention_of: impl Fn(JobId) -> Option<Declared>,
     copies: &Copies,
-    search: Search,
-    wall_ms: u64,
+    scope: Search,
+    now_wall_ms: u64,
 ) -> BTreeMap<NodeId, Vec<Uncopied>> {
-    let mut jobs: BTreeMap<JobId, Option<Declared>> = BTreeMap::new();
-    let mut found: BTreeMap<NodeId, Vec<Uncopied>> = BTreeMap::new();
-    let mut logs_found: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for (kept, is_restored) in records {
-        let job = kept.job;
-        let Some(spec) = jobs.entry(job).or_insert_with(|| declared(job)).as_ref() else {
+    let mut retention_by_job: BTreeMap<JobId, Option<Declared>> = BTreeMap::new();
+    let mut items_by_node: BTreeMap<NodeId, Vec<Uncopied>> = BTreeMap::new();
+    let mut log_count_by_node: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for (record, predates_restore) in candidates {
+        let job = record.job;
+        let Some(retention) =
+            retention_by_job.entry(job).or_insert_with(|| retention_of(job)).as_ref()
+        else {
             continue;
         };
-        let nodes: BTreeSet<NodeId> = kept.shares.iter().map(|(node, _)| *node).collect();
-        let ends = kept.ends.iter().map(|end| (end, wall_ms.saturating_sub(end.at.wall_ms)));
-        for (end, age_ms) in ends.filter(|(_, age_ms)| *age_ms <= spec.keep_ms) {
+        let nodes: BTreeSet<NodeId> = record.shares.iter().map(|(node, _)| *node).collect();
+        let ends_with_age =
+            record.ends.iter().map(|end| (end, now_wall_ms.saturating_sub(end.at.wall_ms)));
+        for (end, age_ms) in ends_with_age.filter(|(_, age_ms)| *age_ms <= retention.keep_ms) {
             let attempt = end.attempt;
             let is_successful = end.cause.is_success();
-            let checks_logs = search.with_logs && (is_restored || age_ms >= LOG_ARRIVAL_MS);
+            let should_check_logs =
+                scope.with_logs && (predates_restore || age_ms >= LOG_ARRIVAL_MS);
             for task in end.tasks.indices() {
-                let lacks_logs = checks_logs && !copies.logs.contains(&(job, task, attempt));
-                let outputs = spec.outputs.iter().map(String::as_str);
-                for name in outputs.chain(lacks_logs.then_some(EVACUATED_LOGS)) {
-                    let label = |node: &NodeId| Label {
+                let lacks_logs = should_check_logs && !copies.logs.contains(&(job, task, attempt));
+                let output_names = retention.outputs.iter().map(String::as_str);
+                for name in output_names.chain(lacks_logs.then_some(EVACUATED_LOGS)) {
+                    let label_on_node = |node: &NodeId| Label {
                         job,
                         task,
                         attempt,
                         node: *node,
                         name: name.into(),
                     };
-                    let mut labels: Vec<Label> = nodes.iter().map(label).collect();
+                    let mut labels: Vec<Label> = nodes.iter().map(label_on_node).collect();
                     labels.retain(|label| !copies.outputs.contains(label));
                     let is_partly_copied = labels.len() < nodes.len();
-                    labels.retain(|label| search.node.is_none_or(|node| node == label.node));
+                    labels.retain(|label| scope.node.is_none_or(|node| node == label.node));
                     for label in labels {
                         if name == EVACUATED_LOGS {
-                            let count = logs_found.entry(label.node).or_default();
+                            let count = log_count_by_node.entry(label.node).or_default();
                             *count += 1;
                             if *count > UNCOPIED_LOGS_MAX {
                                 continue;
                             }
                         }
                         let is_damaged = copies.damaged.contains(&label);
-                        found.entry(label.node).or_default().push(Uncopied {
+                        items_by_node.entry(label.node).or_default().push(Uncopied {
                             label,
                             is_damaged,
-                            is_restored,
+                            is_restored: predates_restore,
                             is_successful,
                             is_partly_copied,
                         });
@@ -153,7 +167,7 @@ fn uncopied(
             }
         }
     }
-    found
+    items_by_node
 }
 
 #[cfg(test)]
@@ -168,57 +182,70 @@ mod tests {
     const ATTEMPT: AttemptNumber = AttemptNumber(1);
 
     /// A task of job 7 that ran on nodes 0 and 1, and finished at time 0.
-    fn record(task: TaskIndex, status: i32, is_restored: bool) -> Record {
-        let at = Stamp { cluster_ms: 0, wall_ms: 0 };
-        let cause = ExitCause::Exited(status);
-        let kept = Kept {
+    fn record(task: TaskIndex, exit_code: i32, predates_restore: bool) -> Record {
+        let time_zero = Stamp { cluster_ms: 0, wall_ms: 0 };
+        let cause = ExitCause::Exited(exit_code);
+        let record = Kept {
             job: JobId(7),
             links: Vec::new(),
             shares: vec![(NodeId(0), 0), (NodeId(1), 0), (NodeId(1), 1)],
-            granted: at,
+            granted: time_zero,
             starts: Vec::new(),
-            ends: vec![End { tasks: TaskRange::one(task), attempt: ATTEMPT, cause, at }],
+            ends: vec![End { tasks: TaskRange::one(task), attempt: ATTEMPT, cause, at: time_zero }],
             faults: Vec::new(),
             saves: true,
             names: NodeNames::default(),
             network: None,
         };
-        (kept, is_restored)
+        (record, predates_restore)
     }
 
     fn label(task: TaskIndex, node: u32, name: &str) -> Label {
         Label { job: JobId(7), task, attempt: ATTEMPT, node: NodeId(node), name: name.into() }
     }
 
-    /// The label of each item on node 1, and whether it is possible and likely.
-    fn on_node(records: &[Record], copies: &Copies, wall_ms: u64) -> Vec<(Label, bool, bool)> {
-        let declared = |_| Some(Declared { outputs: vec!["m".into()], keep_ms: KEEP_MS });
-        let search = Search { node: Some(NodeId(1)), with_logs: true };
-        let found = uncopied(records.iter().cloned(), declared, copies, search, wall_ms);
+    /// The label of each uncopied item on node 1, whether it may have files, and whether it likely
+    /// has.
+    fn on_node(
+        candidates: &[Record],
+        copies: &Copies,
+        now_wall_ms: u64,
+    ) -> Vec<(Label, bool, bool)> {
+        let retention_of = |_| Some(Declared { outputs: vec!["m".into()], keep_ms: KEEP_MS });
+        let scope = Search { node: Some(NodeId(1)), with_logs: true };
+        let items_by_node =
+            uncopied(candidates.iter().cloned(), retention_of, copies, scope, now_wall_ms);
         let row = |item: Uncopied| (item.label.clone(), item.is_possible(), item.is_likely());
-        found.into_values().flatten().map(row).collect()
+        items_by_node.into_values().flatten().map(row).collect()
     }
 
     #[test]
     fn each_task_of_an_array_needs_a_copy_from_each_node_of_its_gang() {
-        let records =
-            [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)].map(|(at, it)| record(at, it, false));
+        let predates_restore = false;
+        let candidates = [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)]
+            .map(|(task, exit_code)| record(task, exit_code, predates_restore));
         let outputs = [label(0, 0, "m"), label(0, 1, "m"), label(1, 0, "m")].into();
         let copies = Copies { outputs, damaged: [label(4, 1, "m")].into(), ..Copies::default() };
         let expected = [(1, true, false), (2, true, true), (3, false, false), (4, true, true)];
-        let expected =
-            expected.map(|(task, possible, likely)| (label(task, 1, "m"), possible, likely));
-        assert_eq!(on_node(&records, &copies, 0), expected);
-        assert!(on_node(&records, &copies, KEEP_MS + 1).is_empty(), "the files have expired");
+        let expected = expected.map(|(task, may_have_files, likely_has_files)| {
+            (label(task, 1, "m"), may_have_files, likely_has_files)
+        });
+        assert_eq!(on_node(&candidates, &copies, 0), expected);
+        assert!(on_node(&candidates, &copies, KEEP_MS + 1).is_empty(), "the files have expired");
     }
 
     #[test]
     fn logs_count_once_they_should_have_arrived() {
-        let records = [record(0, 0, false), record(1, 0, true), record(2, 0, true)];
+        let candidates = [(0, false), (1, true), (2, true)]
+            .map(|(task, predates_restore)| record(task, 0, predates_restore));
         let outputs = (0..3).map(|task| label(task, 1, "m")).collect();
         let copies = Copies { outputs, logs: [(JobId(7), 2, ATTEMPT)].into(), ..Copies::default() };
-        let logs = |task, is_expected| (label(task, 1, EVACUATED_LOGS), is_expected, is_expected);
-        assert_eq!(on_node(&records, &copies, 0), [logs(1, true)]);
-        assert_eq!(on_node(&records, &copies, LOG_ARRIVAL_MS), [logs(0, false), logs(1, true)]);
+        let log_row =
+            |task, expects_files| (label(task, 1, EVACUATED_LOGS), expects_files, expects_files);
+        assert_eq!(on_node(&candidates, &copies, 0), [log_row(1, true)]);
+        assert_eq!(
+            on_node(&candidates, &copies, LOG_ARRIVAL_MS),
+            [log_row(0, false), log_row(1, true)]
+        );
     }
 }
