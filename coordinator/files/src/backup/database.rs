@@ -1,12 +1,12 @@
-//! The history database in a backup. Its pages are opaque here.
+//! The history database in a backup. This crate treats its pages as opaque bytes.
 //!
-//! A page is a byte string in a `History` part. Clients of version 0.5.0 skip such a part, so they
-//! can still save and verify backups.
+//! A page is stored as a byte string in a part of the kind `History`. Clients of version 0.5.0 skip
+//! such a part, so they can still save and verify backups.
 
-/// The pages of a database.
+/// An iterator over the pages of the history database.
 pub type DatabasePages = Box<dyn Iterator<Item = DatabasePage> + Send + Sync>;
 
-/// A result of reading a database.
+/// The result of reading one page of the history database.
 pub enum DatabasePage {
     /// Encoded records.
     Records(Vec<u8>),
@@ -16,10 +16,10 @@ pub enum DatabasePage {
     Unreadable(String),
 }
 
-/// Stores a page.
+/// A callback that stores one page during a restore, or returns the cause of its failure.
 pub type DatabaseSink = Box<dyn FnMut(&[u8]) -> Result<(), String> + Send + Sync>;
 
-/// Words a loss for a report.
-pub(super) fn loss(why: &str) -> String {
-    format!("part of the job history, metrics, usage and audit records: {why}")
+/// The report's description of database records that were lost because of `cause`.
+pub(super) fn loss(cause: &str) -> String {
+    format!("part of the job history, metrics, usage and audit records: {cause}")
 }

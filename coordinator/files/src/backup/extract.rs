@@ -16,7 +16,7 @@ use yard_runtime::archive::{Manifest, unpack};
 /// The outcome of an extraction.
 #[derive(Debug, Default)]
 pub struct Extracted {
-    /// The jobs of which files were written.
+    /// The jobs for which files were written.
     pub jobs: BTreeSet<JobId>,
     /// The copies that could not be written.
     pub missing: Losses,
@@ -28,37 +28,44 @@ impl Directory {
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
     pub fn extract(&self, target: &Path, is_wanted: impl Fn(JobId) -> bool) -> Extracted {
-        let mut all = Extracted::default();
-        let mut record = |job, data: Data, outcome: Result<(), Box<dyn Error>>| match outcome {
-            Ok(()) => drop(all.jobs.insert(job)),
-            Err(error) => {
-                let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-                all.missing.add(data, &format!("{error}{cause}"), [job]);
-            }
-        };
-        let mut written = BTreeSet::new();
-        for (label, path, pack) in self.copies.iter().filter(|(of, ..)| is_wanted(of.job)) {
-            let to = target.join(path_of(label));
-            if written.contains(&to) {
+        let mut report = Extracted::default();
+        let mut record_outcome =
+            |job, kind: Data, outcome: Result<(), Box<dyn Error>>| match outcome {
+                Ok(()) => drop(report.jobs.insert(job)),
+                Err(error) => {
+                    let cause =
+                        error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+                    report.missing.add(kind, &format!("{error}{cause}"), [job]);
+                }
+            };
+        let mut written_paths = BTreeSet::new();
+        for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
+            let destination = target.join(path_of(label));
+            if written_paths.contains(&destination) {
                 continue;
             }
-            let outcome = extract_copy(path, pack, &to);
+            let outcome = extract_copy(path, table, &destination);
             if outcome.is_ok() {
-                written.insert(to);
+                written_paths.insert(destination);
             } else {
-                // A partial copy must not be taken for the output.
-                let _ = fs::remove_dir_all(&to);
+                // A partial copy must not be mistaken for the complete output.
+                let _ = fs::remove_dir_all(&destination);
             }
-            record(label.job, Key::Copy(label.clone()).data(), outcome);
+            record_outcome(label.job, Key::Copy(label.clone()).data(), outcome);
         }
         for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
-            record(stream.job, Data::Logs, extract_log(path, *stream, target).map_err(Into::into));
+            record_outcome(
+                stream.job,
+                Data::Logs,
+                extract_log(path, *stream, target).map_err(Into::into),
+            );
         }
-        all
+        report
     }
 }
 
-/// An agent chose the name, so it must not lead out of the directory.
+/// The path of a copy, relative to the target directory. An agent chose the label's name, so the
+/// name is sanitized to keep the path inside that directory.
 fn path_of(Label { job, task, attempt, node, name }: &Label) -> PathBuf {
     let name = match name.as_str() {
         yard_proto::EVACUATED_LOGS => "logs".into(),
@@ -68,14 +75,21 @@ fn path_of(Label { job, task, attempt, node, name }: &Label) -> PathBuf {
     format!("{}/{task}.{}/node-{}/{name}", job.0, attempt.0, node.0).into()
 }
 
-/// The contents of a copy follow its list in the order of an archive stream.
-fn extract_copy(path: &Path, pack: &PackTable, to: &Path) -> Result<(), Box<dyn Error>> {
-    let (content, at) = *pack.places.first().ok_or("the copy has no file list")?;
-    let head = Manifest::head_of(&read_list(path, at, content)?);
+/// Unpacks a copy from its bundle file. The file list is followed by the files' contents in archive
+/// order, so together they form an archive stream.
+fn extract_copy(path: &Path, table: &PackTable, destination: &Path) -> Result<(), Box<dyn Error>> {
+    let (list_content, list_offset) = *table.places.first().ok_or("the copy has no file list")?;
+    let archive_header = Manifest::head_of(&read_list(path, list_offset, list_content)?);
     let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(at + content.len))?;
-    let len = pack.places[1..].iter().fold(0, |sum: u64, (one, _)| sum.saturating_add(one.len));
-    unpack(head.as_slice().chain(BufReader::new(file).take(len)), to, EVACUATED_LIST_BYTES_MAX)?;
+    file.seek(SeekFrom::Start(list_offset + list_content.len))?;
+    let files = &table.places[1..];
+    let contents_len =
+        files.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
+    unpack(
+        archive_header.as_slice().chain(BufReader::new(file).take(contents_len)),
+        destination,
+        EVACUATED_LIST_BYTES_MAX,
+    )?;
     Ok(())
 }
 
@@ -86,13 +100,13 @@ fn extract_log(path: &Path, stream: StreamId, target: &Path) -> io::Result<()> {
     fs::create_dir_all(&directory)?;
     let name = format!("{rank}.{}", if is_err { "err" } else { "out" });
     let mut file = fs::File::create_new(directory.join(name))?;
-    let mut next = 0;
-    for (at, data) in pieces {
-        if at > next {
-            write!(file, "\n[{} bytes are not in the replica]\n", at - next)?;
+    let mut expected_offset = 0;
+    for (offset, data) in pieces {
+        if offset > expected_offset {
+            write!(file, "\n[{} bytes are not in the replica]\n", offset - expected_offset)?;
         }
         file.write_all(&data)?;
-        next = at + data.len() as u64;
+        expected_offset = offset + data.len() as u64;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The parts of a backup file: their framing, their checksums, and the recovery after damage.
+//! A backup file is a sequence of *parts*, each with a header and a checksum. This module writes
+//! and reads them, and resynchronizes after damage.
 
 use crate::limits::{EVACUATED_FILES_MAX, LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -7,7 +8,7 @@ use yard_coordinator_storage::limits::SNAPSHOT_CHUNK_BYTES;
 use yard_runtime::digest::{Hash, Sha256};
 use zeroize::Zeroizing;
 
-/// Begins every backup.
+/// The first bytes of every backup.
 pub const MAGIC: [u8; 7] = *b"YARDBAK";
 /// The format without code and without sealing keys.
 pub const FORMAT_PLAIN: u8 = 1;
@@ -18,11 +19,12 @@ pub const FORMAT_WITH_KEYS: u8 = 3;
 /// The current format.
 pub const FORMAT: u8 = 4;
 
-/// The kind, the length of the body, and a CRC of both, the body and the previous CRC.
+/// A part's header: its kind (1 byte), the length of its body (4), and a CRC (4) over the previous
+/// part's CRC, the kind, the length and the body.
 const HEADER_BYTES: usize = 9;
-/// A mark's body is its own offset in the file.
+/// The size of a mark, whose body is its own offset in the file.
 const MARK_BYTES: usize = HEADER_BYTES + 8;
-/// The least that is requested from the file at a time.
+/// The minimum size of a read from the file.
 const READ_BYTES: usize = 64 * 1024;
 
 /// The kinds of parts.
@@ -30,33 +32,34 @@ const READ_BYTES: usize = 64 * 1024;
 pub(super) enum Kind {
     /// Describes the backup.
     Head = 1,
-    /// The CAs.
+    /// The CA certificates and their private keys.
     Keys = 2,
-    /// A piece of the state.
+    /// A chunk of the encoded state.
     State = 3,
-    /// The last part.
+    /// The end marker, which is the last part.
     End = 4,
-    /// Lists the contents of code or of an output copy.
+    /// Lists the contents of a code bundle or of an output copy.
     Pack = 6,
-    /// A piece of those contents.
+    /// A chunk of those contents.
     PackData = 7,
     /// The encrypted sealing keys.
     SealedKeys = 8,
-    /// Begins an item. A reader continues here after damage.
+    /// Precedes each item. After damage, a reader resumes at the next mark.
     Mark = 9,
     /// The replica of one log stream.
     Log = 10,
-    /// A page of the attempt history.
+    /// A page of the attempt history or of the history database.
     History = 11,
-    /// Lists the items.
+    /// Lists the items that were written.
     Summary = 12,
 }
 
 impl Kind {
     fn of(byte: u8) -> Option<Kind> {
         use Kind::*;
-        let all = [Head, Keys, State, End, Pack, PackData, SealedKeys, Mark, Log, History, Summary];
-        all.into_iter().find(|kind| *kind as u8 == byte)
+        let all_kinds =
+            [Head, Keys, State, End, Pack, PackData, SealedKeys, Mark, Log, History, Summary];
+        all_kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     fn bytes_max(self) -> usize {
@@ -71,6 +74,7 @@ impl Kind {
     }
 }
 
+/// The body of the last part. Its hash covers all preceding bytes of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct End {
     #[n(0)]
@@ -79,16 +83,17 @@ struct End {
     sha256: Hash,
 }
 
-fn crc_of(before: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
+fn crc_of(previous_crc: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&before.to_le_bytes());
+    hasher.update(&previous_crc.to_le_bytes());
     hasher.update(&[kind]);
     hasher.update(&len.to_le_bytes());
     hasher.update(body);
     hasher.finalize()
 }
 
-/// Frames parts and passes them to a sink. Bytes that are encoded into it become the state.
+/// Frames parts and passes them to a sink. Bytes that are written through its `minicbor` `Write`
+/// implementation become `State` parts.
 pub(super) struct Writer<'a> {
     sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     format: u8,
@@ -101,17 +106,25 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Begins a file.
+    /// Starts a file by writing its magic and its format.
     ///
     /// # Errors
-    /// Those of the sink, here and in all other methods.
+    /// Returns the sink's errors, as all other writing methods do.
     pub(super) fn new(
         format: u8,
         sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> io::Result<Writer<'a>> {
-        let sha = Sha256::default();
-        let piece = Vec::new();
-        let mut writer = Writer { sink, format, offset: 0, sha, crc: 0, state_bytes: 0, piece };
+        let file_hasher = Sha256::default();
+        let state_buffer = Vec::new();
+        let mut writer = Writer {
+            sink,
+            format,
+            offset: 0,
+            sha: file_hasher,
+            crc: 0,
+            state_bytes: 0,
+            piece: state_buffer,
+        };
         writer.put([&MAGIC[..], &[format]].concat())?;
         Ok(writer)
     }
@@ -122,13 +135,13 @@ impl<'a> Writer<'a> {
         self.format
     }
 
-    /// Writes one part, after the rest of the state.
+    /// Writes one part, after any buffered bytes of the state.
     pub(super) fn part(&mut self, kind: Kind, body: &[u8]) -> io::Result<()> {
         self.flush_state()?;
         self.frame(kind, body)
     }
 
-    /// Begins an item with this part.
+    /// Writes the first part of an item, after a mark if the format has marks.
     pub(super) fn item(&mut self, kind: Kind, value: &impl Encode<()>) -> io::Result<()> {
         self.flush_state()?;
         if self.format >= FORMAT {
@@ -137,22 +150,23 @@ impl<'a> Writer<'a> {
         self.frame(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
     }
 
-    /// Writes the last part.
+    /// Writes the end marker.
     pub(super) fn end(mut self) -> io::Result<()> {
         self.flush_state()?;
-        let end = End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
-        self.frame(Kind::End, &minicbor::to_vec(end).map_err(io::Error::other)?)
+        let end_marker = End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
+        self.frame(Kind::End, &minicbor::to_vec(end_marker).map_err(io::Error::other)?)
     }
 
     fn flush_state(&mut self) -> io::Result<()> {
-        let piece = std::mem::take(&mut self.piece);
-        if piece.is_empty() { Ok(()) } else { self.frame(Kind::State, &piece) }
+        let chunk = std::mem::take(&mut self.piece);
+        if chunk.is_empty() { Ok(()) } else { self.frame(Kind::State, &chunk) }
     }
 
     fn frame(&mut self, kind: Kind, body: &[u8]) -> io::Result<()> {
         let len = u32::try_from(body.len()).ok().filter(|_| body.len() <= kind.bytes_max());
-        let too_long = || io::Error::other(format!("a part of {} bytes is too long", body.len()));
-        let len = len.ok_or_else(too_long)?;
+        let too_long_error =
+            || io::Error::other(format!("a part of {} bytes is too long", body.len()));
+        let len = len.ok_or_else(too_long_error)?;
         self.crc = crc_of(self.crc, kind as u8, len, body);
         self.put([&[kind as u8][..], &len.to_le_bytes(), &self.crc.to_le_bytes(), body].concat())
     }
@@ -170,10 +184,10 @@ impl minicbor::encode::Write for Writer<'_> {
     fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.state_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let space = SNAPSHOT_CHUNK_BYTES - self.piece.len();
-            let (now, later) = bytes.split_at(space.min(bytes.len()));
-            self.piece.extend_from_slice(now);
-            bytes = later;
+            let free_len = SNAPSHOT_CHUNK_BYTES - self.piece.len();
+            let (chunk, rest) = bytes.split_at(free_len.min(bytes.len()));
+            self.piece.extend_from_slice(chunk);
+            bytes = rest;
             if self.piece.len() == SNAPSHOT_CHUNK_BYTES {
                 self.flush_state()?;
             }
@@ -185,13 +199,13 @@ impl minicbor::encode::Write for Writer<'_> {
 /// Why a file cannot be read as a backup.
 #[derive(Debug)]
 pub(super) enum OpenError {
-    /// The file system.
+    /// Reading failed.
     Io(io::Error),
-    /// It begins with other bytes.
+    /// The file does not begin with the magic.
     Foreign,
-    /// It ends within its first bytes.
+    /// The file ends within the magic or before the format byte.
     Truncated,
-    /// It has this unknown format.
+    /// The file has this unknown format.
     Format(u8),
 }
 
@@ -200,7 +214,7 @@ pub(super) enum OpenError {
 pub(super) enum Next {
     /// A part with a valid checksum.
     Part(Kind, Vec<u8>),
-    /// Damaged bytes from this offset on were skipped.
+    /// Damaged bytes were skipped, starting at this offset.
     Damaged(u64),
     /// The file ends before its end marker.
     Truncated,
@@ -216,10 +230,11 @@ pub(super) enum Next {
 pub(super) struct Reader<R> {
     from: R,
     format: u8,
-    /// The keys of the CAs pass through it.
+    /// Zeroed on drop, because the CAs' private keys pass through it.
     buffer: Zeroizing<Vec<u8>>,
-    /// The position of the next part in the buffer, and in the file.
+    /// The position of the next part in `buffer`.
     at: usize,
+    /// The position of the next part in the file.
     offset: u64,
     sha: Sha256,
     crc: u32,
@@ -228,13 +243,13 @@ pub(super) struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the first bytes.
+    /// Reads the magic and the format.
     ///
     /// # Errors
-    /// If they are not those of a backup in a known format.
-    pub(super) fn open(from: R) -> Result<Reader<R>, OpenError> {
+    /// If the source is not a backup in a known format, or cannot be read.
+    pub(super) fn open(source: R) -> Result<Reader<R>, OpenError> {
         let mut reader = Reader {
-            from,
+            from: source,
             format: 0,
             buffer: Zeroizing::default(),
             at: 0,
@@ -244,12 +259,12 @@ impl<R: Read> Reader<R> {
             state_bytes: 0,
             is_damaged: false,
         };
-        let is_whole = reader.fill(MAGIC.len() + 1).map_err(OpenError::Io)?;
-        let seen = reader.buffer.len().min(MAGIC.len());
-        if reader.buffer[..seen] != MAGIC[..seen] {
+        let has_magic_and_format = reader.fill(MAGIC.len() + 1).map_err(OpenError::Io)?;
+        let magic_len = reader.buffer.len().min(MAGIC.len());
+        if reader.buffer[..magic_len] != MAGIC[..magic_len] {
             return Err(OpenError::Foreign);
         }
-        if !is_whole {
+        if !has_magic_and_format {
             return Err(OpenError::Truncated);
         }
         reader.format = reader.buffer[MAGIC.len()];
@@ -265,7 +280,7 @@ impl<R: Read> Reader<R> {
         self.format
     }
 
-    /// The number of bytes that were read.
+    /// The number of bytes that have been consumed.
     pub(super) fn offset(&self) -> u64 {
         self.offset
     }
@@ -273,67 +288,73 @@ impl<R: Read> Reader<R> {
     /// Reads the next part.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If the source cannot be read.
     pub(super) fn next_part(&mut self) -> io::Result<Next> {
-        let begin = self.offset;
+        let part_offset = self.offset;
         if !self.fill(HEADER_BYTES)? {
             return Ok(Next::Truncated);
         }
-        let (byte, len, crc) = header(&self.buffer[self.at..]);
-        let kind = Kind::of(byte).filter(|kind| len as usize <= kind.bytes_max());
+        let (kind_byte, body_len, crc) = header(&self.buffer[self.at..]);
+        let kind = Kind::of(kind_byte).filter(|kind| body_len as usize <= kind.bytes_max());
         let Some(kind) = kind else {
             self.find_mark()?;
-            return Ok(Next::Damaged(begin));
+            return Ok(Next::Damaged(part_offset));
         };
-        let size = HEADER_BYTES + len as usize;
-        if !self.fill(size)? {
+        let part_len = HEADER_BYTES + body_len as usize;
+        if !self.fill(part_len)? {
             // A damaged length can point beyond the end of the file.
-            return Ok(if self.find_mark()? { Next::Damaged(begin) } else { Next::Truncated });
+            return Ok(if self.find_mark()? {
+                Next::Damaged(part_offset)
+            } else {
+                Next::Truncated
+            });
         }
-        let body = self.buffer[self.at + HEADER_BYTES..self.at + size].to_vec();
-        let is_valid = crc_of(self.crc, byte, len, &body) == crc;
+        let body = self.buffer[self.at + HEADER_BYTES..self.at + part_len].to_vec();
+        let is_valid = crc_of(self.crc, kind_byte, body_len, &body) == crc;
         if !is_valid && self.format >= FORMAT {
             self.find_mark()?;
-            return Ok(Next::Damaged(begin));
+            return Ok(Next::Damaged(part_offset));
         }
         if is_valid && kind == Kind::End {
-            return self.end(&body, size);
+            return self.end(&body, part_len);
         }
-        // Without marks, the length is the only way to the next part.
-        self.consume(size);
+        // Formats without marks can only trust the length to find the next part, even after damage.
+        self.consume(part_len);
         self.crc = crc;
         self.is_damaged |= !is_valid;
         if kind == Kind::State {
-            self.state_bytes += u64::from(len);
+            self.state_bytes += u64::from(body_len);
         }
-        Ok(if is_valid { Next::Part(kind, body) } else { Next::Damaged(begin) })
+        Ok(if is_valid { Next::Part(kind, body) } else { Next::Damaged(part_offset) })
     }
 
-    fn end(&mut self, body: &[u8], size: usize) -> io::Result<Next> {
-        let end = End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
-        self.consume(size);
-        if !self.is_damaged && minicbor::decode::<End>(body).ok() != Some(end) {
+    fn end(&mut self, body: &[u8], part_len: usize) -> io::Result<Next> {
+        let expected_marker =
+            End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
+        self.consume(part_len);
+        if !self.is_damaged && minicbor::decode::<End>(body).ok() != Some(expected_marker) {
             return Ok(Next::WrongHash);
         }
         Ok(if self.fill(1)? { Next::Trailing } else { Next::End })
     }
 
-    /// Skips damage up to and including the next mark. False: the file has no further mark.
+    /// Skips damaged bytes, up to and including the next mark. Returns false if there is no further
+    /// mark.
     fn find_mark(&mut self) -> io::Result<bool> {
         self.is_damaged = true;
         while self.fill(MARK_BYTES)? {
             let bytes = &self.buffer[self.at..self.at + MARK_BYTES];
-            // The offset rules out the marks of a backup that a job has saved as its output.
-            let is_mark = bytes[0] == Kind::Mark as u8
-                && bytes[1..5] == 8u32.to_le_bytes()
+            let (kind_byte, body_len, crc) = header(bytes);
+            // Comparing the offset rules out the marks of another backup that a job has saved as
+            // its output.
+            let is_mark = kind_byte == Kind::Mark as u8
+                && body_len as usize == MARK_BYTES - HEADER_BYTES
                 && bytes[HEADER_BYTES..] == self.offset.to_le_bytes();
             let step = if is_mark { MARK_BYTES } else { 1 };
-            if is_mark {
-                self.crc = header(bytes).2;
-            }
             self.at += step;
             self.offset += step as u64;
             if is_mark {
+                self.crc = crc;
                 return Ok(true);
             }
         }
@@ -347,20 +368,24 @@ impl<R: Read> Reader<R> {
         self.offset += len as u64;
     }
 
-    /// Makes so many bytes available. False: the file ends before.
+    /// Buffers at least `len` unconsumed bytes. Returns false if the file ends first.
     fn fill(&mut self, len: usize) -> io::Result<bool> {
         if self.buffer.len() - self.at < len {
             self.buffer.drain(..self.at);
             self.at = 0;
-            let wanted = (len - self.buffer.len()).max(READ_BYTES);
-            self.from.by_ref().take(wanted as u64).read_to_end(&mut self.buffer)?;
+            let read_len = (len - self.buffer.len()).max(READ_BYTES);
+            self.from.by_ref().take(read_len as u64).read_to_end(&mut self.buffer)?;
         }
         Ok(self.buffer.len() - self.at >= len)
     }
 }
 
-/// The kind, the length and the CRC of the part that begins with these bytes.
+/// The kind, the body length and the CRC of the part that begins with these bytes.
 fn header(bytes: &[u8]) -> (u8, u32, u32) {
-    let number = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|nth| bytes[at + nth]));
-    (bytes[0], number(1), number(5))
+    let u32_at =
+        |offset: usize| u32::from_le_bytes([0, 1, 2, 3].map(|index| bytes[offset + index]));
+    let kind = bytes[0];
+    let body_len = u32_at(1);
+    let crc = u32_at(5);
+    (kind, body_len, crc)
 }

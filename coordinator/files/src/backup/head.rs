@@ -1,4 +1,4 @@
-//! The head and the keys of a backup, and the errors of reading one.
+//! The head of a backup, which describes it; its keys; and the errors of reading a backup.
 
 use super::frame::FORMAT;
 use minicbor::{Decode, Encode};
@@ -17,86 +17,85 @@ use zeroize::Zeroizing;
 /// Describes a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BackupHead {
-    /// The cluster.
+    /// The cluster's id.
     #[n(0)]
     pub cluster: ClusterId,
-    /// Its life then.
+    /// The cluster's incarnation when the backup was made.
     #[n(1)]
     pub incarnation: Incarnation,
-    /// The last entry in it.
+    /// The last log entry that the backed-up state includes.
     #[n(2)]
     pub last: Position,
-    /// When it was made, by the clock of the member that made it.
+    /// When the backup was made, by the clock of the coordinator that made it.
     #[n(3)]
     pub wall_ms: u64,
-    /// The version of that member.
+    /// The version of that coordinator.
     #[n(4)]
     pub version: String,
-    /// What whoever restores it must understand.
+    /// The feature level that a program must support to restore the backup.
     #[n(5)]
     pub feature_level: FeatureLevel,
-    /// The members, and where they were.
+    /// The coordinators and their addresses.
     #[n(6)]
     pub members: Vec<(MemberId, String)>,
-    /// Jobs in it.
+    /// The number of jobs in the state.
     #[n(7)]
     pub jobs: u64,
-    /// Of these, how many had not ended.
+    /// The number of those jobs that had not finished.
     #[n(8)]
     pub jobs_live: u64,
-    /// Nodes in it.
+    /// The number of nodes in the state.
     #[n(9)]
     pub nodes: u64,
-    /// Whether the keys of secrets are in it, under a passphrase.
+    /// Whether the backup has the sealing keys, encrypted with a passphrase.
     #[n(10)]
     #[cbor(default)]
     pub has_secret_keys: bool,
 }
 
 impl BackupHead {
-    /// What a backup of this state says of itself. `last` is the last entry in it, `members` who
-    /// there was and where.
+    /// The head for a backup of `state`. `members` lists the coordinators and their addresses.
     pub fn of(
         cluster: ClusterId,
         state: &State,
-        last: Position,
-        wall_ms: u64,
+        last_applied: Position,
+        created_wall_ms: u64,
         version: &str,
         members: Vec<(MemberId, String)>,
     ) -> BackupHead {
-        let jobs = state.jobs.len() as u64;
+        let job_count = state.jobs.len() as u64;
         BackupHead {
             cluster,
             incarnation: state.incarnation,
-            last,
-            wall_ms,
+            last: last_applied,
+            wall_ms: created_wall_ms,
             version: version.into(),
             feature_level: state.feature_level,
             members,
-            jobs,
-            jobs_live: jobs.saturating_sub(state.ended.len() as u64),
+            jobs: job_count,
+            jobs_live: job_count.saturating_sub(state.ended.len() as u64),
             nodes: state.nodes.len() as u64,
             has_secret_keys: false,
         }
     }
 }
 
-/// The CAs with their keys.
+/// The CA certificates and their private keys.
 #[derive(Encode, Decode)]
 pub(super) struct Keys {
-    /// Their certificates, in PEM.
+    /// The certificates, in PEM.
     #[n(0)]
     pub(super) trust_pem: String,
-    /// Their keys, in PEM, in the order of the trees.
+    /// The private keys, in PEM, in the order that `Authority::keys_pem` returns.
     #[n(1)]
     #[cbor(encode_with = "hidden::encode", decode_with = "hidden::decode")]
     pub(super) keys_pem: Vec<Zeroizing<String>>,
 }
 
-/// The keys of secrets, as nobody can read them without a passphrase.
+/// The cluster's sealing keys, encrypted with a key that is derived from a passphrase.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SealedKeys {
-    /// How the key that opens them is made of it.
+    /// The key derivation parameters, as the text of a [`Recipe`].
     #[n(0)]
     recipe: String,
     #[cbor(n(1), with = "minicbor::bytes")]
@@ -104,31 +103,40 @@ pub struct SealedKeys {
 }
 
 impl SealedKeys {
-    /// Seals the texts of keys, a line for each.
-    pub fn seal(with: &SealingKey, recipe: &str, cluster: ClusterId, keys: &str) -> Self {
-        let sealed = with.seal(keys.as_bytes(), &label(cluster));
-        SealedKeys { recipe: recipe.into(), sealed }
+    /// Encrypts `keys_text`, which has one sealing key per line. `passphrase_key` must have been
+    /// derived with `key_derivation`.
+    pub fn seal(
+        passphrase_key: &SealingKey,
+        key_derivation: &str,
+        cluster: ClusterId,
+        keys_text: &str,
+    ) -> Self {
+        let ciphertext = passphrase_key.seal(keys_text.as_bytes(), &label(cluster));
+        SealedKeys { recipe: key_derivation.into(), sealed: ciphertext }
     }
 
-    /// Opens them.
+    /// Decrypts the sealing keys.
     pub(super) fn open(
         &self,
         cluster: ClusterId,
         passphrase: &[u8],
     ) -> Result<Vec<SealingKey>, BackupError> {
-        let recipe: Recipe = self.recipe.parse().map_err(BackupError::Recipe)?;
-        let key = recipe.key(passphrase).map_err(BackupError::Recipe)?;
-        let text = key.open(&self.sealed, &label(cluster)).map_err(|_| BackupError::Passphrase)?;
-        let lines = std::str::from_utf8(&text).map_err(|_| BackupError::Passphrase)?.lines();
+        let key_derivation: Recipe = self.recipe.parse().map_err(BackupError::Recipe)?;
+        let passphrase_key = key_derivation.key(passphrase).map_err(BackupError::Recipe)?;
+        let keys_text = passphrase_key
+            .open(&self.sealed, &label(cluster))
+            .map_err(|_| BackupError::Passphrase)?;
+        let lines = std::str::from_utf8(&keys_text).map_err(|_| BackupError::Passphrase)?.lines();
         lines.map(|line| SealingKey::from_text(line).map_err(|_| BackupError::Passphrase)).collect()
     }
 }
 
-/// What they are sealed for.
+/// The associated data that binds the ciphertext to its cluster.
 fn label(cluster: ClusterId) -> Vec<u8> {
     format!("{cluster}/keys of secrets").into_bytes()
 }
 
+/// The CBOR encoding of strings that are zeroed on drop.
 mod hidden {
     use minicbor::decode::{Decoder, Error as DecodeError};
     use minicbor::encode::{Encoder, Error as EncodeError, Write};
@@ -136,78 +144,78 @@ mod hidden {
 
     pub(super) fn encode<C, W: Write>(
         keys: &[Zeroizing<String>],
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         _: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        e.array(keys.len() as u64)?;
+        encoder.array(keys.len() as u64)?;
         for key in keys {
-            e.str(key)?;
+            encoder.str(key)?;
         }
         Ok(())
     }
 
     pub(super) fn decode<C>(
-        d: &mut Decoder<'_>,
+        decoder: &mut Decoder<'_>,
         _: &mut C,
     ) -> Result<Vec<Zeroizing<String>>, DecodeError> {
-        d.array_iter::<String>()?.map(|key| Ok(Zeroizing::new(key?))).collect()
+        decoder.array_iter::<String>()?.map(|key| Ok(Zeroizing::new(key?))).collect()
     }
 }
 
 /// Why a backup cannot be used.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The file system.
+    /// An I/O error, with the path and the operation that failed.
     #[error("cannot {1} {path}", path = .0.display())]
     Io(PathBuf, &'static str, #[source] io::Error),
-    /// Something else.
+    /// The file is not a backup.
     #[error("the file is not a cluster backup")]
     Foreign,
-    /// Of a version that this program does not know.
+    /// The backup has a newer format than this program supports.
     #[error(
         "the backup has format {found}, and this version supports formats up to \
          {FORMAT}; use a newer version"
     )]
     Format {
-        /// Its format.
+        /// The backup's format.
         found: u8,
     },
-    /// A part of it is not what was written.
+    /// A part of the backup is damaged.
     #[error("the backup is damaged: {part}")]
     Damaged {
-        /// Which.
+        /// Describes the damaged part.
         part: String,
     },
-    /// It ends too early.
+    /// The file ends too early.
     #[error("the backup is truncated: it ends within {part}")]
     CutOff {
-        /// Where.
+        /// Describes the part within which the file ends.
         part: String,
     },
-    /// The cluster that it is of understood more.
+    /// The backed-up cluster has a higher feature level than this program supports.
     #[error(
         "the backup has feature level {found}, and this version supports levels up to \
          {known}; use a newer version"
     )]
     Level {
-        /// Its level.
+        /// The backup's level.
         found: FeatureLevel,
-        /// The highest that is understood here.
+        /// The highest level that this program supports.
         known: FeatureLevel,
     },
-    /// The keys in it.
+    /// The CA certificates or their keys are invalid.
     #[error("the keys in the backup are invalid")]
     Keys(#[source] IdentityError),
-    /// The state in it.
+    /// The state cannot be decoded.
     #[error("cannot decode the state in the backup")]
     State(#[source] minicbor::decode::Error),
-    /// How the keys of secrets are sealed in it.
+    /// The key that protects the sealing keys cannot be derived with the backup's parameters.
     #[error("cannot decrypt the sealing keys in the backup: {0}")]
     Recipe(#[source] RecipeError),
-    /// They do not open.
+    /// The passphrase does not decrypt the sealing keys.
     #[error("this is not the passphrase that the backup was made with")]
     Passphrase,
-    /// Its parts speak of different clusters.
+    /// The head, the CAs and the state do not describe the same cluster.
     #[error("the parts of the backup belong to different clusters")]
     Mixed,
 }
@@ -220,7 +228,7 @@ impl BackupError {
             if part == super::read::AFTER_STATE)
     }
 
-    /// The page that says more.
+    /// The error code, which names a page of the manual.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {

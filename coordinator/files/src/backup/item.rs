@@ -1,4 +1,5 @@
-//! The items of a backup, and its summary.
+//! The items of a backup (code bundles, output copies and log replicas), and the summary that lists
+//! them.
 
 use super::losses::{Data, Losses};
 use crate::log_replicas::End;
@@ -13,7 +14,7 @@ use yard_runtime::digest::{Hash, Sha256};
 /// Identifies an item.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Key {
-    /// Code, by its owner and the hash of its file list.
+    /// A code bundle, by its owner and the hash of its file list.
     #[n(0)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
     /// The copy of an output, or of evacuated logs.
@@ -25,7 +26,7 @@ pub enum Key {
 }
 
 impl Key {
-    /// The kind of data.
+    /// The kind of data in the item.
     #[must_use]
     pub fn data(&self) -> Data {
         match self {
@@ -35,7 +36,7 @@ impl Key {
         }
     }
 
-    /// The job of a copy or replica. Code can belong to many jobs.
+    /// The job of a copy or a replica. `None` for code, which can belong to many jobs.
     #[must_use]
     pub fn job(&self) -> Option<JobId> {
         match self {
@@ -46,47 +47,50 @@ impl Key {
     }
 }
 
-/// What the writer of a backup put into it. Readers compare it with the items that they find.
+/// The writer's account of a backup's contents. Readers compare it with the items that they find.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Summary {
     /// The items that were written completely.
     #[n(0)]
     pub items: BTreeSet<Key>,
-    /// The pages of the attempt history.
+    /// The number of pages of the attempt history.
     #[n(1)]
     pub history_pages: u32,
     /// Whether code was left out on request.
     #[n(2)]
     pub omits_code: bool,
-    /// Data that should be in the backup, and could not be read.
+    /// Data that should be in the backup, but could not be read.
     #[n(3)]
     pub missing: Losses,
     /// Data that was left out on request, or that the coordinators were free to evict.
     #[n(4)]
     pub omitted: Losses,
-    /// The items behind `missing`, as far as they are known.
+    /// The keys of the items in `missing`, as far as they are known.
     #[n(5)]
     pub missing_items: BTreeSet<Key>,
     /// Whether a coordinator was too old to list all of its copies.
     #[n(6)]
     #[cbor(default)]
     pub is_partly_listed: bool,
-    /// The pages of the history database.
+    /// The number of pages of the history database.
     #[n(7)]
     #[cbor(default)]
     pub database_pages: u32,
 }
 
-/// Announces contents: first the file list, then those of its files. Code lists only the files
-/// that no earlier item of its owner has.
+/// The header of a code bundle or an output copy. The contents follow in later parts.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct PackHead {
     #[n(0)]
     pub(super) owner: PrincipalId,
+    /// The hash and the length of the file list, and then of each file. A code bundle omits files
+    /// that an earlier bundle of the same owner has.
     #[n(1)]
     pub(super) contents: Vec<Content>,
+    /// Identifies an output copy. `None` for code.
     #[n(2)]
     pub(super) label: Option<Label>,
+    /// Present for an evacuated copy, which must not be evicted.
     #[n(3)]
     pub(super) pin: Option<Pin>,
 }
@@ -94,38 +98,40 @@ pub(super) struct PackHead {
 /// The replica of one log stream.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct LogPart {
+    /// The stream's id, as text.
     #[n(0)]
     pub(super) stream: String,
-    /// Each with its offset in the stream.
+    /// The replica's bytes, as pieces with their offsets in the stream.
     #[n(1)]
     pub(super) pieces: Vec<(u64, ByteVec)>,
-    /// Present if they are known to reach the end of the stream.
+    /// Present if the pieces are known to reach the end of the stream.
     #[n(2)]
     pub(super) end: Option<End>,
 }
 
-/// Checks the hashes of contents that arrive in order.
+/// Verifies the hashes of contents whose bytes arrive in order.
 pub(super) struct Checker {
     left: VecDeque<Content>,
-    /// The bytes of the first of them that have arrived.
+    /// How many bytes of the first pending content have arrived.
     begun: u64,
     hash: Sha256,
 }
 
 impl Checker {
     pub(super) fn new(contents: &[Content]) -> Checker {
-        let left = contents.iter().filter(|content| content.len > 0).copied().collect();
-        Checker { left, begun: 0, hash: Sha256::default() }
+        let pending_contents = contents.iter().filter(|content| content.len > 0).copied().collect();
+        Checker { left: pending_contents, begun: 0, hash: Sha256::default() }
     }
 
-    /// False: a content has another hash, or there are too many bytes.
+    /// Consumes the next bytes. Returns false if a content has the wrong hash, or there are too
+    /// many bytes.
     pub(super) fn take(&mut self, mut data: &[u8]) -> bool {
         while !data.is_empty() {
             let Some(content) = self.left.front().copied() else { return false };
-            let wanted = usize::try_from(content.len - self.begun).unwrap_or(usize::MAX);
-            let (part, rest) = data.split_at(wanted.min(data.len()));
-            self.hash.update(part);
-            self.begun += part.len() as u64;
+            let missing_len = usize::try_from(content.len - self.begun).unwrap_or(usize::MAX);
+            let (chunk, rest) = data.split_at(missing_len.min(data.len()));
+            self.hash.update(chunk);
+            self.begun += chunk.len() as u64;
             if self.begun == content.len {
                 if std::mem::take(&mut self.hash).finish() != content.sha256 {
                     return false;

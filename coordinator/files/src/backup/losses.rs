@@ -30,7 +30,7 @@ pub enum Data {
 }
 
 impl Data {
-    /// Its stable name in JSON.
+    /// The kind's stable name in JSON.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -63,33 +63,34 @@ pub struct Losses(#[n(0)] BTreeMap<(Data, String), BTreeSet<JobId>>);
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss<'a> {
-    /// What is lost.
+    /// The kind of the lost data.
     pub data: Data,
-    /// The cause.
+    /// Why the data is lost.
     pub why: &'a str,
-    /// The jobs that are affected; empty: they are not known.
+    /// The affected jobs. Empty if they are not known.
     pub jobs: &'a BTreeSet<JobId>,
 }
 
 impl Losses {
     /// Records a loss.
-    pub fn add(&mut self, data: Data, why: &str, jobs: impl IntoIterator<Item = JobId>) {
-        self.0.entry((data, why.into())).or_default().extend(jobs);
+    pub fn add(&mut self, kind: Data, cause: &str, jobs: impl IntoIterator<Item = JobId>) {
+        self.0.entry((kind, cause.into())).or_default().extend(jobs);
     }
 
-    /// Removes the jobs for which data of this kind was found elsewhere.
-    pub fn recover(&mut self, data: Data, is_found: impl Fn(JobId) -> bool) {
-        self.0.retain(|(of, _), jobs| {
+    /// Removes the jobs whose data of this kind was found elsewhere, and any group that thereby
+    /// becomes empty.
+    pub fn recover(&mut self, kind: Data, is_recovered: impl Fn(JobId) -> bool) {
+        self.0.retain(|(group_kind, _), jobs| {
             let had_jobs = !jobs.is_empty();
-            jobs.retain(|job| *of != data || !is_found(*job));
+            jobs.retain(|job| *group_kind != kind || !is_recovered(*job));
             !had_jobs || !jobs.is_empty()
         });
     }
 
-    /// Whether this data of a job is recorded as lost.
+    /// Whether a job's data of this kind is recorded as lost.
     #[must_use]
-    pub fn has(&self, data: Data, job: JobId) -> bool {
-        self.iter().any(|loss| loss.data == data && loss.jobs.contains(&job))
+    pub fn has(&self, kind: Data, job: JobId) -> bool {
+        self.iter().any(|loss| loss.data == kind && loss.jobs.contains(&job))
     }
 
     /// Whether nothing is lost.
@@ -100,7 +101,7 @@ impl Losses {
 
     /// All groups, code first.
     pub fn iter(&self) -> impl Iterator<Item = Loss<'_>> {
-        self.0.iter().map(|((data, why), jobs)| Loss { data: *data, why, jobs })
+        self.0.iter().map(|((kind, cause), jobs)| Loss { data: *kind, why: cause, jobs })
     }
 }
 
@@ -114,19 +115,19 @@ impl fmt::Display for Loss<'_> {
     }
 }
 
-/// `job 8`, or `jobs 3-5, 9`.
+/// Formats job ids as `job 8` or `jobs 3-5, 9`.
 #[must_use]
 pub fn job_list(jobs: &BTreeSet<JobId>) -> String {
-    let mut runs: Vec<(u64, u64)> = Vec::new();
+    let mut ranges: Vec<(u64, u64)> = Vec::new();
     for JobId(job) in jobs {
-        match runs.last_mut() {
+        match ranges.last_mut() {
             Some((_, last)) if *last + 1 == *job => *last = *job,
-            Some(_) | None => runs.push((*job, *job)),
+            Some(_) | None => ranges.push((*job, *job)),
         }
     }
-    let text = |(first, last): (u64, u64)| {
+    let format_range = |(first, last): (u64, u64)| {
         if first == last { first.to_string() } else { format!("{first}-{last}") }
     };
-    let runs: Vec<String> = runs.into_iter().map(text).collect();
-    format!("{} {}", if jobs.len() == 1 { "job" } else { "jobs" }, runs.join(", "))
+    let range_texts: Vec<String> = ranges.into_iter().map(format_range).collect();
+    format!("{} {}", if jobs.len() == 1 { "job" } else { "jobs" }, range_texts.join(", "))
 }

@@ -1,23 +1,24 @@
-//! Backups: the state of a cluster, the keys of its CAs and its stored files, in one file.
+//! Backups: a cluster's state, its CA keys and its stored files, in one file.
 //!
 //! ```text
-//! magic 7 | format 1
+//! prefix    the magic (7 bytes) and the format number (1 byte)
 //! head      the cluster, its incarnation, the log position, the time and the version
-//! keys      the CAs with their keys
+//! CA keys   the CA certificates and their private keys
 //! sealed    optional: the sealing keys, encrypted with a passphrase
-//! state     in pieces
+//! state     the encoded state, in chunks
 //! items     each after a mark: a page of the attempt history or of the history database, code,
 //!           an output copy, a log replica
 //! summary   after a mark: the items that were written, and the data that is missing
 //! end       the length of the state, and the SHA-256 of all preceding bytes
 //! ```
 //!
-//! That is format 4. Formats 1 to 3 have no marks and no summary, and code is their only item.
+//! This is format 4. A *mark* is a marker at which a reader can resume after damage. Formats 1 to 3
+//! have no marks and no summary, and code is their only kind of item.
 //!
-//! **Invariants.** A truncated file is never taken for a complete one. An item counts only after
-//! all of its hashes were checked, by the writer and again by the reader. In format 4, damage
-//! affects only the items that it touches. Whatever a backup or a restore lacks is in its
-//! [`Report`], which is derived from the items that were read.
+//! **Invariants.** A truncated file is never mistaken for a complete one. An item counts only after
+//! all of its hashes were verified, by the writer and again by the reader. In format 4, damage
+//! affects only the items that it touches. All data that a backup or a restore lacks is listed in
+//! its [`Report`], which is derived from the items that were read.
 
 mod database;
 mod directory;

@@ -14,68 +14,70 @@ use yard_common::id::{JobId, MemberId, PrincipalId};
 use yard_runtime::archive::{Content, Manifest, list_range};
 use yard_runtime::digest::Hash;
 
-/// The replica of a running rank grows while it is read. Reading stops after so many bytes.
+/// The replica of a running rank grows while it is read, so reading stops after this many bytes.
 const LOG_BYTES_MAX: usize = 2 * (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
 
-/// An item that belongs into a backup.
+/// An item to include in a backup.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// The item.
+    /// Identifies the item.
     pub key: Key,
-    /// Its owner. Log replicas do not use it.
+    /// The item's owner. Unused for log replicas.
     pub owner: PrincipalId,
-    /// Present if it is an evacuated copy.
+    /// Present for an evacuated copy, which must not be evicted.
     pub pin: Option<Pin>,
-    /// The jobs that are affected if it is missing.
+    /// The jobs that are affected if the item is missing.
     pub jobs: Vec<JobId>,
-    /// The coordinators that have it, in the order in which they are tried.
+    /// The coordinators that have the item, in the order in which they are tried.
     pub holders: Vec<MemberId>,
-    /// False: the coordinators may evict it at any time, so its absence is no failure.
+    /// False if the coordinators may evict the item at any time, so that its absence is not a
+    /// failure.
     pub is_required: bool,
 }
 
 /// Why a coordinator did not deliver an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// It does not have the item.
+    /// The coordinator does not have the item.
     Absent,
-    /// Its copy is damaged.
+    /// The coordinator's copy is damaged.
     Damaged,
-    /// It does not respond.
+    /// The coordinator does not respond.
     Unreachable,
     /// The backup was cancelled.
     Cancelled,
 }
 
-/// A piece of an item.
+/// A chunk of an item.
 #[derive(Clone, Debug)]
 pub struct Fetched {
     /// The offset of the data, which is higher than requested after a gap in a log.
     pub offset: u64,
-    /// Empty: the item ends here.
+    /// The chunk's bytes. Empty at the end of the item.
     pub data: Bytes,
-    /// After the last byte of a log: the end of the stream, if it is known.
+    /// Set after the last byte of a log, if the end of the stream is known.
     pub end: Option<End>,
 }
 
-/// Reads an item from a coordinator at an offset: the archive stream of code or of a copy, or the
-/// log stream. Blocks.
+/// A callback that reads a chunk of an item from a coordinator, at an offset. Code and output
+/// copies are read as archive streams, and log replicas as raw logs. Blocks.
 pub type Fetch<'a> = dyn FnMut(&Key, MemberId, u64) -> Result<Fetched, Unread> + 'a;
 
 /// Writes items, and records the outcome of each.
 pub(super) struct Sender<'a> {
     fetch: &'a mut Fetch<'a>,
-    /// The files of code that are in the backup.
+    /// The code files that are already in the backup, by owner and hash.
     written: HashSet<(PrincipalId, Hash)>,
     /// The outcomes so far.
     pub(super) summary: Summary,
 }
 
-/// An attempt to copy from one coordinator fails with the inner error, the backup with the outer.
+/// The result of copying an item from one coordinator. The inner error fails only that try, and the
+/// outer error fails the backup.
 type Outcome = io::Result<Result<(), Unread>>;
 
 impl<'a> Sender<'a> {
-    /// A sender that adds to this summary.
+    /// Creates a writer that adds its outcomes to `summary`.
     pub(super) fn new(fetch: &'a mut Fetch<'a>, summary: Summary) -> Sender<'a> {
         Sender { fetch, written: HashSet::new(), summary }
     }
@@ -83,7 +85,7 @@ impl<'a> Sender<'a> {
     /// Writes an item, or records it as missing.
     ///
     /// # Errors
-    /// Those of the writer; `BrokenPipe` if the backup was cancelled.
+    /// The errors of `writer`, and `BrokenPipe` if the backup was cancelled.
     pub(super) fn send(&mut self, writer: &mut Writer<'_>, item: &Wanted) -> io::Result<()> {
         let failures = match &item.key {
             Key::Log(_, stream) => self.send_log(writer, item, stream)?,
@@ -93,105 +95,117 @@ impl<'a> Sender<'a> {
             self.summary.items.insert(item.key.clone());
             return Ok(());
         };
-        if failures.iter().any(|(_, why)| *why == Unread::Cancelled) {
+        if failures.iter().any(|(_, error)| *error == Unread::Cancelled) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let data = item.key.data();
+        let kind = item.key.data();
         let jobs = item.jobs.iter().copied();
-        if !item.is_required && failures.iter().all(|(_, why)| *why == Unread::Absent) {
-            self.summary.omitted.add(data, "evicted or found damaged during the backup", jobs);
+        if !item.is_required && failures.iter().all(|(_, error)| *error == Unread::Absent) {
+            self.summary.omitted.add(kind, "evicted or found damaged during the backup", jobs);
         } else {
-            self.summary.missing.add(data, &explain(&failures), jobs);
+            self.summary.missing.add(kind, &explain(&failures), jobs);
             self.summary.missing_items.insert(item.key.clone());
         }
         Ok(())
     }
 
-    /// Returns the failure of each holder; none: the item was written.
+    /// Writes a code bundle or an output copy. Returns `None` on success, and otherwise the error
+    /// of each coordinator that was tried.
     fn send_pack(
         &mut self,
         writer: &mut Writer<'_>,
         item: &Wanted,
     ) -> io::Result<Option<Vec<(MemberId, Unread)>>> {
         let mut failures = Vec::new();
-        for holder in &item.holders {
-            // Readers of the earlier formats do not expect an item that is abandoned.
-            let is_legacy = writer.format() < FORMAT;
-            if is_legacy && let Err(why) = self.copy(None, item, *holder)? {
-                failures.push((*holder, why));
+        for source in &item.holders {
+            // Readers of the earlier formats cannot skip a partly written item, so the copy is
+            // verified first, and no other coordinator is tried once writing has begun.
+            let is_legacy_format = writer.format() < FORMAT;
+            if is_legacy_format && let Err(error) = self.copy(None, item, *source)? {
+                failures.push((*source, error));
                 continue;
             }
-            match self.copy(Some(&mut *writer), item, *holder)? {
+            match self.copy(Some(&mut *writer), item, *source)? {
                 Ok(()) => return Ok(None),
-                Err(why) => failures.push((*holder, why)),
+                Err(error) => failures.push((*source, error)),
             }
-            if is_legacy {
+            if is_legacy_format {
                 break;
             }
         }
         Ok(Some(failures))
     }
 
-    /// Without a writer, it only verifies. The last bytes of an item are written after its last
-    /// hash was checked, so a reader never receives all of a damaged one.
+    /// Copies a bundle from one coordinator. Without a writer, it only verifies the bundle. The
+    /// last bytes are written after the last hash was checked, so a reader never receives all of a
+    /// damaged bundle.
     fn copy(
         &mut self,
         mut writer: Option<&mut Writer<'_>>,
         item: &Wanted,
-        from: MemberId,
+        source: MemberId,
     ) -> Outcome {
-        let mut stream =
-            Stream { fetch: &mut *self.fetch, key: &item.key, from, at: 0, ahead: Bytes::new() };
-        let (list, all) = match stream.list() {
-            Ok(found) => found,
-            Err(why) => return Ok(Err(why)),
+        let mut stream = Stream {
+            fetch: &mut *self.fetch,
+            key: &item.key,
+            from: source,
+            at: 0,
+            ahead: Bytes::new(),
+        };
+        let (file_list, all_contents) = match stream.list() {
+            Ok(list_and_contents) => list_and_contents,
+            Err(error) => return Ok(Err(error)),
         };
         let owner = item.owner;
         let is_code = matches!(item.key, Key::Code(..));
-        let is_new = |one: &Content| !is_code || !self.written.contains(&(owner, one.sha256));
-        let first = Content { sha256: Manifest::hash_of(&list), len: list.len() as u64 };
+        let is_new =
+            |content: &Content| !is_code || !self.written.contains(&(owner, content.sha256));
+        let list_content =
+            Content { sha256: Manifest::hash_of(&file_list), len: file_list.len() as u64 };
         let contents: Vec<_> =
-            [first].into_iter().chain(all.iter().copied().filter(is_new)).collect();
+            [list_content].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let Key::Copy(label) = &item.key { Some(label.clone()) } else { None };
-        let head = PackHead { owner, contents, label, pin: item.pin.clone() };
-        let mut checker = Checker::new(&head.contents[1..]);
+        let header = PackHead { owner, contents, label, pin: item.pin.clone() };
+        // The first content is the file list, which needs no further check.
+        let mut verifier = Checker::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
-            writer.item(Kind::Pack, &head)?;
+            writer.item(Kind::Pack, &header)?;
         }
-        let mut put = |data: &[u8]| match &mut writer {
-            Some(writer) => {
-                data.chunks(LOG_READ_BYTES_MAX).try_for_each(|one| writer.part(Kind::PackData, one))
-            }
+        let mut write_data = |data: &[u8]| match &mut writer {
+            Some(writer) => data
+                .chunks(LOG_READ_BYTES_MAX)
+                .try_for_each(|chunk| writer.part(Kind::PackData, chunk)),
             None => Ok(()),
         };
-        put(&list)?;
+        write_data(&file_list)?;
         // Small files share a part.
         let mut batch = Vec::new();
-        for content in &all {
+        for content in &all_contents {
             if !is_new(content) {
                 stream.skip(content.len);
                 continue;
             }
-            let end = stream.at.saturating_add(content.len);
-            while stream.at < end {
-                match stream.take(end - stream.at) {
-                    Ok(data) if checker.take(&data) => batch.extend_from_slice(&data),
+            let end_offset = stream.at.saturating_add(content.len);
+            while stream.at < end_offset {
+                match stream.take(end_offset - stream.at) {
+                    Ok(data) if verifier.take(&data) => batch.extend_from_slice(&data),
                     Ok(_) => return Ok(Err(Unread::Damaged)),
-                    Err(why) => return Ok(Err(why)),
+                    Err(error) => return Ok(Err(error)),
                 }
                 if batch.len() >= LOG_READ_BYTES_MAX {
-                    put(&std::mem::take(&mut batch))?;
+                    write_data(&std::mem::take(&mut batch))?;
                 }
             }
         }
-        put(&batch)?;
+        write_data(&batch)?;
         if is_code && writer.is_some() {
-            self.written.extend(all.iter().map(|content| (owner, content.sha256)));
+            self.written.extend(all_contents.iter().map(|content| (owner, content.sha256)));
         }
         Ok(Ok(()))
     }
 
-    /// Replicas of one stream can differ in length, so the longest one is written.
+    /// Writes a log replica, and returns the same as `write_bundle`. Replicas of one stream can
+    /// differ in length, so the longest one is written.
     fn send_log(
         &mut self,
         writer: &mut Writer<'_>,
@@ -200,51 +214,54 @@ impl<'a> Sender<'a> {
     ) -> io::Result<Option<Vec<(MemberId, Unread)>>> {
         let mut failures = Vec::new();
         let mut replicas = Vec::new();
-        for holder in &item.holders {
-            match self.read_log(&item.key, *holder) {
+        for source in &item.holders {
+            match self.read_log(&item.key, *source) {
                 Ok(replica) => replicas.push(replica),
-                Err(why) => failures.push((*holder, why)),
+                Err(error) => failures.push((*source, error)),
             }
         }
-        let extent = |Replica { pieces, end }: &Replica| {
-            let last = pieces.last().map(|(at, data)| at.saturating_add(data.len() as u64));
-            (last, pieces.iter().map(|(_, data)| data.len()).sum::<usize>(), end.is_some())
+        let completeness = |Replica { pieces, end }: &Replica| {
+            let end_offset =
+                pieces.last().map(|(offset, data)| offset.saturating_add(data.len() as u64));
+            let stored_bytes: usize = pieces.iter().map(|(_, data)| data.len()).sum();
+            (end_offset, stored_bytes, end.is_some())
         };
-        let Some(Replica { pieces, end }) = replicas.into_iter().max_by_key(extent) else {
+        let Some(Replica { pieces, end }) = replicas.into_iter().max_by_key(completeness) else {
             return Ok(Some(failures));
         };
-        let pieces = pieces.into_iter().map(|(at, data)| (at, data.to_vec().into())).collect();
+        let pieces =
+            pieces.into_iter().map(|(offset, data)| (offset, data.to_vec().into())).collect();
         writer.item(Kind::Log, &LogPart { stream: stream.into(), pieces, end })?;
         Ok(None)
     }
 
-    fn read_log(&mut self, key: &Key, from: MemberId) -> Result<Replica, Unread> {
+    fn read_log(&mut self, key: &Key, source: MemberId) -> Result<Replica, Unread> {
         let mut replica = Replica::default();
-        let mut next = 0;
-        let mut bytes = 0;
-        while bytes < LOG_BYTES_MAX {
-            let Fetched { offset: at, data, end } = (self.fetch)(key, from, next)?;
+        let mut next_offset = 0;
+        let mut total_bytes = 0;
+        while total_bytes < LOG_BYTES_MAX {
+            let Fetched { offset, data, end } = (self.fetch)(key, source, next_offset)?;
             if data.is_empty() {
                 replica.end = end;
                 break;
             }
-            next = at.saturating_add(data.len() as u64);
-            bytes += data.len();
-            replica.pieces.push((at, data));
+            next_offset = offset.saturating_add(data.len() as u64);
+            total_bytes += data.len();
+            replica.pieces.push((offset, data));
         }
         Ok(replica)
     }
 }
 
 fn explain(failures: &[(MemberId, Unread)]) -> String {
-    let one = |(id, why): &(MemberId, Unread)| match why {
+    let describe = |(id, error): &(MemberId, Unread)| match error {
         Unread::Absent => None,
         Unread::Damaged => Some(format!("damaged on coordinator {id}")),
         Unread::Unreachable | Unread::Cancelled => {
             Some(format!("coordinator {id} does not respond"))
         }
     };
-    let causes: Vec<String> = failures.iter().filter_map(one).collect();
+    let causes: Vec<String> = failures.iter().filter_map(describe).collect();
     if causes.is_empty() {
         "no reachable coordinator has an intact copy".into()
     } else {
@@ -252,45 +269,45 @@ fn explain(failures: &[(MemberId, Unread)]) -> String {
     }
 }
 
-/// The archive stream of an item on one coordinator.
+/// Reads the archive stream of an item from one coordinator.
 struct Stream<'a, 'b> {
     fetch: &'a mut Fetch<'b>,
     key: &'a Key,
     from: MemberId,
     at: u64,
-    /// Bytes from `at` on that were fetched already.
+    /// Bytes that were already fetched, starting at `offset`.
     ahead: Bytes,
 }
 
 impl Stream<'_, '_> {
-    /// The file list, and its contents.
+    /// Reads the encoded file list, and returns it with the hash and the length of each file.
     fn list(&mut self) -> Result<(Vec<u8>, Vec<Content>), Unread> {
-        let mut head = Vec::new();
+        let mut prefix = Vec::new();
         let range = loop {
-            match list_range(&head, EVACUATED_LIST_BYTES_MAX).map_err(|_| Unread::Damaged)? {
-                Some(range) if range.end <= head.len() => break range,
-                Some(range) => head.extend(self.take((range.end - head.len()) as u64)?),
-                None => head.extend(self.take(1)?),
+            match list_range(&prefix, EVACUATED_LIST_BYTES_MAX).map_err(|_| Unread::Damaged)? {
+                Some(range) if range.end <= prefix.len() => break range,
+                Some(range) => prefix.extend(self.take((range.end - prefix.len()) as u64)?),
+                None => prefix.extend(self.take(1)?),
             }
         };
-        let list = head.split_off(range.start);
-        if matches!(self.key, Key::Code(_, tree) if *tree != Manifest::hash_of(&list)) {
+        let file_list = prefix.split_off(range.start);
+        if matches!(self.key, Key::Code(_, tree) if *tree != Manifest::hash_of(&file_list)) {
             return Err(Unread::Damaged);
         }
-        let contents = Manifest::from_bytes(&list).map_err(|_| Unread::Damaged)?.contents();
-        Ok((list, contents))
+        let contents = Manifest::from_bytes(&file_list).map_err(|_| Unread::Damaged)?.contents();
+        Ok((file_list, contents))
     }
 
-    /// At least one byte, and at most `len`.
-    fn take(&mut self, len: u64) -> Result<Bytes, Unread> {
+    /// Reads at least one byte, and at most `len_max`.
+    fn take(&mut self, len_max: u64) -> Result<Bytes, Unread> {
         if self.ahead.is_empty() {
             self.ahead = match (self.fetch)(self.key, self.from, self.at) {
                 Ok(Fetched { data, .. }) if !data.is_empty() => data,
                 Ok(_) => return Err(Unread::Damaged),
-                Err(why) => return Err(why),
+                Err(error) => return Err(error),
             };
         }
-        let len = usize::try_from(len).unwrap_or(usize::MAX).min(self.ahead.len());
+        let len = usize::try_from(len_max).unwrap_or(usize::MAX).min(self.ahead.len());
         self.at += len as u64;
         Ok(self.ahead.split_to(len))
     }

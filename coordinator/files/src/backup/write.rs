@@ -1,4 +1,4 @@
-//! Writes a backup, piece by piece.
+//! Writes a backup as a stream of parts.
 
 use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT, Kind, Writer};
@@ -15,97 +15,99 @@ use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use zeroize::Zeroizing;
 
-/// The items of a backup, in their order.
+/// The options of a backup and its items, in the order in which they are written.
 #[derive(Default)]
 pub struct Plan {
     /// The format of the file.
     pub format: u8,
     /// Whether missing items are recorded, instead of failing the backup.
     pub allows_incomplete: bool,
-    /// The attempt history.
+    /// The pages of the attempt history.
     pub history: Vec<Page>,
-    /// The history database.
+    /// The pages of the history database.
     pub database: Option<DatabasePages>,
-    /// The code.
+    /// The code bundles.
     pub code: Vec<Wanted>,
     /// The output copies and logs.
     pub copies: Vec<Wanted>,
     /// The data that is already known to be missing or left out.
     pub summary: Summary,
-    /// The coordinators that are not queried.
+    /// The coordinators that are unreachable, and so are not queried.
     pub unreachable: BTreeSet<MemberId>,
 }
 
 /// Everything that goes into a backup.
 pub struct Backup<'a> {
-    /// Describes it.
+    /// Describes the backup.
     pub head: &'a BackupHead,
     /// The CAs.
     pub authority: &'a Authority,
     /// The sealing keys, if they were requested.
     pub sealed: Option<&'a SealedKeys>,
-    /// The state.
+    /// The replicated state.
     pub state: &'a State,
     /// The data outside the state.
     pub plan: Plan,
 }
 
 impl Backup<'_> {
-    /// Writes the backup, and calls `on_item` after each stored item. Blocks.
+    /// Writes the backup, and calls `on_item` after each code bundle, output copy and log replica.
+    /// Blocks.
     ///
-    /// Returns the missing data if the plan does not allow any. The file then has no end marker.
+    /// If data is missing and the plan does not allow that, the inner error lists the data, and the
+    /// file has no end marker.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// The errors of `sink`, and `BrokenPipe` if the backup was cancelled.
     pub fn write<'f>(
         self,
         fetch: &'f mut Fetch<'f>,
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head, authority, sealed, state, plan } = self;
+        let Backup { head, authority, sealed: sealed_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
         writer.part(Kind::Head, &to_bytes(head))?;
         let trust_pem = authority.trust().to_pem();
-        let keys = Keys { trust_pem, keys_pem: authority.keys_pem().into() };
-        writer.part(Kind::Keys, &Zeroizing::new(to_bytes(&keys)))?;
-        if let Some(sealed) = sealed {
-            writer.part(Kind::SealedKeys, &to_bytes(sealed))?;
+        let ca_keys = Keys { trust_pem, keys_pem: authority.keys_pem().into() };
+        writer.part(Kind::Keys, &Zeroizing::new(to_bytes(&ca_keys)))?;
+        if let Some(sealed_keys) = sealed_keys {
+            writer.part(Kind::SealedKeys, &to_bytes(sealed_keys))?;
         }
         if let Err(error) = minicbor::encode(state, &mut writer) {
             return Err(error.into_write().expect("encoding fails only on write errors"));
         }
-        let mut sender = Sender::new(fetch, plan.summary);
+        let mut item_writer = Sender::new(fetch, plan.summary);
         for page in &plan.history {
             writer.item(Kind::History, page)?;
-            sender.summary.history_pages += 1;
+            item_writer.summary.history_pages += 1;
         }
         for page in plan.database.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
                     writer.item(Kind::History, &ByteVec::from(page))?;
-                    sender.summary.database_pages += 1;
+                    item_writer.summary.database_pages += 1;
                 }
-                DatabasePage::Skipped(why) => {
-                    sender.summary.omitted.add(Data::Unknown, &database::loss(&why), []);
+                DatabasePage::Skipped(cause) => {
+                    item_writer.summary.omitted.add(Data::Unknown, &database::loss(&cause), []);
                 }
-                DatabasePage::Unreadable(why) => {
-                    sender.summary.missing.add(Data::Unknown, &database::loss(&why), []);
+                DatabasePage::Unreadable(cause) => {
+                    item_writer.summary.missing.add(Data::Unknown, &database::loss(&cause), []);
                 }
             }
         }
-        // A failure is reported before the copies, which can take hours.
+        // Missing code fails the backup before the copies are written, which can take hours.
         for items in [&plan.code, &plan.copies] {
             for item in items {
-                sender.send(&mut writer, item)?;
+                item_writer.send(&mut writer, item)?;
                 on_item();
             }
-            if !plan.allows_incomplete && !sender.summary.missing.is_empty() {
-                return Ok(Err(sender.summary.missing));
+            if !plan.allows_incomplete && !item_writer.summary.missing.is_empty() {
+                return Ok(Err(item_writer.summary.missing));
             }
         }
         if plan.format >= FORMAT {
-            writer.item(Kind::Summary, &sender.summary)?;
+            writer.item(Kind::Summary, &item_writer.summary)?;
         }
         writer.end().map(Ok)
     }
