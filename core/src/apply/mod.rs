@@ -52,6 +52,9 @@ use crate::state::{Answer, Made, State};
 use yard_common::id::LogIndex;
 use yard_common::state::NodeState;
 
+/// How many characters of an invalid input a rejection quotes.
+const QUOTED_CHARS_MAX: usize = 80;
+
 impl State {
     /// Applies one committed command. Commands of one log entry share its index.
     ///
@@ -63,9 +66,9 @@ impl State {
         self.applied = index;
         let mut context = Context::new(index, envelope);
         let reply = self.admit(&mut context, command).and_then(|()| {
-            let before = self.clock;
+            let previous_clock = self.clock;
             context.now_ms = self.advance_clock(envelope);
-            self.follow_wall_clock(&context, before);
+            self.follow_wall_clock(&context, previous_clock);
             let reply = self.answer(&mut context, envelope, command);
             self.settle(&mut context);
             reply
@@ -82,7 +85,7 @@ impl State {
         if context.actor == Actor::Leader {
             match command {
                 Command::Cluster(Cluster::LeaderStarted) => {
-                    if self.leader.is_some_and(|current| current >= leader) {
+                    if self.leader.is_some_and(|current_leader| current_leader >= leader) {
                         return Err(Rejection::StaleLeader);
                     }
                     self.leader = Some(leader);
@@ -97,8 +100,8 @@ impl State {
         if self.leader != Some(leader) && !mutant!("leader_not_fenced") {
             return Err(Rejection::StaleLeader);
         }
-        let initialise = matches!(command, Command::Cluster(Cluster::Initialise { .. }));
-        if self.cluster.is_none() && !initialise {
+        let is_initialization = matches!(command, Command::Cluster(Cluster::Initialise { .. }));
+        if self.cluster.is_none() && !is_initialization {
             return Err(Rejection::WrongState(Object::Cluster, detail::not_initialized()));
         }
         match context.actor {
@@ -128,37 +131,42 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// Runs a command, or repeats the original reply if its request was already answered.
+    /// Runs a command, or repeats the original reply if its request was already answered. A request
+    /// id that is reused for a different command is rejected.
     fn answer(
         &mut self,
         context: &mut Context,
         envelope: &Envelope,
         command: &Command,
     ) -> Result<Reply, Rejection> {
-        let Some(request) = envelope.request else {
+        let Some(request_id) = envelope.request else {
             return self.run(context, command);
         };
-        let body_hash = hash_on(0, command);
-        if let Some(answer) = self.dedup.get(context.actor, request) {
+        let command_hash = hash_on(0, command);
+        if let Some(answer) = self.dedup.get(context.actor, request_id) {
             let (first_reply, object) = match &answer.made {
                 Made::Job(job) => (Reply::Job(*job), Object::Job(*job)),
                 Made::Other(_, reply) => (reply.clone(), Object::Definition),
             };
-            return if answer.body == body_hash {
+            return if answer.body == command_hash {
                 Ok(first_reply)
             } else {
                 Err(Rejection::AlreadyExists(object))
             };
         }
         let reply = self.run(context, command)?;
-        let made = match &reply {
-            // A job is recorded only under the request that created it, not under those that change
-            // it.
-            Reply::Job(job) if self.jobs[*job].request == request => Made::Job(*job),
-            other => Made::Other(context.now_ms, other.clone()),
+        let outcome = match &reply {
+            // Only the request that created a job is recorded as `Job`. Requests that change a job
+            // get the same reply, but are recorded as `Other`.
+            Reply::Job(job) if self.jobs[*job].request == request_id => Made::Job(*job),
+            other_reply => Made::Other(context.now_ms, other_reply.clone()),
         };
         if !mutant!("dedup_forgets") {
-            self.dedup.remember(context.actor, request, Answer { body: body_hash, made });
+            self.dedup.remember(
+                context.actor,
+                request_id,
+                Answer { body: command_hash, made: outcome },
+            );
         }
         Ok(reply)
     }
@@ -167,12 +175,15 @@ impl State {
     fn run(&mut self, context: &mut Context, command: &Command) -> Result<Reply, Rejection> {
         let rule = rule(command);
         self.authorise(context.actor, rule.need)?;
-        let needed = rule.level;
-        let have = self.feature_level;
-        if needed > have {
-            // The proposer should have checked this. Coordinators that cannot decode the command
-            // never get here.
-            return Err(Rejection::FeatureLevelTooLow { needed, have });
+        let required_level = rule.level;
+        let current_level = self.feature_level;
+        if required_level > current_level {
+            // The proposer should have checked the level. This check protects only coordinators
+            // that can decode the command; older ones never get here.
+            return Err(Rejection::FeatureLevelTooLow {
+                needed: required_level,
+                have: current_level,
+            });
         }
         match command {
             Command::Cluster(command) => self.run_cluster(context, command),
@@ -221,15 +232,19 @@ fn audited(
     Applied { reply, events: context.events, audit }
 }
 
-/// Continues the hash over replies and events. A rejection contributes its key, not its message.
+/// Extends the running hash of all replies and events, which the coordinators compare. A rejection
+/// contributes its stable key, not its message.
 fn hash_of(
-    before: u64,
+    previous_hash: u64,
     index: LogIndex,
     reply: &Result<Reply, Rejection>,
     context: &Context,
 ) -> u64 {
     // Mutant: a value that differs between coordinators enters the hash.
-    let before =
-        if mutant!("hash_by_member") { before ^ context.events.as_ptr() as u64 } else { before };
-    hash_on(before, &(index, reply, &context.events))
+    let previous_hash = if mutant!("hash_by_member") {
+        previous_hash ^ context.events.as_ptr() as u64
+    } else {
+        previous_hash
+    };
+    hash_on(previous_hash, &(index, reply, &context.events))
 }

@@ -16,6 +16,7 @@ use yard_common::ExitCause;
 use yard_common::id::AllocationId;
 
 impl State {
+    /// Sets a budget, or removes it if `settings` is `None`.
     pub(super) fn set_budget(
         &mut self,
         context: &mut Context,
@@ -49,14 +50,15 @@ impl State {
         }
     }
 
-    /// Removes an alert that the portal has delivered, or has failed to deliver with `failure`.
+    /// Removes an alert that the portal has delivered, or has failed to deliver. `failure` is the
+    /// reason in that case.
     pub(super) fn acknowledge_alert(
         &mut self,
-        number: u64,
+        alert_number: u64,
         failure: Option<&str>,
     ) -> Result<Reply, Rejection> {
         at_most_bytes("failure", failure.unwrap_or_default().as_bytes(), REASON_BYTES_MAX)?;
-        if let Some(alert) = self.spending.alerts.remove(&number)
+        if let Some(alert) = self.spending.alerts.remove(&alert_number)
             && let Some(budget) = self.spending.budgets.get_mut(&alert.change.key)
         {
             budget.delivery_failure = failure.map(Box::from);
@@ -64,7 +66,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Updates the level of each budget. All meters have just been read.
+    /// Updates the level of each budget, and enforces the exhausted ones. The caller must just have
+    /// read all meters.
     pub(super) fn review_budgets(&mut self, context: &mut Context) {
         if self.spending.budgets.is_empty() {
             return;
@@ -112,6 +115,7 @@ impl State {
         }
     }
 
+    /// Sets a budget's new level. If it has risen and the budget has a webhook, queues an alert.
     fn change_level(&mut self, context: &mut Context, change: BudgetChange) {
         context.events.push(Event::Budget(change));
         let spending = &mut self.spending;
@@ -123,14 +127,14 @@ impl State {
         let alert = BudgetAlert { change, webhook, wall_ms: context.wall_ms };
         spending.alerts.insert(spending.alert_last, alert);
         if spending.alerts.len() > BUDGET_ALERTS_MAX
-            && let Some(oldest) = spending.alerts.first().map(|(number, _)| *number)
+            && let Some(oldest_number) = spending.alerts.first().map(|(number, _)| *number)
         {
-            spending.alerts.remove(&oldest);
+            spending.alerts.remove(&oldest_number);
         }
     }
 
-    /// Enforces an exhausted budget: stops its attempts if `stops_jobs`, and otherwise recalls the
-    /// array tasks that wait on paid machines.
+    /// Enforces an exhausted budget. With `stops_jobs`, requeues its attempts. Otherwise only
+    /// recalls the array tasks that wait behind another task in a chain.
     fn enforce(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
         for id in self.allocations_under(scope) {
             if stops_jobs {
@@ -141,12 +145,14 @@ impl State {
         }
     }
 
-    /// The attempts that spend a budget, and are not stopping.
+    /// The allocations that spend a budget, and are not stopping.
     fn allocations_under(&self, scope: BudgetScope) -> Vec<AllocationId> {
-        let running = self.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
-        let spending = running.filter(|(_, allocation)| {
-            // All shares of a gang are in one pool.
-            let node = allocation.shares.iter().find_map(|share| self.nodes.get(share.node));
+        let not_stopping =
+            self.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
+        let in_scope = not_stopping.filter(|(_, allocation)| {
+            // All nodes of a gang are in one pool.
+            let node =
+                allocation.shares.iter().find_map(|assignment| self.nodes.get(assignment.node));
             let Some(pool) = node.map(|node| node.pool) else { return false };
             match scope {
                 BudgetScope::Pool(id) => pool == id,
@@ -155,10 +161,10 @@ impl State {
                         && self
                             .managed_pools
                             .get(&pool)
-                            .is_some_and(|managed| managed.settings.is_priced())
+                            .is_some_and(|managed_pool| managed_pool.settings.is_priced())
                 }
             }
         });
-        spending.map(|(id, _)| id).collect()
+        in_scope.map(|(id, _)| id).collect()
     }
 }

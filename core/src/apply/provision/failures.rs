@@ -15,13 +15,21 @@ use yard_common::id::MachineId;
 
 /// The number of machines whose boot logs are kept per offering and kind of error.
 const BOOT_LOGS_PER_ERROR: usize = 3;
+/// How often the back-off of a primary offering is doubled in advance, if the pool has a fallback
+/// capacity. The fallback is used only while all primary offerings are in back-off together, and a
+/// cloud may take minutes to fail each of them.
+const PRIMARY_EXTRA_DOUBLINGS: u32 = 4;
+/// The most doublings of any back-off, so that the shift cannot overflow.
+const DOUBLINGS_MAX: u32 = 16;
 
 impl State {
-    /// Adds to the errors of a machine's pool, unless the reason is a decision of the cluster.
+    /// Adds to the errors of a machine's pool, unless the reason is a routine removal: an idle
+    /// machine, a resized pool or an operator's request.
     pub(super) fn note_error(&mut self, context: &Context, id: MachineId, reason: &Reason) {
         if reason.is_failure() || matches!(reason, Reason::OrderIncomplete | Reason::KeptTooLong) {
             let machine = &self.machines[id];
-            // The reboot, the drain and the deletion of a machine all report the same error.
+            // Count the error only once: the reboot, the drain and the deletion of a machine all
+            // report it.
             let is_repeat =
                 machine.reason.as_ref() == Some(reason) && self.feature_level >= feature::BUDGETS;
             let error = PoolError {
@@ -46,12 +54,13 @@ impl State {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
         let Reason::CreateFailed(error) = reason else {
-            // A machine that worked until it was switched off says nothing about the next one.
+            // A machine that worked until it was switched off does not predict that the next one
+            // will fail.
             let was_switched_off = *reason == Reason::Stopped && machine.ready_ms.is_some();
-            let is_one_bad_vm = self.feature_level >= feature::BUDGETS
+            let is_isolated_failure = self.feature_level >= feature::BUDGETS
                 && machine.ready_ms.is_none()
                 && self.has_ready_peers(machine);
-            if reason.is_fault() && !was_switched_off && !is_one_bad_vm {
+            if reason.is_fault() && !was_switched_off && !is_isolated_failure {
                 self.pool_of(id).count_failure(reason, now_ms);
             }
             return;
@@ -59,22 +68,23 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let is_initial = machine.is_initial;
-        let newest = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.machine_last));
         let pool = self.pool_of(id);
+        // An initial machine that could not be created must be ordered again.
         pool.initial = (pool.initial + u32::from(is_initial)).min(pool.settings.max);
-        let is_affected = |other: &Offering| match error.kind {
+        let is_affected = |candidate: &Offering| match error.kind {
             ErrorKind::Quota => {
-                other.shape == offering.shape && other.fallback == offering.fallback
+                candidate.shape == offering.shape && candidate.fallback == offering.fallback
             }
             ErrorKind::Capacity
             | ErrorKind::Invalid
             | ErrorKind::Throttled
-            | ErrorKind::Transient => *other == offering,
+            | ErrorKind::Transient => *candidate == offering,
         };
         let mut is_new_failure = false;
         for offering in pool.settings.offerings().filter(is_affected).collect::<Vec<_>>() {
             if pool.is_after_backoff(&offering, order) {
-                pool.back_off(offering, error, newest, now_ms);
+                pool.back_off(offering, error, newest_order, now_ms);
                 is_new_failure = true;
             }
         }
@@ -86,40 +96,44 @@ impl State {
     /// Ends the back-off of a joined machine's offering, if the machine was ordered after it began.
     pub(super) fn note_available(&mut self, id: MachineId) {
         let machine = &self.machines[id];
-        let is_over = |backoff: &Backoff| {
+        let is_outdated = |backoff: &Backoff| {
             backoff.offering == machine.offering && backoff.order < machine.order
         };
-        if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_over) {
+        if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_outdated)
+        {
             self.pool_of(id).backoffs.remove(index);
         }
     }
 }
 
 impl ManagedPool {
-    /// Appends an error. Repeats replace the oldest of their kind, so other errors stay.
-    fn add_error(&mut self, mut new: PoolError) {
-        let is_alike = |old: &PoolError| {
-            old.offering == new.offering
-                && match (&old.reason, &new.reason) {
+    /// Appends an error. It replaces a similar error of the same machine, or the oldest similar one
+    /// if there are enough of them, so that repeats do not displace other errors.
+    fn add_error(&mut self, mut new_error: PoolError) {
+        let is_similar = |old_error: &PoolError| {
+            old_error.offering == new_error.offering
+                && match (&old_error.reason, &new_error.reason) {
                     (Reason::CreateFailed(old), Reason::CreateFailed(new)) => old.kind == new.kind,
-                    (old, new) => old == new,
+                    (old_reason, new_reason) => old_reason == new_reason,
                 }
         };
-        let alike: Vec<usize> =
-            (0..self.errors.len()).filter(|index| is_alike(&self.errors[*index])).collect();
-        let kept = if new.reason.is_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
-        if let Some(&index) = alike.iter().find(|index| self.errors[**index].machine == new.machine)
+        let similar_indices: Vec<usize> =
+            (0..self.errors.len()).filter(|index| is_similar(&self.errors[*index])).collect();
+        let similar_max = if new_error.reason.is_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
+        if let Some(&index) =
+            similar_indices.iter().find(|index| self.errors[**index].machine == new_error.machine)
         {
-            let old = self.errors.remove(index);
-            new.count = old.count;
-            new.boot_log = old.boot_log;
-        } else if alike.len() >= kept {
-            new.count = self.errors.remove(alike[0]).count.saturating_add(new.count);
+            let old_error = self.errors.remove(index);
+            new_error.count = old_error.count;
+            new_error.boot_log = old_error.boot_log;
+        } else if similar_indices.len() >= similar_max {
+            new_error.count =
+                self.errors.remove(similar_indices[0]).count.saturating_add(new_error.count);
         } else if self.errors.len() >= POOL_ERRORS_MAX {
             self.errors.remove(0);
         }
-        new.count = new.count.max(1);
-        self.errors.push(new);
+        new_error.count = new_error.count.max(1);
+        self.errors.push(new_error);
     }
 
     /// Whether an order was placed after the last back-off of an offering began.
@@ -127,23 +141,30 @@ impl ManagedPool {
         !self.backoffs.iter().any(|backoff| backoff.offering == *offering && backoff.order >= order)
     }
 
-    fn back_off(&mut self, offering: Offering, error: &ProviderError, order: OrderId, now_ms: u64) {
-        let old = self.backoffs.extract_if(.., |backoff| backoff.offering == offering).next();
-        // A shortage long ago says nothing about this one.
-        let recent = old.filter(|old| now_ms < old.until_ms + OFFERING_BACKOFF_MS_MAX);
-        let previous_failures = recent.map_or(0, |old| old.failures);
-        // The fallback is reached only if all back-offs overlap, and a cloud takes minutes to fail.
-        let head_start = if self.settings.fallback == offering.fallback { 0 } else { 4 };
-        let until_ms = now_ms
-            + doubled(
-                OFFERING_BACKOFF_MS,
-                previous_failures.saturating_add(head_start),
-                OFFERING_BACKOFF_MS_MAX,
-            );
+    /// Starts or lengthens the back-off of an offering. Failures of orders up to `newest_order` do
+    /// not lengthen it again.
+    fn back_off(
+        &mut self,
+        offering: Offering,
+        error: &ProviderError,
+        newest_order: OrderId,
+        now_ms: u64,
+    ) {
+        let old_backoff =
+            self.backoffs.extract_if(.., |backoff| backoff.offering == offering).next();
+        // A failure long ago does not lengthen this back-off.
+        let recent_backoff = old_backoff
+            .filter(|old_backoff| now_ms < old_backoff.until_ms + OFFERING_BACKOFF_MS_MAX);
+        let previous_failures = recent_backoff.map_or(0, |old_backoff| old_backoff.failures);
+        let is_primary_with_fallback = self.settings.fallback != offering.fallback;
+        let extra_doublings = if is_primary_with_fallback { PRIMARY_EXTRA_DOUBLINGS } else { 0 };
+        let doublings = previous_failures.saturating_add(extra_doublings);
+        let until_ms = now_ms + doubled(OFFERING_BACKOFF_MS, doublings, OFFERING_BACKOFF_MS_MAX);
         let index = self.backoffs.partition_point(|backoff| backoff.offering < offering);
         let error = error.clone();
         let failures = previous_failures.saturating_add(1);
-        self.backoffs.insert(index, Backoff { offering, error, failures, until_ms, order });
+        self.backoffs
+            .insert(index, Backoff { offering, error, failures, until_ms, order: newest_order });
     }
 
     /// Counts a failure, and opens the circuit breaker after enough of them. Machines that fail
@@ -153,12 +174,12 @@ impl ManagedPool {
             return;
         }
         self.failures = self.failures.saturating_add(1);
-        let Some(trips) = self.failures.checked_sub(BREAKER_FAILURES) else { return };
-        self.paused_until_ms = now_ms + doubled(BREAKER_MS, trips, BREAKER_MS_MAX);
+        let Some(doublings) = self.failures.checked_sub(BREAKER_FAILURES) else { return };
+        self.paused_until_ms = now_ms + doubled(BREAKER_MS, doublings, BREAKER_MS_MAX);
         if let Some(waste) = &mut self.waste {
-            // A call that fails costs nothing, so the pool may keep trying.
-            let was_paid = !matches!(reason, Reason::CreateFailed(_));
-            waste.pauses = waste.pauses.saturating_add(was_paid.into());
+            // A failed create call costs nothing, so it does not count toward the limit of pauses.
+            let was_billed = !matches!(reason, Reason::CreateFailed(_));
+            waste.pauses = waste.pauses.saturating_add(was_billed.into());
             waste.alarm = Some(WasteCause::Failures(reason.clone()));
             waste.active_ms = now_ms;
         }
@@ -176,6 +197,7 @@ impl ManagedPool {
         }
     }
 
+    /// Records the time of a reboot or replacement, for the pool's repair rate limit.
     pub(super) fn note_repair(&mut self, now_ms: u64) {
         self.repairs_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_MS);
         if self.repairs_ms.len() >= POOL_REPAIRS_MAX {
@@ -185,7 +207,7 @@ impl ManagedPool {
     }
 }
 
-/// Exponential back-off: `first_ms` doubled `times` times, at most `max_ms`.
-pub(super) fn doubled(first_ms: u64, times: u32, max_ms: u64) -> u64 {
-    (first_ms << times.min(16)).min(max_ms)
+/// Exponential back-off: `initial_ms` doubled `doublings` times, at most `max_ms`.
+pub(super) fn doubled(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+    (initial_ms << doublings.min(DOUBLINGS_MAX)).min(max_ms)
 }

@@ -1,7 +1,8 @@
 //! Counts the failed orders of gangs, and pauses the orders for a gang that keeps failing.
 //!
 //! A gang's healthy machines are paid for while they wait for the rest. The pool's own circuit
-//! breaker cannot limit that: healthy machines close it, and it would stop smaller jobs too.
+//! breaker cannot limit that cost: healthy machines close the breaker, and opening it would stop
+//! smaller jobs too.
 
 use super::failures::doubled;
 use crate::apply::Context;
@@ -30,8 +31,8 @@ impl State {
         }
     }
 
-    /// Whether a gang that waits for a machine has other machines that are ready. Then the fault is
-    /// that of the one VM, and not of the pool's settings.
+    /// Whether the gang that waits for this machine has other machines that are ready. If so, a
+    /// failure is the fault of this VM, and not of the pool's settings.
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
@@ -39,8 +40,8 @@ impl State {
         })
     }
 
-    /// Ends the pause of gangs that hit the cloud's quota, if a deleted machine had done work: they
-    /// may fit now. This extra try does not count toward the gang's limit of pauses.
+    /// Ends the pause of gangs that hit the cloud's quota, if this deleted machine had done work:
+    /// they may fit now. This extra try does not count toward the gang's limit of pauses.
     pub(super) fn note_freed_quota(&mut self, context: &Context, id: MachineId) {
         if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_worked) {
             return;
@@ -66,6 +67,7 @@ impl State {
         }
     }
 
+    /// Records the failure of one of a gang's machines, and creates the gang's record if necessary.
     fn note_failed_member(&mut self, id: MachineId, job: JobId, reason: &Reason) {
         let Some(waste) = &mut self.pool_of(id).waste else { return };
         let position = waste.gangs.iter().position(|gang| gang.job == job).unwrap_or_else(|| {
@@ -91,31 +93,34 @@ impl State {
         }
     }
 
-    /// Counts the release of a gang's incomplete order, and pauses its orders after too many.
+    /// Counts that a gang's healthy machines are released because their order is incomplete, once
+    /// per order. Pauses the gang's orders after too many releases.
     fn note_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
-        let newest = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.machine_last));
         let pool = self.pool_of(id);
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
         let error = error_kind(&gang.reason);
         // A cloud without capacity may fail all VMs of an order, one by one. That costs nothing,
         // and users wait for capacity for days.
-        let was_free = error.is_some_and(|kind| kind != ErrorKind::Quota) && machine.node.is_none();
-        let is_counted = gang.counted.is_some_and(|counted| machine.order <= counted);
-        if was_free || is_counted || mutant!("waste_ignored") {
+        let cost_nothing =
+            error.is_some_and(|kind| kind != ErrorKind::Quota) && machine.node.is_none();
+        let is_already_counted =
+            gang.counted.is_some_and(|counted_order| machine.order <= counted_order);
+        if cost_nothing || is_already_counted || mutant!("waste_ignored") {
             return;
         }
-        gang.counted = Some(newest);
+        gang.counted = Some(newest_order);
         gang.releases = gang.releases.saturating_add(1);
         if gang.releases <= immediate_retries(&pool.settings, error) {
             return;
         }
         gang.paused_until_ms = context.in_ms(doubled(BREAKER_MS, gang.pauses, BREAKER_MS_MAX));
         gang.pauses = gang.pauses.saturating_add(1);
-        let retry_ms = gang.paused_until_ms;
+        let retry_at_ms = gang.paused_until_ms;
         if error.is_none() {
-            pool.avoid(&machine.offering, retry_ms);
+            pool.avoid(&machine.offering, retry_at_ms);
         }
         context.changed(Object::Pool(machine.pool));
     }
@@ -129,13 +134,13 @@ fn error_kind(reason: &Reason) -> Option<ErrorKind> {
 /// How often a gang is ordered again without a pause. After a provider's error, the back-off of
 /// the offering leads to the pool's other choices first.
 fn immediate_retries(settings: &Provisioning, error: Option<ErrorKind>) -> u32 {
-    let choices = match error {
+    let choice_count = match error {
         None => 0,
-        // A quota applies to all zones.
+        // A quota applies to all zones, so count only the other shapes and capacity types.
         Some(ErrorKind::Quota) => settings.offerings().count() / settings.zones.len().max(1) - 1,
         Some(
             ErrorKind::Capacity | ErrorKind::Invalid | ErrorKind::Throttled | ErrorKind::Transient,
         ) => settings.offerings().count(),
     };
-    u32::try_from(choices).unwrap_or(u32::MAX).min(EARLY_LOSSES_MAX)
+    u32::try_from(choice_count).unwrap_or(u32::MAX).min(EARLY_LOSSES_MAX)
 }

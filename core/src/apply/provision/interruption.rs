@@ -1,9 +1,10 @@
-//! Retry accounting when a machine is taken away: scale-in and reclaims cost no retry.
+//! Retry accounting when a machine is taken away: neither a scale-in nor the cloud's reclaim of a
+//! spot machine uses up a retry.
 //!
 //! A spot node is usually marked `Lost` before its provider reports the reclaim, and its tasks are
-//! queued again by then. So they are **excused** at first. If the machine turns out to have failed
-//! instead, they are charged afterwards, and a job that crashes its machines still runs out of
-//! retries.
+//! queued again by then. So their retry is **provisionally free**. If the machine turns out to have
+//! failed instead, the retry is charged afterwards, so that a job that crashes its machines still
+//! runs out of retries.
 
 use crate::apply::Context;
 use crate::command::Actor;
@@ -17,8 +18,9 @@ use yard_common::id::{AllocationId, JobId, MachineId, TaskRange};
 use yard_common::state::NodeState;
 
 impl State {
-    /// The cause with which an attempt ends: a drain that terminates its jobs cancels it. Until
-    /// then its cause was `Drained`, since a cancel does not wait for a checkpoint.
+    /// Cancels tasks that were stopped by a machine's drain with `RunningJobs::Terminate`. Returns
+    /// their final cause: `Cancelled` in that case, and otherwise `cause`. They were stopped as
+    /// `Drained`, since a cancel would not have waited for a checkpoint.
     pub(in crate::apply) fn cause_after_drain(
         &mut self,
         allocation: AllocationId,
@@ -29,13 +31,14 @@ impl State {
         if cause != ExitCause::Drained {
             return cause;
         }
-        let terminates = |machine: &Machine| {
+        let terminates_jobs = |machine: &Machine| {
             machine.phase >= MachinePhase::Draining
                 && machine.running == Some(RunningJobs::Terminate)
         };
-        let terminating =
-            self.machines_under(allocation).find(|(_, machine, _)| terminates(machine));
-        let Some(reason) = terminating.map(|(_, machine, _)| detail::terminated(&machine.name))
+        let terminating_machine =
+            self.machines_under(allocation).find(|(_, machine, _)| terminates_jobs(machine));
+        let Some(reason) =
+            terminating_machine.map(|(_, machine, _)| detail::terminated(&machine.name))
         else {
             return cause;
         };
@@ -43,8 +46,8 @@ impl State {
         ExitCause::Cancelled
     }
 
-    /// Whether tasks run again without using a retry. A provisional excuse is recorded on the
-    /// machine.
+    /// Grants tasks a retry that does not count against their policy, if their machine was taken
+    /// away. Returns whether it did. A provisionally free retry is recorded on the machine.
     pub(in crate::apply) fn excuse(
         &mut self,
         allocation: AllocationId,
@@ -57,69 +60,84 @@ impl State {
         if self.machines.is_empty() || !is_planned && cause != ExitCause::NodeLost {
             return false;
         }
-        let mut undecided = None;
+        let mut lost_spot_machine = None;
         for (id, machine, node) in self.machines_under(allocation) {
             let is_spot = machine.capacity == Capacity::Spot;
             let is_lost = node.state == NodeState::Lost;
             let is_reclaimed =
                 machine.reason == Some(Reason::Reclaimed) || node.taken_ms().is_some();
-            let is_free = if cause == ExitCause::Drained {
+            let is_retry_free = if cause == ExitCause::Drained {
                 machine.running.is_some()
             } else if cause == ExitCause::PlannedEvent {
                 is_spot || is_reclaimed
             } else {
                 is_lost && is_reclaimed
             };
-            if is_free {
+            if is_retry_free {
                 return true;
             }
             if is_spot && is_lost && machine.phase < MachinePhase::Deleting {
-                undecided = undecided.or(Some(id));
+                lost_spot_machine = lost_spot_machine.or(Some(id));
             }
         }
-        let is_overdrawn = tries.infra > self.jobs[job].plan.retry.infra;
-        let Some(id) = undecided.filter(|_| !is_planned && !is_overdrawn) else { return false };
+        let has_exceeded_retries = tries.infra > self.jobs[job].plan.retry.infra;
+        let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
+            return false;
+        };
         self.machines[id].excused.push((job, tasks));
         true
     }
 
-    /// Resolves a lost machine's provisional excuses. With `charge`, the machine itself failed, and
-    /// each excused task is charged a retry.
-    pub(super) fn settle_excuses(&mut self, context: &mut Context, id: MachineId, charge: bool) {
+    /// Resolves the provisionally free retries of a lost machine. With `should_charge`, the machine
+    /// was not reclaimed, and each of those tasks is charged a retry.
+    pub(super) fn settle_excuses(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+        should_charge: bool,
+    ) {
         if self.machines[id].excused.is_empty() {
             return;
         }
-        let excused = std::mem::take(&mut self.machines[id].excused);
-        for (job, tasks) in excused.into_iter().filter(|_| charge || mutant!("reclaim_charged")) {
+        let provisional_retries = std::mem::take(&mut self.machines[id].excused);
+        for (job_id, tasks) in
+            provisional_retries.into_iter().filter(|_| should_charge || mutant!("reclaim_charged"))
+        {
             for index in tasks.indices() {
-                let Some(record) = self.jobs.get(job) else { break };
-                let status = record.tasks.get(index).copied();
+                let Some(job) = self.jobs.get(job_id) else { break };
+                let status = job.tasks.get(index).copied();
                 let Some(status) = status.filter(|status| !status.phase.state().is_terminal())
                 else {
                     continue;
                 };
-                let policy = &record.plan.retry;
+                let policy = &job.plan.retry;
                 let tries =
                     match decide(self.feature_level, ExitCause::NodeLost, policy, status.tries) {
                         Verdict::Retry { tries, .. } => tries,
-                        // The task may be running again. Its next loss fails it.
+                        // The task has no retry left, but may already be running again. Record the
+                        // excess, so that its next loss fails it.
                         Verdict::End(_) => {
                             Tries { infra: policy.infra.saturating_add(1), ..status.tries }
                         }
                     };
-                self.set_tasks(context, job, TaskRange::one(index), TaskStatus { tries, ..status });
+                let new_status = TaskStatus { tries, ..status };
+                self.set_tasks(context, job_id, TaskRange::one(index), new_status);
             }
         }
     }
 
-    /// The machines on which an allocation has shares, with their nodes.
+    /// The machines on which an allocation has assignments, with their nodes.
     fn machines_under(
         &self,
-        allocation: AllocationId,
+        allocation_id: AllocationId,
     ) -> impl Iterator<Item = (MachineId, &Machine, &Node)> {
-        let shares = self.allocations.get(allocation).into_iter().flat_map(|record| &record.shares);
-        shares.filter_map(|share| {
-            let node = self.nodes.get(share.node)?;
+        let assignments = self
+            .allocations
+            .get(allocation_id)
+            .into_iter()
+            .flat_map(|allocation| &allocation.shares);
+        assignments.filter_map(|assignment| {
+            let node = self.nodes.get(assignment.node)?;
             Some((node.machine?, self.machine_of(node)?, node))
         })
     }

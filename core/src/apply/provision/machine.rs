@@ -20,7 +20,7 @@ impl State {
         context: &mut Context,
         id: MachineId,
         reason: &Reason,
-        running: RunningJobs,
+        running_jobs: RunningJobs,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase < MachinePhase::Deleting);
@@ -28,7 +28,8 @@ impl State {
         if *reason == Reason::Idle && !self.nodes[node].is_idle() {
             return Err(Rejection::InUse(Object::Machine(id), detail::machine_busy()));
         }
-        // The autoscaler cancels its own drains when it needs the machine again.
+        // An operator's drain keeps its reason. Otherwise the autoscaler would take it for its own,
+        // and cancel it when it needs the machine again.
         let reason = match machine.reason {
             Some(Reason::Operator) if machine.phase == MachinePhase::Draining => Reason::Operator,
             _ => clipped_reason(reason),
@@ -42,24 +43,26 @@ impl State {
         }
         self.note_error(context, id, &reason);
         self.change_machine(context, id).reason = Some(reason);
-        self.empty_node(context, id, node, running);
+        self.empty_node(context, id, node, running_jobs);
         Ok(Reply::Done)
     }
 
-    /// Closes a machine's node to new jobs, and stops its running jobs unless `running` is `Wait`.
+    /// Closes a machine's node to new jobs, and stops its running jobs unless `running_jobs` is
+    /// `Wait`.
     fn empty_node(
         &mut self,
         context: &mut Context,
         id: MachineId,
         node: NodeId,
-        running: RunningJobs,
+        running_jobs: RunningJobs,
     ) {
-        self.change_machine(context, id).running = Some(running);
-        let deadline_ms = (running != RunningJobs::Wait).then_some(0);
+        self.change_machine(context, id).running = Some(running_jobs);
+        let grace_ms = (running_jobs != RunningJobs::Wait).then_some(0);
         let reason = detail::MACHINE_REMOVAL.into();
-        self.begin_drain(context, node, &DrainPlan { in_ms: 0, deadline_ms, reason });
+        self.begin_drain(context, node, &DrainPlan { in_ms: 0, deadline_ms: grace_ms, reason });
     }
 
+    /// Cancels a machine's drain, and records any data that it could not evacuate.
     pub(in crate::apply) fn keep_machine(
         &mut self,
         context: &mut Context,
@@ -68,14 +71,15 @@ impl State {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase == MachinePhase::Draining);
         let node = node.ok_or_else(|| wrong_phase(id, machine))?;
-        let answer = self.nodes[node].facts.evacuation.as_ref();
-        let answer = answer.filter(|answer| answer.drain == machine.drains);
-        let unsaved = answer.and_then(|answer| answer.unsaved.clone());
-        let is_kept = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
+        let evacuation = self.nodes[node].facts.evacuation.as_ref();
+        let evacuation = evacuation.filter(|evacuation| evacuation.drain == machine.drains);
+        let unsaved = evacuation.and_then(|evacuation| evacuation.unsaved.clone());
+        let is_kept_for_data = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.reason = None;
         machine.unsaved = unsaved;
-        machine.kept_since_ms = is_kept.then(|| machine.kept_since_ms.unwrap_or(context.now_ms));
+        machine.kept_since_ms =
+            is_kept_for_data.then(|| machine.kept_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
         self.forget_drain(node);
         context.changed(Object::Node(node));
@@ -94,8 +98,8 @@ impl State {
             return Ok(Reply::Done);
         }
         if !force && !self.may_delete(machine) {
-            let what = detail::machine_not_drained(&machine.name);
-            return Err(Rejection::InUse(Object::Machine(id), what));
+            let problem = detail::machine_not_drained(&machine.name);
+            return Err(Rejection::InUse(Object::Machine(id), problem));
         }
         if machine.phase != MachinePhase::Draining {
             self.note_repair(context, id, reason);
@@ -123,14 +127,14 @@ impl State {
         machine.unsaved = None;
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
-        let is_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
-        let running = match machine.running {
+        let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
+        let running_jobs = match machine.running {
             Some(RunningJobs::Terminate) if was_draining => RunningJobs::Terminate,
-            _ if is_running => RunningJobs::Requeue,
+            _ if is_vm_running => RunningJobs::Requeue,
             // Its jobs end as lost, not as drained.
             _ => RunningJobs::Wait,
         };
-        self.empty_node(context, id, node, running);
+        self.empty_node(context, id, node, running_jobs);
     }
 
     /// Records an operator's confirmation that a VM is gone, when its provider cannot delete it.
@@ -153,7 +157,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Records that a VM was deleted. Its node is removed once no gang has a share there.
+    /// Records that a VM was deleted. Its node is removed once no gang has an assignment there.
     pub(super) fn finish_deletion(&mut self, context: &mut Context, id: MachineId) {
         self.power_off(context, id);
         self.enter_phase(context, id, MachinePhase::Deleted);
@@ -161,11 +165,11 @@ impl State {
         self.note_wasted_cost(context, id);
         self.note_freed_quota(context, id);
         let machine = &mut self.machines[id];
-        let time = machine.time(context.now_ms);
+        let machine_time = machine.time(context.now_ms);
         let pool = machine.pool;
         let node = machine.node;
         machine.bootstrap.servers = Vec::new();
-        self.managed_pools[pool].past = self.managed_pools[pool].past.plus(time);
+        self.managed_pools[pool].past = self.managed_pools[pool].past.plus(machine_time);
         self.machine_index.live.remove(&(pool, id));
         match node {
             Some(node) => self.rolls.note_deleted(node),
@@ -199,14 +203,14 @@ impl State {
         let machine = self.change_machine(context, id);
         machine.reboots = machine.reboots.saturating_add(1);
         machine.rebooted_ms = Some(context.now_ms);
-        // The reason of a drain decides how it ends.
+        // A draining machine keeps the reason of its drain, which decides how that drain ends.
         if machine.phase != MachinePhase::Draining {
             machine.reason = Some(reason);
         }
         Ok(Reply::Done)
     }
 
-    /// Links a machine to the node as which its agent has joined.
+    /// Links a machine to the node that its agent has joined as.
     pub(in crate::apply) fn link_machine(
         &mut self,
         context: &mut Context,
@@ -217,35 +221,38 @@ impl State {
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.node = Some(node);
         machine.created_ms.get_or_insert(context.now_ms);
-        // A reboot for not joining is no longer needed.
+        // Cancel any reboot that was requested because the agent had not joined.
         machine.reboots_done = machine.reboots;
     }
 
-    /// Fails if a machine's node must keep its drain. `shortens` means that the change only makes
-    /// the drain earlier.
+    /// Rejects a change of a node's drain while its machine is being removed. A draining machine
+    /// still allows an immediate change: a drain that starts now, or an undrain.
     pub(in crate::apply) fn check_drain_change(
         &self,
         node: NodeId,
-        shortens: bool,
+        is_immediate: bool,
     ) -> Result<(), Rejection> {
         let Some(id) = self.node(node)?.machine else { return Ok(()) };
         let machine = &self.machines[id];
         match machine.phase {
             MachinePhase::Requested | MachinePhase::Booting | MachinePhase::Joined => Ok(()),
-            MachinePhase::Draining if shortens => Ok(()),
+            MachinePhase::Draining if is_immediate => Ok(()),
             MachinePhase::Draining | MachinePhase::Deleting | MachinePhase::Deleted => {
                 Err(wrong_phase(id, machine))
             }
         }
     }
 
-    /// After a restore, an agent may hold the answer to a drain that the backup does not know. That
-    /// answer must match no later drain: the node may have new outputs by then.
+    /// Advances the drain number of each machine after a restore. An agent may hold the evacuation
+    /// result of a drain that the backup does not know. That result must match no later drain: the
+    /// node may have new outputs by then.
     pub(in crate::apply) fn skip_drain_numbers(&mut self) {
-        let live: Vec<_> = self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
-        for id in live {
-            let drains = &mut self.machines[id].drains;
-            *drains = drains.saturating_add(RESTORE_DRAINS_LEAST).max(self.incarnation.0);
+        let live_machines: Vec<_> =
+            self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
+        for id in live_machines {
+            let drain_number = &mut self.machines[id].drains;
+            *drain_number =
+                drain_number.saturating_add(RESTORE_DRAINS_LEAST).max(self.incarnation.0);
         }
     }
 
@@ -269,7 +276,8 @@ impl State {
         self.note_gang_failure(context, id, reason);
     }
 
-    /// Counts an action toward the pool's repair rate limit, if the leader takes it for a fault.
+    /// Counts a drain, reboot or deletion toward the pool's repair rate limit, if the leader
+    /// ordered it because of a fault.
     fn note_repair(&mut self, context: &Context, id: MachineId, reason: &Reason) {
         if context.actor == Actor::Leader && reason.is_fault() {
             self.pool_of(id).note_repair(context.now_ms);
@@ -278,11 +286,11 @@ impl State {
 }
 
 fn wrong_phase(id: MachineId, machine: &Machine) -> Rejection {
-    let state: Detail = match machine.phase {
+    let problem: Detail = match machine.phase {
         MachinePhase::Requested | MachinePhase::Booting => detail::machine_not_joined(),
         MachinePhase::Joined => detail::machine_not_draining(),
         MachinePhase::Draining => detail::machine_draining(&machine.name),
         MachinePhase::Deleting | MachinePhase::Deleted => detail::machine_deleting(),
     };
-    Rejection::WrongState(Object::Machine(id), state)
+    Rejection::WrongState(Object::Machine(id), problem)
 }

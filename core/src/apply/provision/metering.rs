@@ -1,6 +1,8 @@
-//! Reads the meters of machines into the cost rows, and runs the periodic review of spending.
+//! Meters the time and cost of machines, and runs the periodic review of spending.
 //!
-//! A meter is read whenever its machine's activity or payers change, and at each review.
+//! A machine's **meter** holds its cost so far, its activity, and its **payers**: the workspaces
+//! that are charged for it. Reading a meter adds the time since the last reading to the cost table.
+//! That happens whenever the activity or the payers change, and at each review.
 
 use crate::apply::Context;
 use crate::command::Stamp;
@@ -18,28 +20,29 @@ const CLOCK_SKEW_MS: u64 = 1_000;
 const REVIEW_MS_PER_MACHINE: u64 = 5;
 
 impl State {
-    /// Starts the meters when the feature level is raised. Earlier costs have no dates.
+    /// Starts the meters when the feature level is raised to `BUDGETS`. Earlier costs are recorded
+    /// without a date.
     pub(in crate::apply) fn begin_metering(&mut self, context: &Context) {
         let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
         for id in pools {
             self.managed_pools[id].waste = Some(Waste::default());
-            let time = self.machine_time(id, context.now_ms);
-            let pool = self.pools[id].name.clone();
-            if time.total_ms > 0 {
-                let key = CostKey { day: UNDATED, pool, workspace: "".into() };
-                self.spending.costs.add(key, Cost { time, outage_ms: 0 });
+            let machine_time = self.machine_time(id, context.now_ms);
+            let pool_name = self.pools[id].name.clone();
+            if machine_time.total_ms > 0 {
+                let key = CostKey { day: UNDATED, pool: pool_name, workspace: "".into() };
+                self.spending.costs.add(key, Cost { time: machine_time, outage_ms: 0 });
             }
         }
-        let wall_ms = |at_ms: u64| context.wall_ms.saturating_sub(context.now_ms - at_ms);
+        let to_wall_ms = |at_ms: u64| context.wall_ms.saturating_sub(context.now_ms - at_ms);
         for id in self.live_machines() {
             let machine = &mut self.machines[id];
             machine.meter = Some(Meter {
                 read_ms: context.now_ms,
                 time: machine.time(context.now_ms),
                 has_worked: machine.ready_ms.is_some(),
-                ordered_wall_ms: wall_ms(machine.ordered_ms),
-                created_wall_ms: machine.created_ms.map(wall_ms),
-                ready_wall_ms: machine.ready_ms.map(wall_ms),
+                ordered_wall_ms: to_wall_ms(machine.ordered_ms),
+                created_wall_ms: machine.created_ms.map(to_wall_ms),
+                ready_wall_ms: machine.ready_ms.map(to_wall_ms),
                 ..Meter::default()
             });
             self.update_meter(context, id);
@@ -47,7 +50,8 @@ impl State {
         self.schedule_review(context);
     }
 
-    /// Brings a machine's meter in line with its record and its node.
+    /// Reads and updates a machine's meter, if its activity or payers have changed, or it was
+    /// deleted.
     pub(super) fn update_meter(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(meter) = machine.meter.as_ref().filter(|meter| meter.deleted_wall_ms.is_none())
@@ -61,27 +65,28 @@ impl State {
         }
         self.read_meter(context, id);
         let machine = &mut self.machines[id];
-        let now = |has_happened: bool| has_happened.then_some(context.wall_ms);
-        let deleted_wall_ms = now(!machine.is_live());
+        let wall_ms_if = |has_happened: bool| has_happened.then_some(context.wall_ms);
+        let deleted_wall_ms = wall_ms_if(!machine.is_live());
         let Some(meter) = &mut machine.meter else { return };
         meter.activity = activity;
         meter.payers = payers;
-        meter.created_wall_ms = meter.created_wall_ms.or(now(machine.created_ms.is_some()));
-        meter.ready_wall_ms = meter.ready_wall_ms.or(now(machine.ready_ms.is_some()));
+        meter.created_wall_ms = meter.created_wall_ms.or(wall_ms_if(machine.created_ms.is_some()));
+        meter.ready_wall_ms = meter.ready_wall_ms.or(wall_ms_if(machine.ready_ms.is_some()));
         meter.deleted_wall_ms = deleted_wall_ms;
     }
 
     /// Reads all meters, and then checks budgets and waste.
     pub(in crate::apply) fn review_spending(&mut self, context: &mut Context) {
-        let is_running = self.spending.next_review_ms.is_some();
-        let last_ms = if is_running { self.spending.reviewed.cluster_ms } else { context.now_ms };
+        let is_review_scheduled = self.spending.next_review_ms.is_some();
+        let last_review_at_ms =
+            if is_review_scheduled { self.spending.reviewed.cluster_ms } else { context.now_ms };
         for id in self.live_machines() {
             self.read_meter(context, id);
             self.update_meter(context, id);
         }
         self.spending.costs.compact(day_of(context.wall_ms));
         self.review_budgets(context);
-        self.review_waste(context, context.now_ms - last_ms);
+        self.review_waste(context, context.now_ms - last_review_at_ms);
         if let Some(at_ms) = self.spending.next_review_ms.take() {
             self.timers.unset(at_ms, Timer::Spending);
         }
@@ -90,17 +95,17 @@ impl State {
 
     /// Sets the timer of the next review, unless it is set or there is nothing to review.
     pub(super) fn schedule_review(&mut self, context: &Context) {
-        let machines = self.machine_index.live.len() as u64;
+        let machine_count = self.machine_index.live.len() as u64;
         let has_budgets = !self.spending.budgets.is_empty();
         let has_waste = || self.managed_pools.iter().any(|(_, pool)| pool.has_expiring_waste());
-        let is_needed = machines > 0 || has_budgets || has_waste();
+        let is_needed = machine_count > 0 || has_budgets || has_waste();
         if !is_needed || self.spending.next_review_ms.is_some() {
             return;
         }
         let interval_ms = if has_budgets { BUDGET_REVIEW_MS } else { SPENDING_REVIEW_MS };
-        let at_ms = context.in_ms(interval_ms.max(machines * REVIEW_MS_PER_MACHINE));
-        self.timers.set(at_ms, Timer::Spending);
-        self.spending.next_review_ms = Some(at_ms);
+        let review_at_ms = context.in_ms(interval_ms.max(machine_count * REVIEW_MS_PER_MACHINE));
+        self.timers.set(review_at_ms, Timer::Spending);
+        self.spending.next_review_ms = Some(review_at_ms);
         self.spending.reviewed = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
     }
 
@@ -110,16 +115,17 @@ impl State {
         if self.spending.next_review_ms.is_none() {
             return;
         }
-        let reviewed = self.spending.reviewed;
-        let wall_elapsed_ms = context.wall_ms.saturating_sub(reviewed.wall_ms);
-        let outage_ms = wall_elapsed_ms.saturating_sub(context.now_ms - reviewed.cluster_ms);
+        let last_review = self.spending.reviewed;
+        let wall_elapsed_ms = context.wall_ms.saturating_sub(last_review.wall_ms);
+        let outage_ms = wall_elapsed_ms.saturating_sub(context.now_ms - last_review.cluster_ms);
         if outage_ms < CLOCK_SKEW_MS {
             return;
         }
-        let start_wall_ms = context.wall_ms - outage_ms;
+        let outage_start_wall_ms = context.wall_ms - outage_ms;
         for id in self.live_machines() {
-            self.read_meter_until(id, context.now_ms, start_wall_ms);
-            self.charge(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, true);
+            self.read_meter_until(id, context.now_ms, outage_start_wall_ms);
+            let is_outage = true;
+            self.charge(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
         }
         self.review_spending(context);
     }
@@ -134,34 +140,38 @@ impl State {
 
     fn read_meter_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
         let Some(meter) = &mut self.machines[id].meter else { return };
-        let for_ms = now_ms - meter.read_ms;
+        let elapsed_ms = now_ms - meter.read_ms;
         meter.read_ms = now_ms;
-        self.charge(id, for_ms, wall_ms, false);
+        let is_outage = false;
+        self.charge(id, elapsed_ms, wall_ms, is_outage);
     }
 
-    /// Adds the `for_ms` milliseconds that end at `end_wall_ms` to a meter and to the rows.
-    fn charge(&mut self, id: MachineId, for_ms: u64, end_wall_ms: u64, is_outage: bool) {
+    /// Adds the `duration_ms` that end at `end_wall_ms` to a machine's meter and to the cost table.
+    fn charge(&mut self, id: MachineId, duration_ms: u64, end_wall_ms: u64, is_outage: bool) {
         let Some(mut meter) = self.machines[id].meter.take() else { return };
-        for (key, time) in self.advance_meter(&self.machines[id], &mut meter, for_ms, end_wall_ms) {
-            let outage_ms = if is_outage { time.total_ms } else { 0 };
-            self.spending.costs.add(key, Cost { time, outage_ms });
+        for (key, machine_time) in
+            self.advance_meter(&self.machines[id], &mut meter, duration_ms, end_wall_ms)
+        {
+            let outage_ms = if is_outage { machine_time.total_ms } else { 0 };
+            self.spending.costs.add(key, Cost { time: machine_time, outage_ms });
         }
         self.machines[id].meter = Some(meter);
     }
 
     /// The workspaces that pay for a machine: those that use it, or else those that ordered it or
-    /// used it last. The latter pay until the pool's idle time is over.
+    /// used it last. The latter pay only until the pool's idle timeout; after that, the machine
+    /// stays for the pool's own reasons.
     fn payers_of(&self, machine: &Machine, meter: &Meter, now_ms: u64) -> Vec<Payer> {
         let node = machine.node.and_then(|id| self.nodes.get(id));
-        let users = node.map(|node| self.users_of(node, machine)).unwrap_or_default();
-        if !users.is_empty() {
-            return users;
+        let current_payers = node.map(|node| self.users_of(node, machine)).unwrap_or_default();
+        if !current_payers.is_empty() {
+            return current_payers;
         }
         let settings = &self.managed_pools[machine.pool].settings;
-        let idle_ms = if settings.min == settings.max { 0 } else { settings.idle_ms };
-        let stays_anyway = machine.phase == MachinePhase::Joined
-            && machine.idle_since_ms.is_some_and(|since_ms| since_ms + idle_ms <= now_ms);
-        if stays_anyway { Vec::new() } else { meter.payers.clone() }
+        let idle_timeout_ms = if settings.min == settings.max { 0 } else { settings.idle_ms };
+        let is_past_idle_timeout = machine.phase == MachinePhase::Joined
+            && machine.idle_since_ms.is_some_and(|since_ms| since_ms + idle_timeout_ms <= now_ms);
+        if is_past_idle_timeout { Vec::new() } else { meter.payers.clone() }
     }
 
     /// The workspaces with attempts on a node, weighted by how much of it they hold.
@@ -169,15 +179,17 @@ impl State {
         let mut weights: BTreeMap<WorkspaceId, u64> = BTreeMap::new();
         for id in node.allocations.iter().map(|(id, ())| id).chain(node.spare_of.iter().flatten()) {
             let allocation = &self.allocations[*id];
-            let shares = allocation.shares.iter().filter(|share| Some(share.node) == machine.node);
-            let permille: u64 = shares.map(|share| node.permille_of(share)).sum();
+            let assignments =
+                allocation.shares.iter().filter(|assignment| Some(assignment.node) == machine.node);
+            let permille: u64 = assignments.map(|assignment| node.permille_of(assignment)).sum();
             *weights.entry(self.jobs[allocation.job].workspace).or_default() += permille.max(1);
         }
-        // The weight of a sole payer does not matter, and must not cause a meter reading per task.
+        // Give a sole payer a constant weight: its weight does not matter, and each change of it
+        // would cause a meter reading.
         let is_shared = weights.len() > 1;
-        let payer =
+        let to_payer =
             |(workspace, weight)| Payer { workspace, weight: if is_shared { weight } else { 1 } };
-        weights.into_iter().map(payer).collect()
+        weights.into_iter().map(to_payer).collect()
     }
 }
 

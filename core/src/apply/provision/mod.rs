@@ -3,12 +3,12 @@
 //! - `service`: services and their active instances
 //! - `pool`: the settings of a managed pool, and its orders
 //! - `machine`: drains, reboots and deletions
-//! - `observe`: observations of providers
-//! - `upkeep`: how a machine's record and its shape follow its node
+//! - `observe`: what providers report about VMs and shapes
+//! - `node_sync`: updates of a machine's record and its shape from its node
 //! - `failures`: errors, back-offs and the circuit breaker
 //! - `waste`, `gang_failures`: the limits on spending that gets no work done
 //! - `metering`, `budget`: costs, and the limits that operators set
-//! - `interruption`: what an attempt costs its job when a machine is taken away
+//! - `interruption`: whether an attempt uses up a retry when its machine is taken away
 //! - `validation`: limits of the commands' fields
 
 mod budget;
@@ -42,17 +42,28 @@ impl State {
             ProvisionCommand::SetInstance(id, instance) => {
                 self.set_instance(context, *id, instance.as_ref())
             }
-            ProvisionCommand::Configure { pool, create, settings, initial, remeasure } => {
-                let reply =
-                    self.configure_pool(context, pool, create.as_deref(), settings, *initial)?;
+            ProvisionCommand::Configure {
+                pool,
+                create: new_pool_settings,
+                settings,
+                initial: initial_count,
+                remeasure,
+            } => {
+                let reply = self.configure_pool(
+                    context,
+                    pool,
+                    new_pool_settings.as_deref(),
+                    settings,
+                    *initial_count,
+                )?;
                 if *remeasure == Some(true) {
                     self.remeasure(context, pool);
                 }
                 Ok(reply)
             }
             ProvisionCommand::Order(order) => self.order(context, order),
-            ProvisionCommand::Drain { machine, reason, running } => {
-                self.drain_machine(context, *machine, reason, *running)
+            ProvisionCommand::Drain { machine, reason, running: running_jobs } => {
+                self.drain_machine(context, *machine, reason, *running_jobs)
             }
             ProvisionCommand::Keep(machine) => self.keep_machine(context, *machine),
             ProvisionCommand::Delete { machine, reason, force } => {
@@ -66,8 +77,8 @@ impl State {
             ProvisionCommand::SetBudget(key, settings) => {
                 self.set_budget(context, *key, settings.as_ref())
             }
-            ProvisionCommand::AcknowledgeAlert(number, failure) => {
-                self.acknowledge_alert(*number, failure.as_deref())
+            ProvisionCommand::AcknowledgeAlert(alert_number, failure) => {
+                self.acknowledge_alert(*alert_number, failure.as_deref())
             }
             ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown(context, *id, name),
         }

@@ -1,5 +1,5 @@
-//! Observations of providers. They arrive late, repeatedly and from several instances, so each
-//! takes effect only in the phases in which it adds information.
+//! Observations: a provider's reports about VMs and shapes. They arrive late, repeatedly and from
+//! several instances, so each takes effect only in the machine phases in which it adds information.
 
 use super::validation::{check_resources, clipped_error, head, tail};
 use crate::apply::Context;
@@ -22,21 +22,22 @@ impl State {
         let service = context.user()?;
         between("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
         // Unknown names and deleted machines are ignored.
-        let subject = |state: &State, observation: &Observation| {
-            let found = state.machine_named(observation.machine()?);
-            found.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
+        let observed_machine = |state: &State, observation: &Observation| {
+            let named_machine = state.machine_named(observation.machine()?);
+            named_machine.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
         };
-        let mut subjects = observations.iter().filter_map(|observation| subject(self, observation));
-        if let Some(id) = subjects.find(|id| self.machines[*id].provider != service) {
-            let need = detail::needs_provider_of(&self.machines[id].name);
-            return Err(Rejection::NotAllowed(need));
+        let mut observed_machines =
+            observations.iter().filter_map(|observation| observed_machine(self, observation));
+        if let Some(id) = observed_machines.find(|id| self.machines[*id].provider != service) {
+            let problem = detail::needs_provider_of(&self.machines[id].name);
+            return Err(Rejection::NotAllowed(problem));
         }
         for observation in observations {
             if let Observation::Shape(shape, result) = observation {
                 self.observe_shape(context, service, shape, result);
             } else if let Observation::Unknown(names) = observation {
                 self.observe_unknown(context, service, names);
-            } else if let Some(id) = subject(self, observation) {
+            } else if let Some(id) = observed_machine(self, observation) {
                 self.observe_machine(context, id, observation);
             }
         }
@@ -56,19 +57,19 @@ impl State {
                 self.begin_deletion(context, id, Reason::CreateFailed(clipped_error(error)));
             }
             Observation::Stopped { reclaimed, .. } => {
-                // Record the reason first: `power_off` ends the jobs, and their retries depend on
-                // it.
+                // Record the reason first: declaring the node dead ends its attempts, and their
+                // retries depend on the reason.
                 if phase < MachinePhase::Deleting {
                     let reason = if *reclaimed { Reason::Reclaimed } else { Reason::Stopped };
                     self.begin_deletion(context, id, reason);
                 }
                 self.power_off(context, id);
             }
-            Observation::Rebooted(_, number)
-                if machine.reboots_done < *number && *number <= machine.reboots =>
+            Observation::Rebooted(_, reboot_number)
+                if machine.reboots_done < *reboot_number && *reboot_number <= machine.reboots =>
             {
                 let machine = self.change_machine(context, id);
-                machine.reboots_done = *number;
+                machine.reboots_done = *reboot_number;
                 machine.retrying = None;
             }
             Observation::BootLog(name, log) if !log.is_empty() => {
@@ -103,33 +104,37 @@ impl State {
         shape: &str,
         result: &Result<Resources, ProviderError>,
     ) {
-        let invalid = |rejection: Rejection| ProviderError {
+        let to_provider_error = |rejection: Rejection| ProviderError {
             kind: ErrorKind::Invalid,
             message: format!("the provider's description is not valid: {}", field_of(&rejection))
                 .into(),
         };
         let result = match result {
             Ok(resources) => {
-                check_resources(resources).map(|()| resources.clone()).map_err(invalid)
+                check_resources(resources).map(|()| resources.clone()).map_err(to_provider_error)
             }
             Err(error) => Err(clipped_error(error)),
         };
         for id in self.pools_of_provider(service).collect::<Vec<_>>() {
             let pool = &self.managed_pools[id];
-            let Some(index) = pool.shape_position(shape) else { continue };
+            let Some(shape_index) = pool.shape_position(shape) else { continue };
             // An error does not replace an earlier valid description.
-            let should_replace =
-                |old: &Result<_, _>| *old != result && (result.is_ok() || old.is_err());
-            if pool.shapes[index].described.as_ref().is_none_or(should_replace) {
-                self.managed_pools[id].shapes[index].described = Some(result.clone());
+            let should_replace = |old_result: &Result<_, _>| {
+                *old_result != result && (result.is_ok() || old_result.is_err())
+            };
+            if pool.shapes[shape_index].described.as_ref().is_none_or(should_replace) {
+                self.managed_pools[id].shapes[shape_index].described = Some(result.clone());
                 self.measure_pool(id);
                 context.changed(Object::Pool(id));
             }
         }
     }
 
+    /// Records the VMs that the provider has found with the cluster's tag, but that the state does
+    /// not know.
     fn observe_unknown(&mut self, context: &mut Context, service: PrincipalId, names: &[Box<str>]) {
-        // The instance may have listed a VM before it received that machine's intent.
+        // Skip known machines: the instance may have listed a VM before it received that machine's
+        // intent.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
             names.map(|name| head(name, OFFERING_BYTES_MAX).into()).collect();
@@ -143,7 +148,8 @@ impl State {
     }
 }
 
-/// The field that a rejection is about. Unlike its message, it may be stored.
+/// The field that a rejection is about. Unlike the rejection's message, it is the same in every
+/// version, so it may be stored in the state.
 fn field_of(rejection: &Rejection) -> &str {
     if let Rejection::InvalidArgument { field, .. } = rejection { field } else { "resources" }
 }

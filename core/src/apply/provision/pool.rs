@@ -1,8 +1,8 @@
 //! The settings of a managed pool, and its orders.
 
 use super::validation::{check_order, check_settings};
-use crate::apply::Context;
 use crate::apply::validation::limit_reached;
+use crate::apply::{Context, QUOTED_CHARS_MAX};
 use crate::command::{Object, PoolChange, Rejection, Reply, Scope};
 use crate::detail;
 use crate::feature;
@@ -15,52 +15,65 @@ use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
 
 impl State {
+    /// Sets how a pool gets its machines, and resets its back-offs and circuit breaker. With
+    /// `new_pool_settings`, creates the pool first. `initial_count` machines are ordered even
+    /// without demand.
     pub(super) fn configure_pool(
         &mut self,
         context: &mut Context,
         name: &str,
-        create: Option<&PoolChange>,
+        new_pool_settings: Option<&PoolChange>,
         settings: &Provisioning,
-        initial: u32,
+        initial_count: u32,
     ) -> Result<Reply, Rejection> {
         check_settings(settings)?;
         let provider = self.services.get(&settings.provider);
         if provider.is_none_or(|service| service.kind != ServiceKind::Provider) {
             return Err(Rejection::NotFound(Object::Service(settings.provider)));
         }
-        let existing = self.pools.find(name);
-        // A change that lowers `max` repeats the number that is still pending.
-        let pending = existing.and_then(|id| self.managed_pools.get(&id)).map(|old| old.initial);
-        if initial > settings.max && pending != Some(initial) {
-            return Err(Rejection::invalid("initial", detail::above_max(initial, settings.max)));
+        let existing_id = self.pools.find(name);
+        // Allow a count above `max` if it is the one that is still pending: a change that only
+        // lowers `max` repeats it.
+        let pending_initial =
+            existing_id.and_then(|id| self.managed_pools.get(&id)).map(|old_pool| old_pool.initial);
+        if initial_count > settings.max && pending_initial != Some(initial_count) {
+            return Err(Rejection::invalid(
+                "initial",
+                detail::above_max(initial_count, settings.max),
+            ));
         }
-        let (id, reply) = match (create, existing) {
-            (Some(set), _) => (self.pools.next_id(), self.add_pool(context, name, set)?),
+        let (id, reply) = match (new_pool_settings, existing_id) {
+            (Some(pool_settings), _) => {
+                (self.pools.next_id(), self.add_pool(context, name, pool_settings)?)
+            }
             (None, Some(id)) => {
                 self.check_reconfiguration(id, settings)?;
                 context.changed(Object::Pool(id));
                 (id, Reply::Done)
             }
             (None, None) => {
-                let problem = detail::no_such_pool(detail::quote(name, 80));
+                let problem = detail::no_such_pool(detail::quote(name, QUOTED_CHARS_MAX));
                 return Err(Rejection::invalid("pool", problem));
             }
         };
-        let old = self.managed_pools.get(&id);
-        let facts =
-            |choice| old.map(|old| retained_shape_facts(old, settings, choice)).unwrap_or_default();
+        let old_pool = self.managed_pools.get(&id);
+        let retained_facts = |choice| {
+            old_pool
+                .map(|old_pool| retained_shape_facts(old_pool, settings, choice))
+                .unwrap_or_default()
+        };
         let pool = ManagedPool {
             settings: settings.clone(),
-            shapes: settings.shapes.iter().map(facts).collect(),
-            initial: initial.min(settings.max),
+            shapes: settings.shapes.iter().map(retained_facts).collect(),
+            initial: initial_count.min(settings.max),
             backoffs: Vec::new(),
             failures: 0,
             paused_until_ms: 0,
-            repairs_ms: old.map(|old| old.repairs_ms.clone()).unwrap_or_default(),
-            errors: old.map(|old| old.errors.clone()).unwrap_or_default(),
-            past: old.map_or(MachineTime::default(), |old| old.past),
+            repairs_ms: old_pool.map(|old_pool| old_pool.repairs_ms.clone()).unwrap_or_default(),
+            errors: old_pool.map(|old_pool| old_pool.errors.clone()).unwrap_or_default(),
+            past: old_pool.map_or(MachineTime::default(), |old_pool| old_pool.past),
             waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
-            measured_after: old.and_then(|old| old.measured_after),
+            measured_after: old_pool.and_then(|old_pool| old_pool.measured_after),
         };
         self.managed_pools.insert(id, pool);
         self.drop_tokens(context, |token| token.scope == Scope::Join(id));
@@ -68,23 +81,30 @@ impl State {
         Ok(reply)
     }
 
-    /// Discards what was measured about a pool's shapes. The machines that exist may have been made
-    /// from an image that was corrected since, so only new ones are measured.
-    pub(super) fn remeasure(&mut self, context: &mut Context, pool: &str) {
-        let id = self.pools.find(pool).expect("the pool was just configured");
+    /// Discards the measurements of a pool's shapes. Only machines that are ordered later are
+    /// measured again: the existing ones may come from a VM image that was corrected since.
+    pub(super) fn remeasure(&mut self, context: &mut Context, pool_name: &str) {
+        let id = self.pools.find(pool_name).expect("the pool was just configured");
         self.managed_pools[id].measured_after = Some(MachineId(self.machine_last));
-        self.forget_measurements(context, id, true);
+        let discard_all = true;
+        self.forget_measurements(context, id, discard_all);
     }
 
     /// Checks that an existing pool can take these settings.
-    fn check_reconfiguration(&self, id: PoolId, new: &Provisioning) -> Result<(), Rejection> {
-        let Some(old) = self.managed_pools.get(&id) else {
+    fn check_reconfiguration(
+        &self,
+        id: PoolId,
+        new_settings: &Provisioning,
+    ) -> Result<(), Rejection> {
+        let Some(old_pool) = self.managed_pools.get(&id) else {
             return match self.pools[id].nodes {
                 0 => Ok(()),
-                nodes => Err(Rejection::InUse(Object::Pool(id), detail::pool_has_own_nodes(nodes))),
+                node_count => {
+                    Err(Rejection::InUse(Object::Pool(id), detail::pool_has_own_nodes(node_count)))
+                }
             };
         };
-        if old.settings.provider == new.provider {
+        if old_pool.settings.provider == new_settings.provider {
             return Ok(());
         }
         self.check_no_machines(id)
@@ -95,12 +115,14 @@ impl State {
         match self.machines_of(id).count() {
             0 => Ok(()),
             count => {
-                let what = detail::pool_has_machines(count, &self.pools[id].name);
-                Err(Rejection::InUse(Object::Pool(id), what))
+                let problem = detail::pool_has_machines(count, &self.pools[id].name);
+                Err(Rejection::InUse(Object::Pool(id), problem))
             }
         }
     }
 
+    /// Records the machines of an order. The order is stale if another one was applied since the
+    /// leader decided on it, or if the pool may no longer order its offering.
     pub(super) fn order(
         &mut self,
         context: &mut Context,
@@ -118,24 +140,24 @@ impl State {
             return Err(Rejection::Stale(object));
         }
         if order.machines.len() > self.order_room(order.pool) as usize {
-            let what = detail::too_many_machines(&self.pools[order.pool].name);
-            return Err(limit_reached(what, pool.settings.max.into()));
+            let problem = detail::too_many_machines(&self.pools[order.pool].name);
+            return Err(limit_reached(problem, pool.settings.max.into()));
         }
         for NewMachine { name, .. } in &order.machines {
             let machine = self.machine_named(name).map(|(id, _)| Object::Machine(id));
-            if let Some(taken) = machine.or(self.nodes.find(name).map(Object::Node)) {
-                return Err(Rejection::AlreadyExists(taken));
+            if let Some(existing) = machine.or(self.nodes.find(name).map(Object::Node)) {
+                return Err(Rejection::AlreadyExists(existing));
             }
         }
-        let first = MachineId(self.machine_last + 1);
-        for new in &order.machines {
+        let first_id = MachineId(self.machine_last + 1);
+        for ordered_machine in &order.machines {
             let pool = &mut self.managed_pools[order.pool];
-            let machine = new_machine(pool, order, OrderId(first), new, context);
+            let machine = new_machine(pool, order, OrderId(first_id), ordered_machine, context);
             pool.initial = pool.initial.saturating_sub(1);
             self.machine_last += 1;
             let id = MachineId(self.machine_last);
             self.machines.insert(id, machine);
-            self.machine_index.names.insert(new.name.clone(), id);
+            self.machine_index.names.insert(ordered_machine.name.clone(), id);
             self.machine_index.live.insert((order.pool, id), ());
             context.changed(Object::Machine(id));
         }
@@ -143,25 +165,31 @@ impl State {
             waste.active_ms = context.now_ms.max(1);
             self.schedule_review(context);
         }
-        Ok(Reply::Made(Object::Machine(first)))
+        Ok(Reply::Made(Object::Machine(first_id)))
     }
 }
 
-/// The facts about a shape that remain valid under new settings. A measurement is kept unless there
-/// is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
-fn retained_shape_facts(old: &ManagedPool, new: &Provisioning, choice: &ShapeChoice) -> ShapeFacts {
-    let index = old.shape_position(&choice.name).filter(|_| old.settings.provider == new.provider);
-    let Some(index) = index else { return ShapeFacts::default() };
-    let facts = &old.shapes[index];
-    let still_holds = facts.unconfirmed.is_none()
-        && old.failures < BREAKER_FAILURES
-        && old.settings.vm_image == new.vm_image
-        && old.settings.shapes[index].resources == choice.resources;
+/// What is known about a shape and remains valid under new settings. A measurement is kept unless
+/// there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
+fn retained_shape_facts(
+    old_pool: &ManagedPool,
+    new_settings: &Provisioning,
+    choice: &ShapeChoice,
+) -> ShapeFacts {
+    let shape_index = old_pool
+        .shape_position(&choice.name)
+        .filter(|_| old_pool.settings.provider == new_settings.provider);
+    let Some(shape_index) = shape_index else { return ShapeFacts::default() };
+    let facts = &old_pool.shapes[shape_index];
+    let is_measurement_valid = facts.unconfirmed.is_none()
+        && old_pool.failures < BREAKER_FAILURES
+        && old_pool.settings.vm_image == new_settings.vm_image
+        && old_pool.settings.shapes[shape_index].resources == choice.resources;
     ShapeFacts {
         described: facts.described.clone().filter(Result::is_ok),
-        measured: facts.measured.clone().filter(|_| still_holds),
+        measured: facts.measured.clone().filter(|_| is_measurement_valid),
         unconfirmed: None,
-        source: facts.source.clone().filter(|_| still_holds),
+        source: facts.source.clone().filter(|_| is_measurement_valid),
     }
 }
 
@@ -169,12 +197,12 @@ fn retained_shape_facts(old: &ManagedPool, new: &Provisioning, choice: &ShapeCho
 fn new_machine(
     pool: &ManagedPool,
     order: &Order,
-    id: OrderId,
-    new: &NewMachine,
+    order_id: OrderId,
+    ordered_machine: &NewMachine,
     context: &Context,
 ) -> Machine {
     let now_ms = context.now_ms;
-    let meter = || Meter {
+    let new_meter = || Meter {
         read_ms: now_ms,
         payers: order
             .workspace
@@ -185,27 +213,27 @@ fn new_machine(
         ..Meter::default()
     };
     let settings = &pool.settings;
-    let shape = pool.shape_position(&order.offering.shape);
+    let shape_index = pool.shape_position(&order.offering.shape);
     Machine {
-        name: new.name.clone(),
+        name: ordered_machine.name.clone(),
         pool: order.pool,
         provider: settings.provider,
-        order: id,
+        order: order_id,
         gang: order.gang,
         offering: order.offering.clone(),
         capacity: settings.capacity_of(&order.offering),
-        price_micros: shape.and_then(|index| match order.offering.fallback {
+        price_micros: shape_index.and_then(|index| match order.offering.fallback {
             None => settings.shapes[index].price_micros,
             Some(_) => settings.shapes[index].fallback_price_micros,
         }),
-        // The settings may have changed since the leader read them.
+        // Use the pool's current settings: they may have changed since the leader read them.
         bootstrap: Bootstrap {
             vm_image: settings.vm_image.clone(),
             create_accounts: settings.create_accounts,
             ..order.bootstrap.clone()
         },
-        token: new.token,
-        secret_sha256: new.secret_sha256,
+        token: ordered_machine.token,
+        secret_sha256: ordered_machine.secret_sha256,
         phase: MachinePhase::Requested,
         phase_ms: now_ms,
         reason: None,
@@ -226,7 +254,7 @@ fn new_machine(
         running: None,
         is_initial: pool.initial > 0,
         excused: Vec::new(),
-        meter: pool.waste.is_some().then(meter),
+        meter: pool.waste.is_some().then(new_meter),
         kept_since_ms: None,
     }
 }

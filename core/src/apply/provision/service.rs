@@ -1,8 +1,9 @@
-//! Services, their active instances and their unknown VMs.
+//! Services, their active instances, and the unknown VMs of a provider: those that have the
+//! cluster's tag but no machine record.
 
 use super::validation::check_instance;
-use crate::apply::Context;
 use crate::apply::validation::{check_capacity, check_name};
+use crate::apply::{Context, QUOTED_CHARS_MAX};
 use crate::command::{Actor, LimitScope, Object, Rejection, Reply, Scope};
 use crate::detail;
 use crate::limits::SERVICES_MAX;
@@ -18,9 +19,10 @@ impl State {
         kind: ServiceKind,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
-        let portal = self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
-        if let Some(taken) = self.service_named(name).or(portal) {
-            return Err(Rejection::AlreadyExists(Object::Service(taken)));
+        let existing_portal =
+            self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
+        if let Some(existing) = self.service_named(name).or(existing_portal) {
+            return Err(Rejection::AlreadyExists(Object::Service(existing)));
         }
         check_capacity(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
         let id = self.add_principal(name, None, Vec::new())?;
@@ -46,10 +48,11 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let object = Object::Service(id);
         self.services.get(&id).ok_or(Rejection::NotFound(object))?;
-        // A pool with live machines keeps its provider, so this covers them too.
+        // Checking the pools covers their machines too: a pool with live machines cannot change its
+        // provider.
         if let Some(pool) = self.pools_of_provider(id).next() {
-            let what = detail::service_used_by_pool(&self.pools[pool].name);
-            return Err(Rejection::InUse(object, what));
+            let problem = detail::service_used_by_pool(&self.pools[pool].name);
+            return Err(Rejection::InUse(object, problem));
         }
         if self.services.remove(&id).is_some_and(|service| service.kind == ServiceKind::Portal) {
             self.outbox.webhooks = Default::default();
@@ -64,6 +67,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Records an operator's request that the provider delete an unknown VM.
     pub(super) fn delete_unknown(
         &mut self,
         context: &mut Context,
@@ -72,25 +76,27 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let object = Object::Service(id);
         let service = self.services.get(&id).ok_or(Rejection::NotFound(object))?;
-        if !service.unknown_machines.iter().any(|unknown| **unknown == *name) {
-            return Err(Rejection::invalid(
-                "machine",
-                detail::no_unknown_vm(detail::quote(name, 80)),
-            ));
+        if !service.unknown_machines.iter().any(|unknown_name| **unknown_name == *name) {
+            let problem = detail::no_unknown_vm(detail::quote(name, QUOTED_CHARS_MAX));
+            return Err(Rejection::invalid("machine", problem));
         }
-        // Any user of the cloud account can copy the cluster's tag to another VM.
+        // Delete only VMs with a name that the cluster could have generated: any user of the cloud
+        // account can copy the cluster's tag to another VM.
         if !is_generated_name(name) {
-            return Err(Rejection::invalid("machine", detail::foreign_vm(detail::quote(name, 80))));
+            let problem = detail::foreign_vm(detail::quote(name, QUOTED_CHARS_MAX));
+            return Err(Rejection::invalid("machine", problem));
         }
         if !service.is_discarded(name) {
-            let discarded = self.services[id].discarded.get_or_insert_default();
-            discarded.push(name.into());
-            discarded.sort_unstable();
+            let vms_to_delete = self.services[id].discarded.get_or_insert_default();
+            vms_to_delete.push(name.into());
+            vms_to_delete.sort_unstable();
             context.changed(object);
         }
         Ok(Reply::Done)
     }
 
+    /// Sets or clears a service's active instance. The cloud account may change only while the
+    /// service has no machines.
     pub(super) fn set_instance(
         &mut self,
         context: &mut Context,
@@ -103,13 +109,13 @@ impl State {
         if service.active.as_ref() == instance {
             return Ok(Reply::Done);
         }
-        if let (Some(old), Some(new)) = (&service.account, instance)
-            && *old != new.account
+        if let (Some(old_account), Some(new_instance)) = (&service.account, instance)
+            && *old_account != new_instance.account
         {
             let pools: Vec<_> = self.pools_of_provider(id).collect();
             if pools.iter().any(|pool| self.machines_of(*pool).next().is_some()) {
-                let state = detail::account_differs(old, &new.account);
-                return Err(Rejection::WrongState(object, state));
+                let problem = detail::account_differs(old_account, &new_instance.account);
+                return Err(Rejection::WrongState(object, problem));
             }
             // In another account, the same shape name may be a different machine type.
             for pool in pools {
@@ -122,10 +128,11 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Instances are connected to one leader, so none is active under a new one.
+    /// Clears the active instance of every service. Instances are connected to one leader, so none
+    /// is active under a new one.
     pub(in crate::apply) fn deactivate_services(&mut self, context: &mut Context) {
-        let active = self.services.iter().filter(|(_, service)| service.active.is_some());
-        for id in active.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let active_services = self.services.iter().filter(|(_, service)| service.active.is_some());
+        for id in active_services.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.activate(context, id, None);
         }
     }

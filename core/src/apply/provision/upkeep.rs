@@ -1,4 +1,4 @@
-//! Keeps a machine's record, and the facts about its shape, in sync with its node.
+//! Keeps a machine's record, and the measurement of its shape, in sync with its node.
 
 use crate::apply::Context;
 use crate::command::Object;
@@ -20,7 +20,7 @@ impl State {
             return;
         }
         // Every change of a node's allocations produces a `Desired` event.
-        let changed = context.events.iter().filter_map(|event| {
+        let changed_machines = context.events.iter().filter_map(|event| {
             let (Event::Changed(Object::Node(node))
             | Event::Node { node, .. }
             | Event::Desired { node, .. }) = event
@@ -29,10 +29,10 @@ impl State {
             };
             Some((self.nodes.get(*node)?.machine?, *node))
         });
-        let mut changed: Vec<(MachineId, NodeId)> = changed.collect();
-        changed.sort_unstable();
-        changed.dedup();
-        for (id, node) in changed {
+        let mut changed_machines: Vec<(MachineId, NodeId)> = changed_machines.collect();
+        changed_machines.sort_unstable();
+        changed_machines.dedup();
+        for (id, node) in changed_machines {
             if self.machines[id].is_live() {
                 self.sync_machine_health(context, id, node);
                 self.sync_machine_load(context, id, node);
@@ -49,33 +49,38 @@ impl State {
 
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
-            // The machine was not reclaimed after all.
-            self.settle_excuses(context, id, true);
+            // The node is reachable, so any earlier loss was not a reclaim, and its retries are
+            // charged.
+            let should_charge = true;
+            self.settle_excuses(context, id, should_charge);
         }
         let machine = &self.machines[id];
         let node = &self.nodes[node];
-        let is_new = machine.ready_ms.is_none();
-        if is_new && !(node.has_connected() && node.takes_work(context.now_ms)) {
+        let was_never_ready = machine.ready_ms.is_none();
+        if was_never_ready && !(node.has_connected() && node.takes_work(context.now_ms)) {
             return;
         }
         let is_healthy = self.is_healthy(id, node);
-        if !is_new && is_healthy == machine.unhealthy_since_ms.is_none() {
+        let was_healthy = machine.unhealthy_since_ms.is_none();
+        if !was_never_ready && is_healthy == was_healthy {
             return;
         }
         let machine = self.change_machine(context, id);
         machine.ready_ms.get_or_insert(context.now_ms);
         machine.unhealthy_since_ms = (!is_healthy).then_some(context.now_ms);
         if is_healthy {
-            // A reboot that is still pending would only kill its next jobs.
+            // Cancel any pending reboot: it would only kill the machine's next jobs.
             machine.reboots_done = machine.reboots;
             self.measure_shape(context, id);
         }
-        if is_healthy && is_new && self.managed_pools[self.machines[id].pool].failures > 0 {
+        if is_healthy && was_never_ready && self.managed_pools[self.machines[id].pool].failures > 0
+        {
             self.pool_of(id).reset_failures();
         }
     }
 
-    /// Whether a node is reachable, takes jobs unless it is drained, and has all of its GPUs.
+    /// Whether a machine's node is reachable, has all of its GPUs, and takes jobs unless it is
+    /// drained.
     fn is_healthy(&self, id: MachineId, node: &Node) -> bool {
         let shapes = &self.managed_pools[self.machines[id].pool].shapes;
         let measured = self.shape_of(id).and_then(|index| shapes[index].measured.as_ref());
@@ -86,7 +91,7 @@ impl State {
             && measured.is_none_or(|measured| usize::from(measured.gpus) <= devices.len())
     }
 
-    /// The position of a machine's shape, if its pool would still order a machine like it.
+    /// The index of a machine's shape in its pool, if the pool would still order a machine like it.
     fn shape_of(&self, id: MachineId) -> Option<usize> {
         let machine = &self.machines[id];
         let pool = &self.managed_pools[machine.pool];
@@ -98,8 +103,9 @@ impl State {
         let now_ms = context.now_ms;
         let is_busy = !self.nodes[node].is_idle();
         let is_idle = !is_busy && machine.ready_ms.is_some();
-        if is_busy == machine.busy_since_ms.is_some() && is_idle == machine.idle_since_ms.is_some()
-        {
+        let was_busy = machine.busy_since_ms.is_some();
+        let was_idle = machine.idle_since_ms.is_some();
+        if is_busy == was_busy && is_idle == was_idle {
             return;
         }
         let machine = self.change_machine(context, id);
@@ -112,8 +118,9 @@ impl State {
         }
     }
 
-    /// A ready and healthy machine defines its shape: the next one will be most like it. A machine
-    /// with fewer GPUs than an earlier one is not healthy, so it never shrinks the shape.
+    /// Records the resources of a ready and healthy machine as those of its shape: the next machine
+    /// will be most like it. A machine with fewer GPUs than an earlier one is not healthy, so it
+    /// never shrinks the shape.
     pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(node) = machine.node else { return };
@@ -121,78 +128,88 @@ impl State {
             return;
         }
         let node = &self.nodes[node];
-        let index = self.shape_of(id).filter(|_| self.is_healthy(id, node));
-        let Some(index) = index else { return };
+        let shape_index = self.shape_of(id).filter(|_| self.is_healthy(id, node));
+        let Some(shape_index) = shape_index else { return };
         let pool_id = machine.pool;
         let pool = &self.managed_pools[machine.pool];
-        let old = &pool.shapes[index];
-        let new = Resources::of(&node.facts);
-        let expected = pool.estimate(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
-        let is_same_count = old.measured.as_ref().is_some_and(|old| old.gpus == new.gpus);
-        let unconfirmed = if is_same_count {
-            old.unconfirmed.filter(|(reporter, _)| *reporter == id)
+        let old_facts = &pool.shapes[shape_index];
+        let new_resources = Resources::of(&node.facts);
+        let expected_gpus =
+            pool.estimate(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
+        let has_same_gpu_count =
+            old_facts.measured.as_ref().is_some_and(|measured| measured.gpus == new_resources.gpus);
+        // A measurement with fewer GPUs than expected expires, unless another machine confirms it.
+        let unconfirmed = if has_same_gpu_count {
+            old_facts.unconfirmed.filter(|(measured_machine, _)| *measured_machine == id)
         } else {
-            (new.gpus < expected).then(|| (id, context.in_ms(UNCONFIRMED_SHAPE_MS)))
+            (new_resources.gpus < expected_gpus).then(|| (id, context.in_ms(UNCONFIRMED_SHAPE_MS)))
         };
-        let is_known = old.measured.as_ref() == Some(&new);
+        let is_unchanged = old_facts.measured.as_ref() == Some(&new_resources);
+        // The source is the newest machine that has these resources.
+        let old_source = old_facts.source.clone().filter(|source| is_unchanged && source.id >= id);
+        let records_source = self.feature_level >= feature::BUDGETS;
         let source =
-            old.source.clone().filter(|source| is_known && source.id >= id).or_else(|| {
-                let is_recorded = self.feature_level >= feature::BUDGETS;
-                is_recorded.then(|| measurement(id, node, context.wall_ms))
-            });
-        let described = old.described.clone();
-        let facts = ShapeFacts { described, measured: Some(new), unconfirmed, source };
-        if facts == *old {
+            old_source.or_else(|| records_source.then(|| measurement(id, node, context.wall_ms)));
+        let described = old_facts.described.clone();
+        let new_facts =
+            ShapeFacts { described, measured: Some(new_resources), unconfirmed, source };
+        if new_facts == *old_facts {
             return;
         }
         if let Some((_, until_ms)) = unconfirmed {
             self.timers.set(until_ms, Timer::Shapes(pool_id));
         }
-        self.managed_pools[pool_id].shapes[index] = facts;
-        // Measuring takes time for each node of the pool, and every new machine becomes the source.
-        if !is_known || self.feature_level < feature::BUDGETS {
+        self.managed_pools[pool_id].shapes[shape_index] = new_facts;
+        // Recompute the sizes only if the resources changed: that visits every node of the pool,
+        // and every new machine gets here, since it becomes the measurement's source.
+        if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.measure_pool(pool_id);
         }
-        // This event reaches every agent, so small differences between machines do not send it.
-        if !is_same_count {
+        // This event reaches every agent, so emit it only if the number of GPUs changed.
+        if !has_same_gpu_count {
             context.changed(Object::Pool(pool_id));
         }
     }
 
-    /// Discards measurements of a pool, if it is managed: all, or those that have expired.
+    /// Discards the shape measurements of a pool, if it is managed: all of them with `discard_all`,
+    /// and otherwise the unconfirmed ones that have expired.
     pub(in crate::apply) fn forget_measurements(
         &mut self,
         context: &mut Context,
         id: PoolId,
-        forget_all: bool,
+        discard_all: bool,
     ) {
         let Some(pool) = self.managed_pools.get_mut(&id) else { return };
-        for facts in &mut pool.shapes {
-            if forget_all
-                || facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
+        for shape_facts in &mut pool.shapes {
+            if discard_all
+                || shape_facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
             {
-                *facts = ShapeFacts { described: facts.described.take(), ..ShapeFacts::default() };
+                *shape_facts =
+                    ShapeFacts { described: shape_facts.described.take(), ..ShapeFacts::default() };
             }
         }
         self.measure_pool(id);
         context.changed(Object::Pool(id));
     }
 
-    /// Reports that a draining machine may have become deletable without a change of its record.
+    /// Notifies watchers that a draining machine may have become deletable, although its record has
+    /// not changed.
     pub(in crate::apply) fn announce_draining(&self, context: &mut Context, id: MachineId) {
         if self.machines.get(&id).is_some_and(|machine| machine.phase == MachinePhase::Draining) {
             context.changed(Object::Machine(id));
         }
     }
 
+    /// Drops the records of deleted machines that are too old, or too many.
     fn prune_machines(&mut self, now_ms: u64) {
         for _ in 0..FORGET_PER_APPLY_MAX {
             let deleted = &mut self.machine_index.deleted;
-            let Some((&(at_ms, id), ())) = deleted.first() else { return };
-            if now_ms < at_ms + DELETED_MACHINE_MS && deleted.len() <= DELETED_MACHINES_MAX {
+            let Some((&(deleted_at_ms, id), ())) = deleted.first() else { return };
+            if now_ms < deleted_at_ms + DELETED_MACHINE_MS && deleted.len() <= DELETED_MACHINES_MAX
+            {
                 return;
             }
-            deleted.remove(&(at_ms, id));
+            deleted.remove(&(deleted_at_ms, id));
             if let Some(machine) = self.machines.remove(&id) {
                 self.machine_index.names.remove(&machine.name);
             }
@@ -200,16 +217,16 @@ impl State {
     }
 }
 
-/// Records that a machine's node was measured.
+/// The record of the machine on which a shape was measured.
 fn measurement(id: MachineId, node: &Node, wall_ms: u64) -> Measurement {
     let capabilities = node.facts.capabilities.iter().flatten();
-    let lacks = capabilities
+    let missing_capabilities = capabilities
         .filter_map(|capability| Some((capability.name.clone(), capability.lacks.clone()?)));
     Measurement {
         id,
         name: node.name.clone(),
         wall_ms,
         devices: u16::try_from(node.facts.devices.len()).unwrap_or(u16::MAX),
-        lacks: lacks.collect(),
+        lacks: missing_capabilities.collect(),
     }
 }

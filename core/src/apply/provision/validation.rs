@@ -1,6 +1,7 @@
 //! Limits on the fields of provisioning commands. User input beyond a limit is rejected; a
 //! provider's text is truncated, so that its observation still takes effect.
 
+use crate::apply::QUOTED_CHARS_MAX;
 use crate::apply::validation::{at_most_bytes, between};
 use crate::command::Rejection;
 use crate::detail;
@@ -57,8 +58,10 @@ fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
 fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rejection> {
     at_most_bytes(field, text.as_bytes(), bytes_max)?;
     let is_plain = !text.starts_with(['-', ' ']) && !text.ends_with(' ');
-    if text.is_empty() || !is_plain || text.contains(|c: char| c.is_ascii_control()) {
-        return Err(Rejection::invalid(field, detail::invalid_identifier(detail::quote(text, 80))));
+    if text.is_empty() || !is_plain || text.contains(|character: char| character.is_ascii_control())
+    {
+        let problem = detail::invalid_identifier(detail::quote(text, QUOTED_CHARS_MAX));
+        return Err(Rejection::invalid(field, problem));
     }
     Ok(())
 }
@@ -70,15 +73,15 @@ pub(super) fn check_resources(resources: &Resources) -> Result<(), Rejection> {
     between("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
     between("gpus", usize::from(*gpus), 0, NODE_DEVICES_MAX)?;
     at_most_bytes("gpu_model", gpu_model.as_bytes(), LABEL_BYTES_MAX)?;
-    if labels.len() > LABELS_MAX || !labels.is_sorted_by(|a, b| a.0 < b.0) {
+    if labels.len() > LABELS_MAX || !labels.is_sorted_by(|(key, _), (next_key, _)| key < next_key) {
         return Err(Rejection::invalid("labels", detail::invalid_labels(LABELS_MAX)));
     }
     for text in labels.iter().flat_map(|(key, value)| [key, value]) {
         at_most_bytes("labels", text.as_bytes(), LABEL_BYTES_MAX)?;
     }
-    let names = capabilities.as_deref().unwrap_or_default();
-    between("capabilities", names.len(), 0, SHAPE_CAPABILITIES_MAX)?;
-    names
+    let capability_names = capabilities.as_deref().unwrap_or_default();
+    between("capabilities", capability_names.len(), 0, SHAPE_CAPABILITIES_MAX)?;
+    capability_names
         .iter()
         .try_for_each(|name| at_most_bytes("capabilities", name.as_bytes(), LABEL_BYTES_MAX))
 }
@@ -92,7 +95,7 @@ pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
     }
     let mut names: Vec<&str> = order.machines.iter().map(|machine| &*machine.name).collect();
     if let Some(name) = names.iter().find(|name| !is_machine_name(name)) {
-        let problem = detail::invalid_machine_name(detail::quote(name, 80));
+        let problem = detail::invalid_machine_name(detail::quote(name, QUOTED_CHARS_MAX));
         return Err(Rejection::invalid("name", problem));
     }
     names.sort_unstable();
@@ -117,12 +120,12 @@ pub(super) fn clipped_reason(reason: &Reason) -> Reason {
     Reason::CreateFailed(clipped_error(error))
 }
 
-/// The start of a text, in whole characters.
+/// The first `bytes_max` bytes of a text at most, in whole characters.
 pub(super) fn head(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// The end of a text, in whole characters.
+/// The last `bytes_max` bytes of a text at most, in whole characters.
 pub(super) fn tail(text: &str, bytes_max: usize) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(bytes_max))..]
 }

@@ -1,10 +1,11 @@
-//! Counts what a pool spends without getting work done, and opens its circuit breaker.
+//! Counts a pool's **waste**, its spending that gets no work done, and opens its circuit breaker.
 //!
 //! A new machine is on **probation** until it does work: an attempt on it finishes or saves a
-//! checkpoint, or it runs jobs or serves the pool's minimum for [`PROBATION_MS`]. Only the end of a
-//! probation clears the pool's record, so that neither healthy machines that wait nor old machines
-//! that work can hide a loop. Early losses are cleared only by a **survivor**: a newer machine that
-//! has done work, and then lasts for [`PROBATION_MS`] or until the pool no longer needs it.
+//! checkpoint, or it runs jobs or serves the pool's minimum for [`PROBATION_MS`]. The pool's waste
+//! is cleared when a probation ends, and not by healthy machines that only wait or by old machines
+//! that work: those would hide a loop of failing orders. Early losses are cleared only by a
+//! **survivor**: a newer machine that has done work, and then lasts for [`PROBATION_MS`] or until
+//! the pool no longer needs it.
 
 use super::failures::doubled;
 use crate::apply::Context;
@@ -20,11 +21,11 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
 
-/// After this many early losses, a pool with a fallback tries that next, even if it has further
-/// shapes and zones. Otherwise its circuit breaker would open first.
+/// After this many early losses, a pool with a fallback capacity tries that next, even if it has
+/// further shapes and zones. Otherwise its circuit breaker would open first.
 const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
-/// The activity of a pool's machines at a review.
+/// The activity of a pool's machines at a review of spending.
 #[derive(Default)]
 struct Survey {
     runs_jobs: bool,
@@ -41,7 +42,8 @@ struct Survey {
 }
 
 impl State {
-    /// Records that an attempt's machines have done work: it has finished or saved a checkpoint.
+    /// Records that an attempt's machines have done work: the attempt has finished or saved a
+    /// checkpoint.
     pub(in crate::apply) fn note_work(&mut self, context: &mut Context, id: AllocationId) {
         if self.machine_index.live.is_empty() {
             return;
@@ -49,7 +51,8 @@ impl State {
         let nodes = self.allocations.get(id).into_iter().flat_map(|allocation| allocation.nodes());
         let machines = nodes.filter_map(|node| self.nodes.get(node)?.machine);
         for machine in machines.collect::<Vec<_>>() {
-            // A machine that is already lost would clear the loss that it has just caused.
+            // Skip machines that are being removed: their work must not clear the early loss that
+            // was just counted for them.
             if self.machines[machine].counts_toward_min() {
                 self.note_running_job(context, self.machines[machine].pool);
                 self.end_probation(context, machine);
@@ -57,8 +60,9 @@ impl State {
         }
     }
 
-    /// Called before a machine is drained or deleted. If it was lost soon after its boot, the pool
-    /// prefers other offerings, and repeated losses open the circuit breaker.
+    /// Checks for an early loss before a machine is drained or deleted. If the machine was lost
+    /// soon after its boot, the pool prefers other offerings, and repeated losses open the circuit
+    /// breaker. A machine that is removed for being idle may be a survivor instead.
     pub(super) fn note_early_loss(
         &mut self,
         context: &mut Context,
@@ -75,31 +79,31 @@ impl State {
         let pool_id = machine.pool;
         let offering = machine.offering.clone();
         let order = machine.order;
-        let newest = OrderId(MachineId(self.machine_last));
+        let newest_order = OrderId(MachineId(self.machine_last));
         let pool = self.pool_of(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
         // Machines that the cloud reclaims together count as one loss.
-        let is_new = waste.counted.is_none_or(|counted| counted < order);
-        if is_new {
+        let is_new_loss = waste.counted.is_none_or(|counted_order| counted_order < order);
+        if is_new_loss {
             if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
                 waste.avoided.clear();
             }
             waste.early_losses = waste.early_losses.saturating_add(1);
-            waste.counted = Some(newest);
+            waste.counted = Some(newest_order);
         }
-        let losses = waste.early_losses;
-        if is_new && losses >= losses_max {
+        let loss_count = waste.early_losses;
+        if is_new_loss && loss_count >= losses_max {
             pool.open_breaker(WasteCause::EarlyLosses(reason.clone()), context.now_ms);
             context.changed(Object::Pool(pool_id));
         }
-        let from_ms = pool.paused_until_ms.max(context.now_ms);
-        pool.avoid(&offering, from_ms);
-        if losses >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback.is_some() {
-            let primary =
+        let avoid_from_ms = pool.paused_until_ms.max(context.now_ms);
+        pool.avoid(&offering, avoid_from_ms);
+        if loss_count >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback.is_some() {
+            let primary_offerings =
                 pool.settings.offerings().filter(|candidate| candidate.fallback.is_none());
-            for offering in primary.collect::<Vec<_>>() {
-                pool.avoid(&offering, from_ms);
+            for offering in primary_offerings.collect::<Vec<_>>() {
+                pool.avoid(&offering, avoid_from_ms);
             }
         }
     }
@@ -107,8 +111,8 @@ impl State {
     /// Counts a deleted machine's cost as waste, if the machine never did work.
     pub(super) fn note_wasted_cost(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
-        let is_paid = machine.created_ms.is_some();
-        let Some(meter) = machine.meter.as_ref().filter(|meter| is_paid && !meter.has_worked)
+        let was_billed = machine.created_ms.is_some();
+        let Some(meter) = machine.meter.as_ref().filter(|meter| was_billed && !meter.has_worked)
         else {
             return;
         };
@@ -123,34 +127,35 @@ impl State {
         }
     }
 
-    /// Ends probations, and counts the time in which pools paid for machines and ran no job.
-    /// This limits all waste that has no rule of its own.
+    /// Ends probations, and counts the time in which pools paid for machines and ran no job. That
+    /// count limits every kind of waste that no more specific rule catches.
     pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
         let file_servers: Vec<NodeId> = exports(self).into_keys().collect();
         let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
         for id in pools {
             self.forget_finished_gangs(id);
-            let survey = self.survey(id, &file_servers, context.now_ms);
+            let activity = self.survey(id, &file_servers, context.now_ms);
             let settings = &self.managed_pools[id].settings;
-            let is_within_min = survey.idle.len() <= settings.min as usize;
-            // Without a provider nothing can be deleted, and that has an alarm of its own.
+            let is_within_min = activity.idle.len() <= settings.min as usize;
+            // Time without an active provider is not counted: nothing can be deleted then, and that
+            // has an alarm of its own.
             let has_provider = self.services[settings.provider].active.is_some();
-            if survey.runs_long_job {
+            if activity.runs_long_job {
                 self.note_running_job(context, id);
             }
             // Machines of a failed gang order that stay for the pool's minimum must not clear that
             // failure.
             let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
-            let serving = survey.idle.iter().filter(|machine| {
-                is_within_min && !has_failed_gang && survey.mature.contains(machine)
+            let serving_minimum = activity.idle.iter().filter(|machine| {
+                is_within_min && !has_failed_gang && activity.mature.contains(machine)
             });
-            for machine in serving.chain(&survey.passed) {
+            for machine in serving_minimum.chain(&activity.passed) {
                 self.end_probation(context, *machine);
             }
-            for machine in &survey.mature {
+            for machine in &activity.mature {
                 self.note_survivor(context, *machine);
             }
-            let is_wasting = !survey.runs_jobs && (survey.has_unusable || !is_within_min);
+            let is_wasting = !activity.runs_jobs && (activity.has_unusable || !is_within_min);
             if !is_wasting {
                 self.forget_old_waste(context, id);
             } else if has_provider {
@@ -159,10 +164,11 @@ impl State {
         }
     }
 
-    /// Surveys the machines of a pool, except those that are kept on purpose or have an alarm of
-    /// their own: file servers, holders of an only copy, and VMs that the provider is deleting.
+    /// Summarizes the activity of a pool's machines. Those that are kept on purpose, or have an
+    /// alarm of their own, count as neither idle nor unusable: for example file servers, machines
+    /// with the only copy of some data, and VMs that the provider is deleting.
     fn survey(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> Survey {
-        let is_kept = |id: NodeId, machine: &Machine| {
+        let is_kept_on_purpose = |id: NodeId, machine: &Machine| {
             let node = &self.nodes[id];
             let is_drained_by_operator = machine.counts_toward_min() && node.drain.is_some();
             (machine.unsaved.is_some() && node.state == NodeState::Up)
@@ -171,48 +177,51 @@ impl State {
                 || file_servers.contains(&id)
                 || self.reservations_of(id).next().is_some()
         };
-        let mut survey = Survey::default();
+        let mut activity = Survey::default();
         for (id, machine) in self.machines_of(pool) {
             if machine.created_ms.is_none() || machine.phase == MachinePhase::Deleting {
                 continue;
             }
             let is_healthy = machine.ready_ms.is_some() && machine.unhealthy_since_ms.is_none();
-            let is_old = machine.ready_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
-            if is_healthy && is_old && machine.counts_toward_min() {
-                survey.mature.insert(id);
+            let is_long_ready =
+                machine.ready_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
+            if is_healthy && is_long_ready && machine.counts_toward_min() {
+                activity.mature.insert(id);
             }
             if machine.node.is_some_and(|node| self.runs_job(node)) {
-                survey.runs_jobs = true;
+                activity.runs_jobs = true;
                 if machine.busy_since_ms.is_some_and(|since_ms| since_ms + PROBATION_MS <= now_ms) {
-                    survey.runs_long_job = true;
-                    survey.passed.push(id);
+                    activity.runs_long_job = true;
+                    activity.passed.push(id);
                 }
-            } else if machine.node.is_some_and(|node| is_kept(node, machine)) {
+            } else if machine.node.is_some_and(|node| is_kept_on_purpose(node, machine)) {
                 continue;
             } else if is_healthy && machine.counts_toward_min() {
-                survey.idle.push(id);
+                activity.idle.push(id);
             } else {
-                survey.has_unusable = true;
+                activity.has_unusable = true;
             }
         }
-        survey
+        activity
     }
 
     /// Whether a node prepares or runs a job. Holding resources is not enough: the rest of a gang
     /// holds them while it waits for an unreachable node.
     fn runs_job(&self, id: NodeId) -> bool {
         let node = &self.nodes[id];
-        let mut shares = node
+        let mut assignments = node
             .allocations
             .iter()
-            .flat_map(|(allocation, ())| &self.allocations[*allocation].shares);
-        let is_active = |share: &Share| {
-            share.node == id
-                && matches!(share.state, AssignmentState::Preparing | AssignmentState::Running)
+            .flat_map(|(allocation_id, ())| &self.allocations[*allocation_id].shares);
+        let is_active = |assignment: &Share| {
+            assignment.node == id
+                && matches!(assignment.state, AssignmentState::Preparing | AssignmentState::Running)
         };
-        node.state == NodeState::Up && shares.any(is_active)
+        node.state == NodeState::Up && assignments.any(is_active)
     }
 
+    /// Adds to the time in which a pool paid for machines and ran no job, and opens its circuit
+    /// breaker at the limit.
     fn count_jobless_time(&mut self, context: &mut Context, id: PoolId, elapsed_ms: u64) {
         let pool = &mut self.managed_pools[id];
         let Some(waste) = &mut pool.waste else { return };
@@ -227,13 +236,15 @@ impl State {
         }
     }
 
-    /// Clears the record of a pool that has not tried to spend for long, unless it has stopped.
+    /// Clears the waste of a pool that has been inactive for `WASTE_MEMORY_MS`, unless the pool is
+    /// stopped until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.active_ms > 0) else { return };
-        let gang_pauses = waste.gangs.iter().map(|gang| gang.paused_until_ms);
-        let quiet_ms = gang_pauses.fold(waste.active_ms.max(pool.paused_until_ms), u64::max);
-        if !pool.is_stopped() && quiet_ms + WASTE_MEMORY_MS <= context.now_ms {
+        let gang_pause_ends_ms = waste.gangs.iter().map(|gang| gang.paused_until_ms);
+        let inactive_since_ms =
+            gang_pause_ends_ms.fold(waste.active_ms.max(pool.paused_until_ms), u64::max);
+        if !pool.is_stopped() && inactive_since_ms + WASTE_MEMORY_MS <= context.now_ms {
             self.clear_waste(context, id);
         }
     }
@@ -255,12 +266,15 @@ impl State {
             return;
         }
         let machine = &mut self.machines[id];
-        machine.meter.iter_mut().for_each(|meter| meter.has_worked = true);
+        if let Some(meter) = &mut machine.meter {
+            meter.has_worked = true;
+        }
         let pool = machine.pool;
         let job = machine.gang;
         let Some(waste) = &mut self.managed_pools[pool].waste else { return };
         waste.gangs.retain(|gang| Some(gang.job) != job);
-        // A VM may finish short tasks, and still be lost seconds after its boot.
+        // Only a survivor clears early losses: a VM may finish short tasks, and still be lost
+        // seconds after its boot.
         if waste.early_losses == 0 {
             self.clear_waste(context, pool);
         }
@@ -272,8 +286,8 @@ impl State {
         let machine = &self.machines[id];
         let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_worked);
         let waste = self.managed_pools[machine.pool].waste.as_ref();
-        let last_loss = waste.and_then(|waste| waste.counted);
-        if has_worked && last_loss.is_some_and(|order| order < machine.order) {
+        let newest_order_at_last_loss = waste.and_then(|waste| waste.counted);
+        if has_worked && newest_order_at_last_loss.is_some_and(|order| order < machine.order) {
             self.clear_waste(context, machine.pool);
         }
     }
@@ -285,12 +299,15 @@ impl State {
             pool.paused_until_ms = 0;
             context.changed(Object::Pool(id));
         }
-        pool.waste.iter_mut().for_each(|waste| waste.clear());
+        if let Some(waste) = &mut pool.waste {
+            waste.clear();
+        }
     }
 }
 
 impl ManagedPool {
-    /// Pauses all orders, for twice as long as the last time.
+    /// Pauses all orders, for twice as long as the last time. Does nothing if they are already
+    /// paused.
     fn open_breaker(&mut self, cause: WasteCause, now_ms: u64) {
         let is_open = self.is_paused(now_ms);
         let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
@@ -299,14 +316,15 @@ impl ManagedPool {
         waste.alarm = Some(cause);
     }
 
-    /// Prefers other offerings for a while after `from_ms`, as well as those already avoided.
-    pub(super) fn avoid(&mut self, offering: &Offering, from_ms: u64) {
+    /// Makes an offering a last resort until `AVOIDED_MS` after `avoid_from_ms`. That time also
+    /// applies to the offerings that are already avoided.
+    pub(super) fn avoid(&mut self, offering: &Offering, avoid_from_ms: u64) {
         let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
         if !waste.avoided.contains(offering) {
             waste.avoided.push(offering.clone());
         }
-        waste.avoided_until_ms = waste.avoided_until_ms.max(from_ms + AVOIDED_MS);
+        waste.avoided_until_ms = waste.avoided_until_ms.max(avoid_from_ms + AVOIDED_MS);
     }
 }
 
@@ -324,8 +342,8 @@ fn is_early_loss(machine: &Machine, reason: &Reason, now_ms: u64) -> bool {
         | Reason::NotJoined
         | Reason::KeptTooLong => false,
     };
-    let lost_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
+    let lost_at_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
     is_lost
         && machine.meter.is_some()
-        && machine.ready_ms.is_none_or(|ready_ms| lost_ms < ready_ms + PROBATION_MS)
+        && machine.ready_ms.is_none_or(|ready_at_ms| lost_at_ms < ready_at_ms + PROBATION_MS)
 }
