@@ -17,9 +17,11 @@ use yard_common::name::is_user_name;
 
 /// The maximum length of a login that `useradd` allows.
 const PLAIN_LOGIN_BYTES_MAX: usize = 32;
-/// The hold reason of a disabled user's jobs. Hashed, so it never changes.
+/// The reason shown for the held jobs of a disabled user. This text is part of the state's hash, so
+/// it must never change.
 const HELD_OWNER_DISABLED: &str = "its owner was disabled";
-/// The hold reason of jobs whose owner can no longer submit them. Hashed, so it never changes.
+/// The reason shown for held jobs whose owner may no longer submit to their workspace. This text is
+/// part of the state's hash, so it must never change.
 const HELD_OWNER_WITHOUT_ROLE: &str = "its owner lost the role to run jobs in this workspace";
 
 impl State {
@@ -29,18 +31,18 @@ impl State {
         command: &Access,
     ) -> Result<Reply, Rejection> {
         match command {
-            Access::AddUser { name, unix, grants } => {
+            Access::AddUser { name, unix: unix_login, grants } => {
                 let level = self.feature_level;
-                self.add_user(context, level, name, unix.as_deref(), grants)
+                self.add_user(context, level, name, unix_login.as_deref(), grants)
             }
-            Access::SetUser { user, unix, grants } => {
+            Access::SetUser { user, unix: unix_login, grants } => {
                 self.check_role_source(*user, grants)?;
-                self.set_user(context, *user, unix.as_deref(), grants)
+                self.set_user(context, *user, unix_login.as_deref(), grants)
             }
             Access::DisableUser { user, disabled } => self.disable_user(context, *user, *disabled),
             Access::RevokeUser(user) => self.revoke_user(context, *user),
-            Access::AddToken { token, secret_sha256, scope, life_ms } => {
-                self.add_token(context, *token, secret_sha256, *scope, *life_ms)
+            Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms } => {
+                self.add_token(context, *token, secret_sha256, *scope, *lifetime_ms)
             }
             Access::DropToken(token) => {
                 self.take_token(*token).ok_or(Rejection::NotFound(Object::Token(*token)))?;
@@ -68,8 +70,8 @@ impl State {
                 self.store_secret(context, SecretName::of_registry(host), ciphertext, *version)
             }
             Access::DropRegistryLogin(host) => {
-                let dropped = self.secrets.remove(&SecretName::of_registry(host));
-                dropped.ok_or(Rejection::NotFound(Object::Definition))?;
+                let removed_login = self.secrets.remove(&SecretName::of_registry(host));
+                removed_login.ok_or(Rejection::NotFound(Object::Definition))?;
                 context.changed(Object::Definition);
                 Ok(Reply::Done)
             }
@@ -80,75 +82,78 @@ impl State {
         }
     }
 
-    /// Adds a user, including the first admin. The name must be unused, and valid at `level`.
+    /// Adds a user, which may be the first admin. The name must be unused, and valid at the feature
+    /// level `level`.
     pub(super) fn add_user(
         &mut self,
         context: &mut Context,
         level: FeatureLevel,
         name: &str,
-        unix: Option<&str>,
+        unix_login: Option<&str>,
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
         check_user_name(level, name)?;
-        check_login(level, unix)?;
+        check_login(level, unix_login)?;
         let grants = self.validated_grants(grants)?;
-        let object = Object::User(self.add_principal(name, unix, grants)?);
+        let object = Object::User(self.add_principal(name, unix_login, grants)?);
         context.changed(object);
         Ok(Reply::Made(object))
     }
 
-    /// Adds the principal of a user or a service.
+    /// Adds a principal: the identity record of a user or a service.
     pub(super) fn add_principal(
         &mut self,
         name: &str,
-        unix: Option<&str>,
+        unix_login: Option<&str>,
         grants: Vec<Grant>,
     ) -> Result<PrincipalId, Rejection> {
-        if let Some(taken) = self.principals.find(name) {
-            return Err(Rejection::AlreadyExists(Object::User(taken)));
+        if let Some(existing) = self.principals.find(name) {
+            return Err(Rejection::AlreadyExists(Object::User(existing)));
         }
         check_capacity(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
-        let user = Principal {
+        let principal = Principal {
             name: name.into(),
-            unix: unix.map(Box::from),
+            unix: unix_login.map(Box::from),
             grants,
             disabled: false,
             valid_from_wall_ms: None,
             sso: None,
         };
-        Ok(self.principals.push(name, user))
+        Ok(self.principals.push(name, principal))
     }
 
+    /// Replaces a user's Unix login and roles.
     pub(super) fn set_user(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        unix: Option<&str>,
+        unix_login: Option<&str>,
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
-        let old = self.user(id)?;
-        check_login(self.feature_level, unix)?;
+        let old_user = self.user(id)?;
+        check_login(self.feature_level, unix_login)?;
         let grants = self.validated_grants(grants)?;
-        let new = Principal { unix: unix.map(Box::from), grants, ..old.clone() };
-        self.replace_user(context, id, new)
+        let new_user = Principal { unix: unix_login.map(Box::from), grants, ..old_user.clone() };
+        self.replace_user(context, id, new_user)
     }
 
+    /// Disables a user, or enables them again.
     fn disable_user(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
         disabled: bool,
     ) -> Result<Reply, Rejection> {
-        let old = self.user(id)?;
+        let old_user = self.user(id)?;
         // Enabling a user who is already enabled must not invalidate their certificates.
         let valid_from_wall_ms =
-            if self.feature_level >= feature::USER_QUOTAS && (disabled || old.disabled) {
-                Some(next_valid_from_ms(old, context.wall_ms))
+            if self.feature_level >= feature::USER_QUOTAS && (disabled || old_user.disabled) {
+                Some(next_valid_from_ms(old_user, context.wall_ms))
             } else {
-                old.valid_from_wall_ms
+                old_user.valid_from_wall_ms
             };
-        let new = Principal { disabled, valid_from_wall_ms, ..old.clone() };
-        let reply = self.replace_user(context, id, new)?;
+        let new_user = Principal { disabled, valid_from_wall_ms, ..old_user.clone() };
+        let reply = self.replace_user(context, id, new_user)?;
         if disabled {
             self.drop_tokens_of(context, id);
         }
@@ -157,20 +162,20 @@ impl State {
 
     /// Revokes all certificates that a user currently has.
     fn revoke_user(&mut self, context: &mut Context, id: PrincipalId) -> Result<Reply, Rejection> {
-        let old = self.user(id)?;
+        let old_user = self.user(id)?;
         if context.actor == Actor::User(id) {
-            let state = detail::revokes_self();
-            return Err(Rejection::WrongState(Object::User(id), state));
+            let problem = detail::revokes_self();
+            return Err(Rejection::WrongState(Object::User(id), problem));
         }
-        let valid_from_wall_ms = Some(next_valid_from_ms(old, context.wall_ms));
-        self.principals[id] = Principal { valid_from_wall_ms, ..old.clone() };
+        let valid_from_wall_ms = Some(next_valid_from_ms(old_user, context.wall_ms));
+        self.principals[id] = Principal { valid_from_wall_ms, ..old_user.clone() };
         self.drop_tokens_of(context, id);
         context.changed(Object::User(id));
         Ok(Reply::Done)
     }
 
-    /// Drops the tokens created by or for a user: a stolen key may have created tokens that outlive
-    /// it.
+    /// Drops the tokens created by or for a user: a stolen key may have been used to create
+    /// tokens that would still work after its revocation.
     fn drop_tokens_of(&mut self, context: &mut Context, id: PrincipalId) {
         self.drop_tokens(context, |token| {
             token.by == Actor::User(id)
@@ -189,19 +194,19 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        new: Principal,
+        new_user: Principal,
     ) -> Result<Reply, Rejection> {
         if self.services.contains(&id) {
             return Err(Rejection::WrongState(Object::Service(id), detail::not_a_user()));
         }
         let is_admin = |user: &Principal| user.has(Role::Admin, None);
-        let has_admin = is_admin(&new)
-            || self.principals.iter().any(|(other, user)| other != id && is_admin(user));
-        if !has_admin {
-            let state = detail::last_admin();
-            return Err(Rejection::WrongState(Object::User(id), state));
+        let keeps_an_admin = is_admin(&new_user)
+            || self.principals.iter().any(|(other_id, user)| other_id != id && is_admin(user));
+        if !keeps_an_admin {
+            let problem = detail::last_admin();
+            return Err(Rejection::WrongState(Object::User(id), problem));
         }
-        self.principals[id] = new;
+        self.principals[id] = new_user;
         context.changed(Object::User(id));
         if self.feature_level >= feature::OPERATIONS {
             self.hold_unauthorized_jobs(context, id);
@@ -216,9 +221,9 @@ impl State {
         if user.has(Role::User, None) || self.holdings.get(HoldingKey::Owner(owner)).jobs == 0 {
             return;
         }
-        let jobs = self.jobs.iter().filter(|(_, job)| job.owner == owner);
-        let jobs: Vec<JobId> = jobs.map(|(id, _)| id).collect();
-        for id in jobs {
+        let owned_jobs = self.jobs.iter().filter(|(_, job)| job.owner == owner);
+        let job_ids: Vec<JobId> = owned_jobs.map(|(id, _)| id).collect();
+        for id in job_ids {
             self.hold_if_unauthorized(context, id);
         }
     }
@@ -227,8 +232,8 @@ impl State {
     pub(super) fn hold_if_unauthorized(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
         let owner = &self.principals[job.owner];
-        let is_stopped = job.state.is_terminal() || job.waits.held.is_some();
-        if is_stopped || owner.has(Role::User, Some(job.workspace)) {
+        let is_finished_or_held = job.state.is_terminal() || job.waits.held.is_some();
+        if is_finished_or_held || owner.has(Role::User, Some(job.workspace)) {
             return;
         }
         let reason = if owner.disabled { HELD_OWNER_DISABLED } else { HELD_OWNER_WITHOUT_ROLE };
@@ -262,9 +267,9 @@ impl State {
         id: TokenId,
         secret_sha256: &[u8; 32],
         scope: Scope,
-        life_ms: u64,
+        lifetime_ms: u64,
     ) -> Result<Reply, Rejection> {
-        between("life_ms", life_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
+        between("life_ms", lifetime_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
         self.check_token_scope(scope)?;
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
@@ -273,10 +278,15 @@ impl State {
         if let Scope::Sso { user, .. } = scope {
             self.drop_sso_tokens(context, user);
         }
-        let ends_ms = context.now_ms.saturating_add(life_ms);
-        let token = Token { secret_sha256: *secret_sha256, scope, ends_ms, by: context.actor };
+        let expires_at_ms = context.now_ms.saturating_add(lifetime_ms);
+        let token = Token {
+            secret_sha256: *secret_sha256,
+            scope,
+            ends_ms: expires_at_ms,
+            by: context.actor,
+        };
         self.tokens.insert(id, token);
-        self.timers.set(ends_ms, Timer::Token(id));
+        self.timers.set(expires_at_ms, Timer::Token(id));
         context.changed(Object::Token(id));
         Ok(Reply::Made(Object::Token(id)))
     }
@@ -285,8 +295,8 @@ impl State {
     fn check_token_scope(&self, scope: Scope) -> Result<(), Rejection> {
         let (exists, object) = match scope {
             Scope::Join(pool) if self.managed_pools.contains(&pool) => {
-                let state = detail::pool_is_managed(&self.pools[pool].name);
-                return Err(Rejection::WrongState(Object::Pool(pool), state));
+                let problem = detail::pool_is_managed(&self.pools[pool].name);
+                return Err(Rejection::WrongState(Object::Pool(pool), problem));
             }
             Scope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
             Scope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
@@ -324,15 +334,15 @@ impl State {
         accepts_scope: impl Fn(&Scope) -> bool,
     ) -> Result<Scope, Rejection> {
         let token = self.tokens.get(&id);
-        let valid = token.filter(|token| {
+        let valid_token = token.filter(|token| {
             token.matches(secret_sha256)
                 && token.ends_ms > context.now_ms
                 && accepts_scope(&token.scope)
         });
-        valid.map(|token| token.scope).ok_or(Rejection::BadToken)
+        valid_token.map(|token| token.scope).ok_or(Rejection::BadToken)
     }
 
-    /// Consumes a valid token. An invalid one is left unchanged.
+    /// Consumes a valid token, and returns its scope. An invalid token is left unchanged.
     pub(super) fn redeem_token(
         &mut self,
         context: &mut Context,
@@ -355,7 +365,9 @@ impl State {
         let is_login = |scope: &Scope| matches!(scope, Scope::Login(_) | Scope::Session { .. });
         match self.redeem_token(context, id, secret_sha256, is_login)? {
             Scope::Login(user) => Ok(Reply::Login(user)),
-            Scope::Session { user, life_ms } => Ok(Reply::Session { user, life_ms }),
+            Scope::Session { user, life_ms: lifetime_ms } => {
+                Ok(Reply::Session { user, life_ms: lifetime_ms })
+            }
             Scope::Join(_) | Scope::Member | Scope::Renew(_) | Scope::Sso { .. } => {
                 Err(Rejection::BadToken)
             }
@@ -380,14 +392,15 @@ impl State {
         context: &mut Context,
         should_drop: impl Fn(&Token) -> bool,
     ) {
-        let matching = self.tokens.iter().filter(|(_, token)| should_drop(token));
-        let matching: Vec<_> = matching.map(|(id, _)| *id).collect();
-        for id in matching {
+        let matching_tokens = self.tokens.iter().filter(|(_, token)| should_drop(token));
+        let token_ids: Vec<_> = matching_tokens.map(|(id, _)| *id).collect();
+        for id in token_ids {
             self.take_token(id);
             context.changed(Object::Token(id));
         }
     }
 
+    /// Adds a certificate to the revocation list, and drops the entries of expired certificates.
     fn revoke(
         &mut self,
         context: &mut Context,
@@ -402,12 +415,13 @@ impl State {
             return Err(Rejection::AlreadyExists(Object::Definition));
         }
         let now_wall_ms = context.wall_ms;
-        let expired = self.revocations.iter().filter(|(_, old)| old.expires_wall_ms <= now_wall_ms);
-        let expired: Vec<_> = expired.map(|(serial, _)| serial.clone()).collect();
-        let remaining = self.revocations.len() - expired.len();
-        check_capacity(detail::too_many_revocations, remaining, limits::REVOCATIONS_MAX)?;
-        for old in expired {
-            self.revocations.remove(&old);
+        let expired_entries =
+            self.revocations.iter().filter(|(_, entry)| entry.expires_wall_ms <= now_wall_ms);
+        let expired_serials: Vec<_> = expired_entries.map(|(serial, _)| serial.clone()).collect();
+        let unexpired_count = self.revocations.len() - expired_serials.len();
+        check_capacity(detail::too_many_revocations, unexpired_count, limits::REVOCATIONS_MAX)?;
+        for expired_serial in expired_serials {
+            self.revocations.remove(&expired_serial);
         }
         let revocation = Revocation { reason: reason.into(), expires_wall_ms, by: context.actor };
         self.revocations.insert(serial, revocation);
@@ -427,7 +441,8 @@ impl State {
         self.store_secret(context, key, ciphertext, version)
     }
 
-    /// Stores a secret of an existing workspace, or of the cluster.
+    /// Stores a secret of an existing workspace, or of the cluster. `version` must be one higher
+    /// than the stored version, or 1 for a new secret.
     fn store_secret(
         &mut self,
         context: &mut Context,
@@ -435,19 +450,19 @@ impl State {
         ciphertext: &[u8],
         version: u32,
     ) -> Result<Reply, Rejection> {
-        let by = context.user()?;
+        let author = context.user()?;
         between("ciphertext", ciphertext.len(), 1, limits::SECRET_BYTES_MAX)?;
-        let old = self.secrets.get(&key).map(|secret| secret.version);
-        if old.unwrap_or(0).checked_add(1) != Some(version) {
+        let old_version = self.secrets.get(&key).map(|secret| secret.version);
+        if old_version.unwrap_or(0).checked_add(1) != Some(version) {
             return Err(Rejection::Changed(Object::Definition));
         }
-        if old.is_none() {
+        if old_version.is_none() {
             check_capacity(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
             if key.workspace != SecretName::CLUSTER {
                 self.workspaces[key.workspace].holds += 1;
             }
         }
-        let secret = Secret { version, ciphertext: Shared::from(ciphertext.to_vec()), by };
+        let secret = Secret { version, ciphertext: Shared::from(ciphertext.to_vec()), by: author };
         self.secrets.insert(key, secret);
         context.changed(Object::Definition);
         Ok(Reply::Done)
@@ -459,8 +474,8 @@ impl State {
             return Err(Rejection::NotFound(object));
         }
         if let Some(pool) = self.pool_that_needs(key).filter(|_| self.secrets.contains(key)) {
-            let pool = self.key_of(Object::Pool(pool));
-            return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool)));
+            let pool_key = self.key_of(Object::Pool(pool));
+            return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_key)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;
         self.workspaces[key.workspace].holds -= 1;
@@ -469,13 +484,16 @@ impl State {
     }
 }
 
-/// The earliest issue time of a user's valid certificates, once the current ones are revoked.
+/// The cutoff that revokes a user's current certificates: only those issued from then on are valid.
 ///
-/// This is the next whole second, and always later than the previous cutoff, whatever the leader's
-/// clock shows: a login since then may have received a certificate of that very second.
+/// The cutoff is the next whole second. It is always later than the previous cutoff, even if the
+/// leader's clock is behind: a login since then may have received a certificate dated at that
+/// previous cutoff.
 fn next_valid_from_ms(user: &Principal, now_wall_ms: u64) -> u64 {
-    let next = (now_wall_ms / 1_000).saturating_add(1).saturating_mul(1_000);
-    user.valid_from_wall_ms.map_or(next, |from_ms| from_ms.saturating_add(1_000).max(next))
+    let next_second_wall_ms = (now_wall_ms / 1_000).saturating_add(1).saturating_mul(1_000);
+    user.valid_from_wall_ms.map_or(next_second_wall_ms, |cutoff_wall_ms| {
+        cutoff_wall_ms.saturating_add(1_000).max(next_second_wall_ms)
+    })
 }
 
 /// Checks that a user name is valid at a feature level.
@@ -493,32 +511,34 @@ fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 /// Checks that ranks may run as this login: a local or domain account name (`ann.smith`,
 /// `ann@corp.example`, `CORP\\ann`). Rejects `root`, and any name that a node could mistake for a
 /// uid or a command-line option.
-fn check_login(level: FeatureLevel, unix: Option<&str>) -> Result<(), Rejection> {
-    let Some(login) = unix else { return Ok(()) };
+fn check_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
+    let Some(login) = unix_login else { return Ok(()) };
     if level < feature::NODE_FAULTS {
         return check_plain_login(login);
     }
-    let is_valid_first = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
+    let is_valid_first_byte = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
     let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.@+\\".contains(&byte);
     let has_valid_bytes =
-        login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
+        login.bytes().next().is_some_and(is_valid_first_byte) && login.bytes().all(is_valid_byte);
     if !has_valid_bytes || login.len() > limits::LOGIN_BYTES_MAX {
         let problem = detail::invalid_login(limits::LOGIN_BYTES_MAX);
         return Err(Rejection::invalid("unix", problem));
     }
-    // Domain name services ignore case.
+    // Account directories such as Active Directory ignore case.
     if login.eq_ignore_ascii_case("root") {
         return Err(Rejection::invalid("unix", detail::root_login()));
     }
     Ok(())
 }
 
-/// The rule for logins below `NODE_FAULTS`: `[a-z_][a-z0-9_-]{0,31}`, as in `useradd`.
+/// Checks a login by the rule below the feature level `NODE_FAULTS`: `[a-z_][a-z0-9_-]{0,31}`, as
+/// in `useradd`.
 fn check_plain_login(login: &str) -> Result<(), Rejection> {
-    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
-    let is_valid_byte = |byte: u8| is_valid_first(byte) || byte.is_ascii_digit() || byte == b'-';
+    let is_valid_first_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
+    let is_valid_byte =
+        |byte: u8| is_valid_first_byte(byte) || byte.is_ascii_digit() || byte == b'-';
     let has_valid_bytes =
-        login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
+        login.bytes().next().is_some_and(is_valid_first_byte) && login.bytes().all(is_valid_byte);
     if !has_valid_bytes || login.len() > PLAIN_LOGIN_BYTES_MAX {
         let problem = detail::invalid_plain_login();
         return Err(Rejection::invalid("unix", problem));

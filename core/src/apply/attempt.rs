@@ -24,33 +24,35 @@ impl State {
     pub(super) fn stop_tasks(
         &mut self,
         context: &mut Context,
-        id: JobId,
+        job_id: JobId,
         range: TaskRange,
         cause: ExitCause,
     ) -> u32 {
-        let mut stopped = 0;
+        let mut affected_count = 0;
         if cause == ExitCause::Cancelled {
-            let waiting = |phase: Phase| phase.state().is_pending();
-            stopped = self.move_tasks(context, id, range, waiting, Phase::Cancelled, Some(cause));
-            self.keep_backoff(id, range.end());
+            let is_pending = |phase: Phase| phase.state().is_pending();
+            affected_count =
+                self.move_tasks(context, job_id, range, is_pending, Phase::Cancelled, Some(cause));
+            self.keep_backoff(job_id, range.end());
         }
-        let runs = self.jobs[id].tasks.within(range);
-        let active: Vec<_> =
-            runs.filter_map(|(run, status)| Some((run, status.phase.allocation()?))).collect();
-        for (run, allocation) in active {
-            self.stop_run(context, allocation, run, cause);
-            stopped += run.len;
+        let statuses = self.jobs[job_id].tasks.within(range);
+        let allocated_ranges: Vec<_> = statuses
+            .filter_map(|(tasks, status)| Some((tasks, status.phase.allocation()?)))
+            .collect();
+        for (tasks, allocation_id) in allocated_ranges {
+            self.stop_run(context, allocation_id, tasks, cause);
+            affected_count += tasks.len;
         }
-        stopped
+        affected_count
     }
 
-    /// Sets a back-off timer for the tasks from `first` on. Tasks that entered back-off together
-    /// share the timer of their first task, and the ones before `first` no longer wait.
-    fn keep_backoff(&mut self, id: JobId, first: TaskIndex) {
+    /// Sets a new back-off timer for the tasks from `first_task` on. Tasks that entered back-off
+    /// together share the timer of the first of them, which may just have been cancelled.
+    fn keep_backoff(&mut self, job_id: JobId, first_task: TaskIndex) {
         if let Some(TaskStatus { phase: Phase::Backoff(until_ms), .. }) =
-            self.jobs[id].tasks.get(first)
+            self.jobs[job_id].tasks.get(first_task)
         {
-            self.timers.set(*until_ms, Timer::Backoff(id, first));
+            self.timers.set(*until_ms, Timer::Backoff(job_id, first_task));
         }
     }
 
@@ -59,21 +61,21 @@ impl State {
         &mut self,
         context: &mut Context,
         id: AllocationId,
-        run: TaskRange,
+        tasks: TaskRange,
         cause: ExitCause,
     ) {
         // An earlier task range of the same request may have ended the allocation.
         let Some(allocation) = self.allocations.get_mut(id) else { return };
-        let current = allocation.left().tasks().next().map(|(index, _)| index);
+        let current_task = allocation.left().tasks().next().map(|(index, _)| index);
         // Mutant: the attempt ends, but its task is retried.
         let cause = match cause {
             ExitCause::Cancelled if mutant!("cancel_lost") => ExitCause::Requeued,
             cause => cause,
         };
-        if cause == ExitCause::Cancelled && !allocation.cancelled.contains(&run) {
-            allocation.cancelled.push(run);
+        if cause == ExitCause::Cancelled && !allocation.cancelled.contains(&tasks) {
+            allocation.cancelled.push(tasks);
         }
-        if current.is_some_and(|current| run.contains(current)) {
+        if current_task.is_some_and(|current_task| tasks.contains(current_task)) {
             self.begin_stop(context, id, cause);
         } else if cause != ExitCause::Requeued {
             self.reclaim(context, id, Unstarted::Behind);
@@ -81,13 +83,14 @@ impl State {
     }
 
     /// Begins to stop an allocation's attempt. The first cause is kept, except that a cancel
-    /// overrides any other: the cancel was acknowledged, so the task must not run again.
+    /// overrides any other: the cancel was acknowledged to the user, so the task must not run
+    /// again.
     pub(super) fn begin_stop(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
         let allocation = &mut self.allocations[id];
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.cause.replace(cause) != Some(cause) {
-                // From this level on, nodes learn that a stopping attempt was cancelled, and then
-                // spend less time saving its results.
+                // Since the feature level `POOL_VOLUMES`, nodes are notified when a stopping
+                // attempt is cancelled, and then spend less time saving its results.
                 if self.feature_level >= feature::POOL_VOLUMES {
                     self.push_desired(context, id);
                 }
@@ -100,80 +103,84 @@ impl State {
         self.forget_silence(id);
         self.begin_checkpoint_wait(context, id, cause);
         let allocation = &mut self.allocations[id];
+        // No task of the chain may start after the current one.
         allocation.keep = allocation.keep.min(allocation.started.max(allocation.ended + 1));
-        let job = allocation.job;
-        let current = allocation.left().tasks().next();
-        let deadline_ms = allocation.deadline_ms.take();
-        if let Some(at_ms) = deadline_ms {
+        let job_id = allocation.job;
+        let current_task = allocation.left().tasks().next();
+        let deadline_at_ms = allocation.deadline_ms.take();
+        if let Some(at_ms) = deadline_at_ms {
             self.timers.unset(at_ms, Timer::Deadline(id));
         }
-        if let Some((index, _)) = current
-            && let Some(status) = self.jobs[job].tasks.get(index).copied()
+        if let Some((index, _)) = current_task
+            && let Some(status) = self.jobs[job_id].tasks.get(index).copied()
         {
-            let new = TaskStatus { phase: Phase::Stopping(id), ..status };
-            self.set_tasks(context, job, TaskRange::one(index), new);
+            let new_status = TaskStatus { phase: Phase::Stopping(id), ..status };
+            self.set_tasks(context, job_id, TaskRange::one(index), new_status);
         }
         self.push_desired(context, id);
     }
 
-    /// Gives every node of an allocation a new desired set.
+    /// Increments the desired set's generation on every node of an allocation, so that the leader
+    /// sends each of them its new desired set.
     pub(super) fn push_desired(&mut self, context: &mut Context, id: AllocationId) {
-        for at in 0..self.allocations[id].shares.len() {
-            self.bump(context, self.allocations[id].shares[at].node);
+        for assignment_index in 0..self.allocations[id].shares.len() {
+            self.bump(context, self.allocations[id].shares[assignment_index].node);
         }
     }
 
-    /// Increments the generation of a node's desired set.
+    /// Increments the generation of a node's desired set, if the node still exists.
     pub(super) fn bump(&mut self, context: &mut Context, id: NodeId) {
         if let Some(node) = self.nodes.get_mut(id) {
             context.bump(id, node);
         }
     }
 
-    /// Ends one attempt of each task in `run`, and applies the retry rules to those tasks.
+    /// Ends one attempt of each task in `tasks`, and applies the retry rules to those tasks.
     pub(super) fn conclude_attempts(
         &mut self,
         context: &mut Context,
-        id: JobId,
-        run: TaskRange,
+        job_id: JobId,
+        tasks: TaskRange,
         attempt: AttemptNumber,
         cause: ExitCause,
-        allocation: AllocationId,
+        allocation_id: AllocationId,
     ) {
-        let cause = self.cause_after_drain(allocation, id, run, cause);
+        let cause = self.cause_after_drain(allocation_id, job_id, tasks, cause);
         context.events.push(Event::AttemptEnded {
-            job: id,
-            tasks: run,
+            job: job_id,
+            tasks,
             attempt,
             cause,
-            allocation,
+            allocation: allocation_id,
         });
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
-            self.note_work(context, allocation);
+            self.note_work(context, allocation_id);
         }
-        let elsewhere = self.judge_missing_path(context, id, run, allocation, cause);
-        let mut from = run.first;
+        let move_elsewhere = self.judge_missing_path(context, job_id, tasks, allocation_id, cause);
+        let mut next_task = tasks.first;
         let level = self.feature_level;
-        let record = self.allocations.get(allocation);
-        let ran_ms = record.map_or(0, |record| record.ran_ms(context.now_ms));
-        while let Some((part, status)) = self.jobs[id].tasks.next_run(from, run.end()) {
-            from = part.end();
-            let spent = renewed(level, &self.jobs[id].plan.retry, status.tries, ran_ms);
-            // Unless the task moves to another node, its earlier failures were not a node's fault,
-            // or are resolved.
-            let settled = Tries { elsewhere: None, ..spent };
-            let verdict = match elsewhere.and_then(|elsewhere| go_elsewhere(elsewhere, spent)) {
+        let allocation = self.allocations.get(allocation_id);
+        let runtime_ms = allocation.map_or(0, |allocation| allocation.ran_ms(context.now_ms));
+        while let Some((subrange, status)) =
+            self.jobs[job_id].tasks.next_run(next_task, tasks.end())
+        {
+            next_task = subrange.end();
+            let tries = renewed(level, &self.jobs[job_id].plan.retry, status.tries, runtime_ms);
+            // A task may move away from nodes that lack a path only a few times in a row. Any other
+            // outcome resets that count.
+            let tries_without_moves = Tries { elsewhere: None, ..tries };
+            let verdict = match move_elsewhere.and_then(|timing| go_elsewhere(timing, tries)) {
                 Some(verdict) => verdict,
-                None if self.failed_by_growth(allocation, cause, ran_ms)
-                    || self.excuse(allocation, id, part, cause, settled) =>
+                None if self.failed_by_growth(allocation_id, cause, runtime_ms)
+                    || self.excuse(allocation_id, job_id, subrange, cause, tries_without_moves) =>
                 {
-                    Verdict::Retry { after_ms: 0, tries: settled }
+                    Verdict::Retry { after_ms: 0, tries: tries_without_moves }
                 }
-                None => decide(level, cause, &self.jobs[id].plan.retry, settled),
+                None => decide(level, cause, &self.jobs[job_id].plan.retry, tries_without_moves),
             };
-            self.apply_verdict(context, id, part, status, cause, verdict);
+            self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
-        self.begin_repair(context.now_ms, allocation, run.first, cause);
+        self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
     }
 
     /// Moves tasks whose attempt has ended to the phase that `verdict` gives. Tasks that reach a
@@ -181,31 +188,32 @@ impl State {
     pub(super) fn apply_verdict(
         &mut self,
         context: &mut Context,
-        id: JobId,
-        part: TaskRange,
+        job_id: JobId,
+        tasks: TaskRange,
         status: TaskStatus,
         cause: ExitCause,
         verdict: Verdict,
     ) {
-        let blocked = self.jobs[id].is_blocked(part.first);
+        let is_blocked = self.jobs[job_id].is_blocked(tasks.first);
         let (phase, tries) = match verdict {
             Verdict::End(TaskEnd::Succeeded) => (Phase::Succeeded, status.tries),
             Verdict::End(TaskEnd::Failed) => (Phase::Failed, status.tries),
             Verdict::End(TaskEnd::Cancelled) => (Phase::Cancelled, status.tries),
-            Verdict::Retry { tries, .. } if blocked => (Phase::Blocked, tries),
+            Verdict::Retry { tries, .. } if is_blocked => (Phase::Blocked, tries),
             Verdict::Retry { after_ms: 0, tries } => (Phase::Queued, tries),
-            Verdict::Retry { after_ms, tries } => {
-                (Phase::Backoff(context.now_ms.saturating_add(after_ms)), tries)
+            Verdict::Retry { after_ms: delay_ms, tries } => {
+                (Phase::Backoff(context.now_ms.saturating_add(delay_ms)), tries)
             }
         };
         if let Phase::Backoff(until_ms) = phase {
-            self.timers.set(until_ms, Timer::Backoff(id, part.first));
+            self.timers.set(until_ms, Timer::Backoff(job_id, tasks.first));
         }
-        let new = TaskStatus { phase, tries, cause: Some(cause), ..status };
-        self.set_tasks(context, id, part, new);
+        let new_status = TaskStatus { phase, tries, cause: Some(cause), ..status };
+        self.set_tasks(context, job_id, tasks, new_status);
     }
 
-    /// Ends an allocation whose ranks are all accounted for.
+    /// Ends an allocation whose ranks have all exited or been lost. Concludes the attempts that
+    /// started, and returns the other tasks to the queue.
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
         let allocation = &mut self.allocations[id];
         if allocation.ends_in_turn() && !allocation.left().is_empty() {
@@ -213,31 +221,36 @@ impl State {
             allocation.shares[0].exit = None;
         }
         let allocation = &self.allocations[id];
-        let job = allocation.job;
-        let remaining = allocation.left();
-        let started_count = allocation.started.saturating_sub(allocation.ended);
+        let job_id = allocation.job;
+        let remaining_chain = allocation.left();
+        let reported_starts = allocation.started.saturating_sub(allocation.ended);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
         // recalled before its start was ordered.
-        let never_began = allocation.shares.len() > 1 && allocation.keep == 0;
-        let stopped = allocation.cause.is_some() && !never_began;
-        // An attempt that died before reporting its start reports only its exit. Below
-        // `NODE_FAULTS`, that did not count as a start.
-        let has_exit = allocation.shares.iter().any(|share| share.exit.is_some());
-        let began = stopped || has_exit && self.feature_level >= feature::NODE_FAULTS;
-        let started_count = if began { started_count.max(1) } else { started_count };
+        let was_recalled_before_start = allocation.shares.len() > 1 && allocation.keep == 0;
+        let may_have_started = allocation.cause.is_some() && !was_recalled_before_start;
+        // An attempt that died before reporting its start reports only its exit. Below the feature
+        // level `NODE_FAULTS`, that does not count as a start.
+        let has_exit = allocation.shares.iter().any(|assignment| assignment.exit.is_some());
+        let counts_as_started =
+            may_have_started || has_exit && self.feature_level >= feature::NODE_FAULTS;
+        let started_count =
+            if counts_as_started { reported_starts.max(1) } else { reported_starts };
         let final_cause = allocation.final_cause(self.feature_level);
-        let tail = remaining.slice(started_count.min(remaining.len()), remaining.len());
-        for (index, attempt) in remaining.slice(0, started_count).tasks() {
+        let unstarted_tasks =
+            remaining_chain.slice(started_count.min(remaining_chain.len()), remaining_chain.len());
+        for (index, attempt) in remaining_chain.slice(0, started_count).tasks() {
             let cause = self.allocations[id].cause_of(index, final_cause);
-            self.conclude_attempts(context, job, TaskRange::one(index), attempt, cause, id);
+            self.conclude_attempts(context, job_id, TaskRange::one(index), attempt, cause, id);
         }
-        // Without a stop, tasks remain at this point only if the nodes have returned all of them.
-        self.give_back_tasks(context, id, &tail, !began);
+        // Without a stop or an exit, tasks remain only because their nodes have returned them after
+        // a recall, which proves that they never started.
+        let never_started = !counts_as_started;
+        self.give_back_tasks(context, id, &unstarted_tasks, never_started);
         self.remove_allocation(context, id);
     }
 
-    /// Removes an allocation. Shares that were not reported as reaped stay on their nodes as
-    /// leftovers.
+    /// Removes an allocation. Assignments that were not reported as reaped stay on their nodes as
+    /// leftovers, and keep their resources.
     fn remove_allocation(&mut self, context: &mut Context, id: AllocationId) {
         self.end_spares(context, id);
         let Some(allocation) = self.allocations.remove(id) else { return };
@@ -253,8 +266,8 @@ impl State {
         if let Some(since_ms) = allocation.turn_ms {
             self.timers.unset(since_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
-        for share in &allocation.shares {
-            self.release_share(context, id, &allocation, share);
+        for assignment in &allocation.shares {
+            self.release_share(context, id, &allocation, assignment);
         }
         let payers = State::payers(&self.jobs[allocation.job]);
         self.count_released(&payers, &allocation.holding());
@@ -269,89 +282,93 @@ impl State {
         context.events.push(Event::Freed(id));
     }
 
-    /// Frees a share, or records it as a leftover of its node until it is reported as reaped.
+    /// Frees an assignment's resources, or records it as a leftover of its node until it is
+    /// reported as reaped.
     fn release_share(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         allocation: &Allocation,
-        share: &Share,
+        assignment: &Share,
     ) {
-        let Some(node) = self.nodes.get_mut(share.node) else { return };
+        let Some(node) = self.nodes.get_mut(assignment.node) else { return };
         node.allocations.remove(&id);
-        let key = Allocation::assignment(id, share);
-        let is_freed = match share.state {
+        let assignment_id = Allocation::assignment(id, assignment);
+        let is_freed = match assignment.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
             AssignmentState::Gone => mutant!("doubt_forgotten"),
             AssignmentState::Reaped => true,
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };
         if is_freed {
-            node.give_back(&share.amounts, &share.gpus);
+            node.give_back(&assignment.amounts, &assignment.gpus);
         } else {
-            let in_doubt = share.state == AssignmentState::Gone;
-            let amounts = share.amounts;
-            let gpus = share.gpus;
+            let in_doubt = assignment.state == AssignmentState::Gone;
+            let amounts = assignment.amounts;
+            let gpus = assignment.gpus;
             let job = allocation.job;
             let chain = allocation.chain.clone();
             let leftover = Leftover { amounts, gpus, in_doubt, job, chain };
-            node.leftovers.insert(key, leftover);
+            node.leftovers.insert(assignment_id, leftover);
         }
-        context.bump(share.node, node);
+        context.bump(assignment.node, node);
     }
 
-    /// Records the usage of an allocation's `shares` up to now.
-    fn bill(&mut self, context: &Context, allocation: &Allocation, shares: &[Share]) {
+    /// Records the usage of some of an allocation's assignments, from their placement until now.
+    fn bill(&mut self, context: &Context, allocation: &Allocation, assignments: &[Share]) {
         let job = &self.jobs[allocation.job];
-        let lost = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
-        // All GPUs of a gang are of one model. Shares without GPUs get a separate entry.
-        let mut by_model: Vec<(&str, Amounts, u64)> = Vec::new();
-        for share in shares {
-            let node = self.nodes.get(share.node);
-            let model = node.and_then(|node| model_of(node, &share.gpus)).unwrap_or_default();
-            let parts = share.gpus.total_parts();
-            match by_model.iter_mut().find(|(entry_model, ..)| *entry_model == model) {
-                Some((_, sum, gpu_parts)) => {
-                    *sum = sum.checked_add(&share.amounts).unwrap_or(*sum);
-                    *gpu_parts += parts;
+        let is_infra_loss = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
+        // All GPUs of a gang are of one model. Assignments without GPUs get a separate entry.
+        let mut totals_by_model: Vec<(&str, Amounts, u64)> = Vec::new();
+        for assignment in assignments {
+            let node = self.nodes.get(assignment.node);
+            let model = node.and_then(|node| model_of(node, &assignment.gpus)).unwrap_or_default();
+            let assignment_gpu_parts = assignment.gpus.total_parts();
+            match totals_by_model.iter_mut().find(|(entry_model, ..)| *entry_model == model) {
+                Some((_, total_amounts, gpu_parts)) => {
+                    *total_amounts =
+                        total_amounts.checked_add(&assignment.amounts).unwrap_or(*total_amounts);
+                    *gpu_parts += assignment_gpu_parts;
                 }
-                None => by_model.push((model, share.amounts, parts)),
+                None => totals_by_model.push((model, assignment.amounts, assignment_gpu_parts)),
             }
         }
-        let for_ms = context.now_ms - allocation.granted_ms;
+        let duration_ms = context.now_ms - allocation.granted_ms;
         let owner = job.owner;
         let queue = job.queue;
-        for (model, amounts, gpu_parts) in by_model {
+        for (model, amounts, gpu_parts) in totals_by_model {
             let key = UsageKey { day: 0, owner, queue, model: model.into() };
-            let held = Held { amounts, gpu_parts, lost };
-            self.usage.add(&key, &held, for_ms, context.wall_ms);
+            let resources = Held { amounts, gpu_parts, lost: is_infra_loss };
+            self.usage.add(&key, &resources, duration_ms, context.wall_ms);
             if let Some(search) = &mut self.jobs[allocation.job].search {
-                search.gpu_time = search.gpu_time.saturating_add(gpu_parts.saturating_mul(for_ms));
+                search.gpu_time =
+                    search.gpu_time.saturating_add(gpu_parts.saturating_mul(duration_ms));
             }
         }
     }
 
-    /// Marks a node's shares of the `affected` allocations as `Gone`. Their resources are in doubt
-    /// until the node reports them as reaped.
+    /// Marks a node's assignments as `Gone`, in the allocations for which `is_affected` holds.
+    /// Their processes may still run, so their resources stay in use until the node reports them as
+    /// reaped.
     pub(super) fn abandon_shares(
         &mut self,
         context: &mut Context,
         node: NodeId,
-        affected: impl Fn(&State, &Allocation) -> bool,
+        is_affected: impl Fn(&State, &Allocation) -> bool,
     ) {
         for id in self.allocations_on(node) {
-            if affected(self, &self.allocations[id]) {
+            if is_affected(self, &self.allocations[id]) {
                 self.lose_shares(context, id, node, AssignmentState::Gone);
             }
         }
     }
 
-    /// Frees all resources of a node that was powered off. No earlier process survives there, so
-    /// none of them is in doubt.
+    /// Frees all resources of a node that was powered off or rebooted: none of its earlier
+    /// processes can still be running.
     pub(super) fn clear_node(&mut self, context: &mut Context, id: NodeId) {
         self.drop_spares_on(context, id);
-        for allocation in self.allocations_on(id) {
-            self.lose_shares(context, allocation, id, AssignmentState::Reaped);
+        for allocation_id in self.allocations_on(id) {
+            self.lose_shares(context, allocation_id, id, AssignmentState::Reaped);
         }
         let node = &mut self.nodes[id];
         let leftovers = std::mem::take(&mut node.leftovers);
@@ -369,61 +386,65 @@ impl State {
         }
     }
 
-    /// The allocations with a share on a node.
+    /// The allocations with an assignment on a node.
     pub(super) fn allocations_on(&self, node: NodeId) -> Vec<AllocationId> {
         self.nodes[node].allocations.iter().map(|(id, ())| *id).collect()
     }
 
-    /// Ends an allocation's shares on a node without a report from that node.
+    /// Ends an allocation's assignments on a node without a report from that node. `new_state` is
+    /// `Reaped` if their processes are known to be dead, and otherwise `Gone`.
     fn lose_shares(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         node: NodeId,
-        state: AssignmentState,
+        new_state: AssignmentState,
     ) {
-        let saves = self.saves(&self.allocations[id]);
-        let is_needed = self.feature_level < feature::RESULTS
-            || !self.allocations[id].is_done_with(node, saves);
-        if is_needed {
+        let saves_results = self.saves(&self.allocations[id]);
+        let still_needs_node = self.feature_level < feature::RESULTS
+            || !self.allocations[id].is_done_with(node, saves_results);
+        if still_needs_node {
             self.blame_machine(context, id, node, ExitCause::NodeLost);
         }
-        if state == AssignmentState::Reaped {
-            // Bill these shares now, since their resources are released below.
+        if new_state == AssignmentState::Reaped {
+            // Record the usage of these assignments now, since their resources are released below.
             let allocation = self.allocations[id].clone();
-            let on_node = allocation.shares.iter().filter(|share| share.node == node);
-            let on_node: Vec<_> = on_node.copied().collect();
-            self.bill(context, &allocation, &on_node);
+            let is_on_node = |assignment: &&Share| assignment.node == node;
+            let node_assignments: Vec<_> =
+                allocation.shares.iter().filter(is_on_node).copied().collect();
+            self.bill(context, &allocation, &node_assignments);
         }
-        let mut freed = Vec::new();
-        let shares = &mut self.allocations[id].shares;
-        let is_unsaved =
-            |share: &Share| share.node == node && share.state != AssignmentState::Reaped;
-        if saves && shares.iter().any(is_unsaved) {
+        let mut freed_resources = Vec::new();
+        let assignments = &mut self.allocations[id].shares;
+        let is_unsaved = |assignment: &Share| {
+            assignment.node == node && assignment.state != AssignmentState::Reaped
+        };
+        if saves_results && assignments.iter().any(is_unsaved) {
             // The results on this node were not saved yet, so no successful exit of the gang
             // counts.
-            shares
-                .iter_mut()
-                .for_each(|share| share.exit = share.exit.filter(|exit| !exit.is_success()));
-        }
-        for share in shares.iter_mut().filter(|share| share.node == node) {
-            if share.state.may_become(state) {
-                share.state = state;
-            }
-            if state == AssignmentState::Reaped {
-                // The node may return with different devices, so no record may refer to these.
-                freed.push((share.amounts, share.gpus));
-                (share.amounts, share.gpus) = Default::default();
+            for assignment in assignments.iter_mut() {
+                assignment.exit = assignment.exit.filter(|exit| !exit.is_success());
             }
         }
-        for (amounts, gpus) in freed {
+        for assignment in assignments.iter_mut().filter(|assignment| assignment.node == node) {
+            if assignment.state.may_become(new_state) {
+                assignment.state = new_state;
+            }
+            if new_state == AssignmentState::Reaped {
+                // The node may return with different GPUs, so no record may refer to its old ones.
+                freed_resources.push((assignment.amounts, assignment.gpus));
+                assignment.amounts = Default::default();
+                assignment.gpus = Default::default();
+            }
+        }
+        for (amounts, gpus) in freed_resources {
             self.nodes[node].give_back(&amounts, &gpus);
             let job = self.allocations[id].job;
             let payers = State::payers(&self.jobs[job]);
             let gpu_parts = gpus.total_parts();
             self.count_released(&payers, &Holding { amounts, gpu_parts, ..Holding::default() });
         }
-        if is_needed {
+        if still_needs_node {
             context.events.push(Event::ShareLost { allocation: id, node });
             self.begin_stop(context, id, ExitCause::NodeLost);
         }
@@ -435,7 +456,7 @@ impl State {
         allocation.saves.unwrap_or_else(|| self.jobs[allocation.job].plan.saves())
     }
 
-    /// Ends an allocation if all of its shares are over.
+    /// Ends an allocation if all of its assignments are over.
     pub(super) fn end_if_over(&mut self, context: &mut Context, id: AllocationId) {
         if self.allocations[id].is_over() {
             self.end_allocation(context, id);
@@ -452,10 +473,11 @@ impl Context {
 }
 
 impl Allocation {
-    /// Why the attempt of one task of the chain ends.
-    pub(crate) fn cause_of(&self, index: u32, cause: ExitCause) -> ExitCause {
-        let cancelled = self.cancelled.iter().any(|range| range.contains(index));
-        if cancelled { ExitCause::Cancelled } else { cause }
+    /// The exit cause of one task of the chain: `Cancelled` if that task was cancelled, and
+    /// otherwise `cause`.
+    pub(crate) fn cause_of(&self, task_index: u32, cause: ExitCause) -> ExitCause {
+        let is_cancelled = self.cancelled.iter().any(|range| range.contains(task_index));
+        if is_cancelled { ExitCause::Cancelled } else { cause }
     }
 
     /// How long the current task of the chain has run.
@@ -466,16 +488,17 @@ impl Allocation {
     /// The resources that the allocation counts toward quotas, including its spares.
     ///
     /// # Panics
-    /// Never: its shares fit their nodes.
+    /// Never: the sum cannot overflow, because each assignment fits its node.
     #[must_use]
     pub fn holding(&self) -> Holding {
-        let shares = self.shares.iter().map(|share| (&share.amounts, &share.gpus));
+        let assignments =
+            self.shares.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
-        let mut sum = Holding { tasks: 1, ..Holding::default() };
-        for (amounts, gpus) in shares.chain(spares) {
-            sum.amounts = sum.amounts.checked_add(amounts).expect("shares fit their nodes");
-            sum.gpu_parts += gpus.total_parts();
+        let mut total = Holding { tasks: 1, ..Holding::default() };
+        for (amounts, gpus) in assignments.chain(spares) {
+            total.amounts = total.amounts.checked_add(amounts).expect("shares fit their nodes");
+            total.gpu_parts += gpus.total_parts();
         }
-        sum
+        total
     }
 }

@@ -10,23 +10,24 @@ use crate::state::State;
 use yard_common::id::{JobId, TokenId, WorkspaceId};
 
 impl State {
-    /// Checks that the actor has the permission `need`. Does not validate the command itself.
-    pub(super) fn authorise(&self, actor: Actor, need: Need) -> Result<(), Rejection> {
-        let need = if let Need::Token(token) = need { self.need_of_token(token) } else { need };
-        if let (Need::Job(id) | Need::Interact(id), Actor::User(_)) = (need, actor)
+    /// Checks that the actor has the `required` permission. Does not validate the command itself.
+    pub(super) fn authorise(&self, actor: Actor, required: Need) -> Result<(), Rejection> {
+        let required =
+            if let Need::Token(token) = required { self.need_of_token(token) } else { required };
+        if let (Need::Job(id) | Need::Interact(id), Actor::User(_)) = (required, actor)
             && !self.can_view_job(actor, id)
         {
             return Err(Rejection::NotFound(Object::Job(id)));
         }
-        if self.has_permission(actor, need) {
+        if self.has_permission(actor, required) {
             return Ok(());
         }
-        Err(Rejection::NotAllowed(self.describe_need(need)))
+        Err(Rejection::NotAllowed(self.describe_need(required)))
     }
 
-    /// The permission that an actor is missing.
-    fn describe_need(&self, need: Need) -> Detail {
-        match need {
+    /// The error detail that names the permission which an actor lacks.
+    fn describe_need(&self, required: Need) -> Detail {
+        match required {
             Need::Leader => detail::needs_leader(),
             Need::Bearer => detail::needs_token(),
             Need::Agent(node) => detail::needs_agent(node),
@@ -46,15 +47,15 @@ impl State {
         }
     }
 
-    /// Revoking a token needs the same permission as creating it. An unknown token must not need
-    /// less, or the reply would reveal whether it exists.
+    /// The permission to revoke a token, which is the same as that to create it. An unknown token
+    /// needs the highest permission, or the reply would reveal whether it exists.
     fn need_of_token(&self, token: TokenId) -> Need {
         let scope = self.tokens.get(&token).map(|token| token.scope);
         scope.map_or(Need::Cluster(Role::Admin), Need::of_token)
     }
 
-    fn has_permission(&self, actor: Actor, need: Need) -> bool {
-        match need {
+    fn has_permission(&self, actor: Actor, required: Need) -> bool {
+        match required {
             Need::Leader => actor == Actor::Leader,
             Need::Bearer => actor == Actor::Bearer,
             Need::Agent(node) => actor == Actor::Node(node),
@@ -67,10 +68,14 @@ impl State {
             Need::Service(kind) => matches!(actor, Actor::User(id)
                 if self.services.get(&id).is_some_and(|service| service.kind == kind)),
             Need::Session(user) => {
-                let is_linked =
-                    self.principals.get(user).and_then(|user| user.sso_subject()).is_some();
+                let is_linked_to_sso = self
+                    .principals
+                    .get(user)
+                    .and_then(|principal| principal.sso_subject())
+                    .is_some();
                 actor == Actor::User(user) && !self.services.contains(&user)
-                    || is_linked && self.has_permission(actor, Need::Service(ServiceKind::Portal))
+                    || is_linked_to_sso
+                        && self.has_permission(actor, Need::Service(ServiceKind::Portal))
             }
             Need::Cluster(role) => self.has_role(actor, role, None),
             Need::Workspace(role, workspace) => self.has_role(actor, role, Some(workspace)),
@@ -83,8 +88,8 @@ impl State {
     /// Whether the actor has `role` in the job's workspace. For the job's owner, `User` is enough.
     fn may_manage_job(&self, actor: Actor, id: JobId, role: Role) -> bool {
         self.jobs.get(id).is_some_and(|job| {
-            let required = if actor == Actor::User(job.owner) { Role::User } else { role };
-            self.has_role(actor, required, Some(job.workspace))
+            let required_role = if actor == Actor::User(job.owner) { Role::User } else { role };
+            self.has_role(actor, required_role, Some(job.workspace))
         })
     }
 

@@ -1,8 +1,8 @@
 //! Checkpoints that attempts report (docs/adr/0047).
 //!
-//! **Invariant.** Only the attempt that holds a task's resources can change its last checkpoint.
-//! The next attempt is placed after that one has ended, so the checkpoint that it resumes from is
-//! final for all earlier attempts, even if some of their processes still run.
+//! **Invariant.** Only the attempt that holds a task's resources can change the task's last
+//! checkpoint. The next attempt is placed only after that attempt has ended. So no earlier attempt
+//! can replace the checkpoint that a new one resumes from, even if some of its processes still run.
 
 use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
@@ -23,30 +23,40 @@ impl State {
         report: &CheckpointReport,
     ) {
         let allocation = &self.allocations[id];
-        let job = allocation.job;
+        let job_id = allocation.job;
         let Some((task, attempt)) = allocation.left().tasks().next() else { return };
-        if self.jobs[job].plan.checkpoint.is_none() || report.uri.len() > CHECKPOINT_URI_BYTES_MAX {
+        if self.jobs[job_id].plan.checkpoint.is_none()
+            || report.uri.len() > CHECKPOINT_URI_BYTES_MAX
+        {
             return;
         }
         self.allocations[id].reports = Some(true);
-        // Reports from two nodes of a gang may arrive out of order. A new attempt may begin at any
-        // step.
-        let last = self.jobs[job].checkpoint_of(task);
-        if last.is_some_and(|last| last.attempt == attempt && last.step > report.step) {
+        // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
+        // of order. A new attempt may begin at any step.
+        let last_checkpoint = self.jobs[job_id].checkpoint_of(task);
+        if last_checkpoint.is_some_and(|last_checkpoint| {
+            last_checkpoint.attempt == attempt && last_checkpoint.step > report.step
+        }) {
             return;
         }
-        self.publish_checkpoint(context, node, job, (task, attempt), report);
+        self.publish_checkpoint(context, node, job_id, (task, attempt), report);
         self.on_checkpoint(context, id, report);
     }
 
-    /// Acts on an attempt's new checkpoint. This is the moment at which a stop loses the least
-    /// work.
-    fn on_checkpoint(&mut self, context: &mut Context, id: AllocationId, new: &CheckpointReport) {
+    /// Ends a stop's wait for the checkpoint, and lets an elastic gang be restarted on more nodes:
+    /// right after a checkpoint, a stop loses the least work.
+    fn on_checkpoint(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        report: &CheckpointReport,
+    ) {
         if self.feature_level >= feature::SHARING {
             self.allocations[id].checkpoint_ms = Some(context.now_ms);
         }
-        // A checkpoint that was already in progress when the stop began may be many steps old.
-        if new.answers_stop {
+        // Only a checkpoint that answers the stop's request ends the wait. One that was already in
+        // progress when the stop began may be many steps old.
+        if report.answers_stop {
             self.end_checkpoint_wait(context, id);
         }
         self.offer_growth(context.now_ms, id);
@@ -71,13 +81,16 @@ impl State {
     ) {
         let leftover = self.nodes[node].leftovers.get(&id);
         let leftover = leftover.filter(|leftover| self.jobs.get(leftover.job).is_some());
-        let leftover =
+        let ended_attempt =
             leftover.and_then(|leftover| Some((leftover.job, leftover.chain.tasks().next()?)));
-        if let Some((job, attempt)) = leftover.filter(|_| mutant!("late_checkpoint_published")) {
-            self.publish_checkpoint(context, node, job, attempt, report);
+        if let Some((job, task_and_attempt)) =
+            ended_attempt.filter(|_| mutant!("late_checkpoint_published"))
+        {
+            self.publish_checkpoint(context, node, job, task_and_attempt, report);
         }
     }
 
+    /// Stores a checkpoint as the one from which the task resumes.
     fn publish_checkpoint(
         &mut self,
         context: &mut Context,
@@ -88,29 +101,33 @@ impl State {
     ) {
         let uri = report.uri.clone();
         let step = report.step;
-        let at = self.clock;
+        let reported_at = self.clock;
         let checkpoints = self.jobs[job].checkpoints.get_or_insert_default();
         let node = (self.feature_level >= feature::RESULTS).then_some(node);
-        let previous =
-            node.and(checkpoints.get(&task)).and_then(|last| last.fallback_for(&uri, step));
-        checkpoints.insert(task, Checkpoint { uri, step, attempt, at, node, previous });
+        let fallback = node
+            .and(checkpoints.get(&task))
+            .and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
+        checkpoints.insert(
+            task,
+            Checkpoint { uri, step, attempt, at: reported_at, node, previous: fallback },
+        );
         context.events.push(Event::Checkpoint { job, task, attempt, step });
-        if let Some(id) =
+        if let Some(allocation_id) =
             self.jobs[job].tasks.get(task).and_then(|status| status.phase.allocation())
         {
-            self.note_work(context, id);
+            self.note_work(context, allocation_id);
         }
     }
 
-    /// Drops the checkpoints of finished tasks, while the job has more than
-    /// `CHECKPOINTS_ENDED_MAX`. No attempt resumes from them, and a large array must not keep one
-    /// per task.
+    /// Drops the checkpoints of these finished tasks, as long as the job has more than
+    /// `CHECKPOINTS_ENDED_MAX` checkpoints. No attempt resumes from them, and a large array must
+    /// not keep one per task.
     pub(super) fn forget_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
         let Some(checkpoints) = &mut self.jobs[job].checkpoints else { return };
-        let ended = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);
-        let ended: Vec<_> =
-            ended.take(checkpoints.len().saturating_sub(CHECKPOINTS_ENDED_MAX)).collect();
-        for task in ended {
+        let finished_tasks = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);
+        let excess_count = checkpoints.len().saturating_sub(CHECKPOINTS_ENDED_MAX);
+        let tasks_to_prune: Vec<_> = finished_tasks.take(excess_count).collect();
+        for task in tasks_to_prune {
             checkpoints.remove(&task);
         }
     }

@@ -35,40 +35,47 @@ impl State {
         command: &Cluster,
     ) -> Result<Reply, Rejection> {
         match command {
-            Cluster::Initialise { cluster, admin, unix } => {
-                self.initialise(context, *cluster, admin, unix.as_deref())
+            Cluster::Initialise { cluster, admin, unix: unix_login } => {
+                self.initialise(context, *cluster, admin, unix_login.as_deref())
             }
-            // `admit` has already recorded the new leader.
+            // `admit_command` has already recorded the new leader.
             Cluster::LeaderStarted => {
                 self.deactivate_services(context);
                 self.charge_outage(context);
                 Ok(Reply::Done)
             }
-            // Due timers fire after every command.
+            // A tick only advances the cluster's time. Due timers fire after every command.
             Cluster::Tick => Ok(Reply::Done),
-            Cluster::Restored { incarnation, after_ms } => {
-                self.begin_incarnation(context, *incarnation, *after_ms)
+            Cluster::Restored { incarnation, after_ms: backup_age_ms } => {
+                self.begin_incarnation(context, *incarnation, *backup_age_ms)
             }
             Cluster::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
             Cluster::Members { voters, joint } => self.set_members(context, voters, joint.as_ref()),
             Cluster::AddMember(member) => self.promote_to_voter(context, *member),
             Cluster::RemoveMember(member) => self.remove_member(context, *member),
             Cluster::MemberLeft(member) => self.member_left(context, *member),
-            Cluster::CallRoll { after } => self.rotate_arbiters(context, *after),
+            Cluster::CallRoll { after: replaced_number } => {
+                self.rotate_arbiters(context, *replaced_number)
+            }
         }
     }
 
-    /// Starts a new arbiter set; the current one becomes the previous one. A proposal must not
-    /// apply twice: nodes that missed the first change would rely on a set that the cluster has
-    /// forgotten.
-    fn rotate_arbiters(&mut self, context: &mut Context, after: u64) -> Result<Reply, Rejection> {
-        if after != self.rolls.number {
+    /// Replaces the arbiter set numbered `replaced_number`, which becomes the previous set. The
+    /// number keeps a proposal from applying twice: nodes that missed the first change would then
+    /// rely on a set that the cluster has forgotten.
+    fn rotate_arbiters(
+        &mut self,
+        context: &mut Context,
+        replaced_number: u64,
+    ) -> Result<Reply, Rejection> {
+        if replaced_number != self.rolls.number {
             return Err(Rejection::Stale(Object::Cluster));
         }
-        let next = self.rolls.followed_by(self.next_roll());
-        let old = std::mem::replace(&mut self.rolls, next);
+        let new_sets = self.rolls.followed_by(self.next_roll());
+        let old_sets = std::mem::replace(&mut self.rolls, new_sets);
         if !self.machines.is_empty() {
-            let former_arbiters = old.before.iter().filter(|node| !self.rolls.names(**node));
+            // A draining machine can be deleted once its node has left both arbiter sets.
+            let former_arbiters = old_sets.before.iter().filter(|node| !self.rolls.names(**node));
             for machine in former_arbiters.filter_map(|node| self.nodes.get(*node)?.machine) {
                 self.announce_draining(context, machine);
             }
@@ -81,17 +88,17 @@ impl State {
         &mut self,
         context: &mut Context,
         cluster: ClusterId,
-        admin: &str,
-        unix: Option<&str>,
+        admin_name: &str,
+        unix_login: Option<&str>,
     ) -> Result<Reply, Rejection> {
         if self.cluster.is_some() {
             return Err(Rejection::WrongState(Object::Cluster, detail::already_initialized()));
         }
         let grant = Grant { workspace: None, role: Role::Admin };
-        // The state is empty, so only the validation of the names can fail. It uses the highest
-        // feature level, at which the cluster is about to start: a new cluster has no other
-        // coordinator.
-        let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin, unix, &[grant])?;
+        // The state is empty, so only the validation of the names can fail. They are validated at
+        // the highest feature level, at which the cluster is about to start: a new cluster has no
+        // other coordinator.
+        let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin_name, unix_login, &[grant])?;
         self.cluster = Some(cluster);
         context.changed(Object::Cluster);
         self.add_workspace(context, DEFAULT)?;
@@ -106,21 +113,21 @@ impl State {
         &mut self,
         context: &mut Context,
         incarnation: Incarnation,
-        after_ms: u64,
+        backup_age_ms: u64,
     ) -> Result<Reply, Rejection> {
         if incarnation <= self.incarnation {
             let problem = detail::incarnation_not_newer(incarnation, self.incarnation);
             return Err(Rejection::invalid("incarnation", problem));
         }
-        let first = incarnation.first_number();
-        let next = self.allocations.next_id();
-        if next.0 > first {
-            let problem = detail::incarnation_behind_allocations(incarnation, next);
+        let first_number = incarnation.first_number();
+        let next_allocation_id = self.allocations.next_id();
+        if next_allocation_id.0 > first_number {
+            let problem = detail::incarnation_behind_allocations(incarnation, next_allocation_id);
             return Err(Rejection::invalid("incarnation", problem));
         }
         self.incarnation = incarnation;
-        self.skip_issued_ids(first, after_ms);
-        // A token that was used after the backup would be valid again.
+        self.skip_issued_ids(first_number, backup_age_ms);
+        // Drop all tokens: one that was used after the backup would be valid again.
         self.drop_tokens(context, |_| true);
         // Coordinators that joined belong to the old cluster, and must join again. Their ids are
         // not reused.
@@ -128,16 +135,17 @@ impl State {
         self.rolls = Rolls::default();
         self.deactivate_services(context);
         self.skip_drain_numbers();
-        let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
-        for id in nodes {
+        let node_ids: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
+        for id in node_ids {
             let node = &mut self.nodes[id];
-            // Exceed any lease that the node received after the backup, or it would keep that one.
-            node.lease = LeaseId(first.max(node.lease.0 + 1));
+            // The new lease id must exceed any that the node received after the backup, or the node
+            // would keep that lease.
+            node.lease = LeaseId(first_number.max(node.lease.0 + 1));
             node.resync = true;
             self.bump(context, id);
         }
         if self.feature_level >= feature::OPERATIONS {
-            self.skip_attempt_numbers(after_ms);
+            self.skip_attempt_numbers(backup_age_ms);
         }
         self.void_all_attempts(context);
         context.changed(Object::Cluster);
@@ -146,86 +154,91 @@ impl State {
 
     /// Skips the ids that may have been issued after the backup. Agents identify assignments by id,
     /// certificates identify users and nodes by id, and people refer to jobs by id.
-    fn skip_issued_ids(&mut self, first_allocation: u64, after_ms: u64) {
-        let after_s = after_ms / 1_000;
-        self.allocations.skip_to(AllocationId(first_allocation));
-        let jobs = RESTORE_JOBS_LEAST.saturating_add(after_s.saturating_mul(RESTORE_JOBS_PER_S));
-        let jobs = self.jobs.next_id().0.saturating_add(jobs).min(JOB_ID_SKIP_MAX);
+    fn skip_issued_ids(&mut self, first_allocation_id: u64, backup_age_ms: u64) {
+        let backup_age_s = backup_age_ms / 1_000;
+        self.allocations.skip_to(AllocationId(first_allocation_id));
+        let skipped_jobs =
+            RESTORE_JOBS_LEAST.saturating_add(backup_age_s.saturating_mul(RESTORE_JOBS_PER_S));
+        let next_job_id = self.jobs.next_id().0.saturating_add(skipped_jobs).min(JOB_ID_SKIP_MAX);
         // A round number marks the ids of a new incarnation, and no two incarnations share one.
-        self.jobs.skip_to(JobId(jobs.next_multiple_of(RESTORE_JOBS_PER_S)));
+        self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_JOBS_PER_S)));
         let skip_count =
-            RESTORE_IDS_LEAST.saturating_add(after_s.saturating_mul(RESTORE_IDS_PER_S));
-        let skip_ahead = |next: u32, skip_max: u64| {
-            next.saturating_add(u32::try_from(skip_count.min(skip_max)).unwrap_or(u32::MAX))
+            RESTORE_IDS_LEAST.saturating_add(backup_age_s.saturating_mul(RESTORE_IDS_PER_S));
+        let skip_ahead = |next_id: u32, skip_max: u64| {
+            next_id.saturating_add(u32::try_from(skip_count.min(skip_max)).unwrap_or(u32::MAX))
         };
         self.nodes.skip_to(NodeId(skip_ahead(self.nodes.next_id().0, RESTORE_NODES_MAX)));
         self.principals
             .skip_to(PrincipalId(skip_ahead(self.principals.next_id().0, RESTORE_USERS_MAX)));
     }
 
-    /// Any unfinished task may have had further attempts after the backup, even a queued one.
-    /// Their logs, outputs and checkpoints are stored under their numbers.
-    fn skip_attempt_numbers(&mut self, after_ms: u64) {
-        let after_s = u32::try_from(after_ms / 1_000).unwrap_or(u32::MAX);
-        let skipped = RESTORE_ATTEMPTS_LEAST.saturating_add(after_s);
-        let unfinished = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-        for id in unfinished.map(|(id, _)| id).collect::<Vec<_>>() {
+    /// Skips the attempt numbers that may have been used after the backup. Any unfinished task may
+    /// have had further attempts, even a queued one, and their logs, outputs and checkpoints are
+    /// stored under their numbers.
+    fn skip_attempt_numbers(&mut self, backup_age_ms: u64) {
+        let backup_age_s = u32::try_from(backup_age_ms / 1_000).unwrap_or(u32::MAX);
+        let skip_count = RESTORE_ATTEMPTS_LEAST.saturating_add(backup_age_s);
+        let unfinished_jobs = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
+        for id in unfinished_jobs.map(|(id, _)| id).collect::<Vec<_>>() {
             let job = &mut self.jobs[id];
-            let used = job.tasks.iter().map(|(_, status)| status.attempt).chain(job.attempt_floor);
-            let highest = used.map(|attempt| attempt.0).max().unwrap_or(0);
-            let floor = highest.saturating_add(skipped).min(RESTORE_ATTEMPT_MAX);
-            job.attempt_floor = Some(AttemptNumber(floor));
+            let used_attempts =
+                job.tasks.iter().map(|(_, status)| status.attempt).chain(job.attempt_floor);
+            let highest_attempt = used_attempts.map(|attempt| attempt.0).max().unwrap_or(0);
+            let attempt_floor = highest_attempt.saturating_add(skip_count).min(RESTORE_ATTEMPT_MAX);
+            job.attempt_floor = Some(AttemptNumber(attempt_floor));
         }
     }
 
-    /// Raises the feature level. The rule that it rises by only one is enforced where all levels
-    /// are known.
+    /// Raises the feature level. Any higher level is accepted, if all coordinators have confirmed
+    /// it.
     fn raise_feature_level(
         &mut self,
         context: &mut Context,
         raise: &Raise,
     ) -> Result<Reply, Rejection> {
-        let Raise { level, version, understood_by } = raise;
-        let current = self.feature_level;
-        if *level <= current {
-            let state = detail::level_not_higher(current);
-            return Err(Rejection::WrongState(Object::Cluster, state));
+        let Raise { level, version, understood_by: confirmed_by } = raise;
+        let old_level = self.feature_level;
+        if *level <= old_level {
+            let problem = detail::level_not_higher(old_level);
+            return Err(Rejection::WrongState(Object::Cluster, problem));
         }
         between("version", version.len(), 1, LABEL_BYTES_MAX)?;
         // A coordinator that joined after the proposal has not confirmed the level.
-        if let Some(id) = self.must_understand().difference(understood_by).next() {
-            let state = detail::level_unconfirmed(level);
-            return Err(Rejection::WrongState(Object::Member(*id), state));
+        if let Some(id) = self.must_understand().difference(confirmed_by).next() {
+            let problem = detail::level_unconfirmed(level);
+            return Err(Rejection::WrongState(Object::Member(*id), problem));
         }
         self.feature_level = *level;
         self.level_version = version.as_str().into();
-        if current < feature::SHARING && feature::SHARING <= *level {
+        if old_level < feature::SHARING && feature::SHARING <= *level {
             self.begin_fair_share();
         }
-        if current < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
+        if old_level < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
             self.begin_user_quotas();
         }
-        if current < feature::BUDGETS && feature::BUDGETS <= *level {
+        if old_level < feature::BUDGETS && feature::BUDGETS <= *level {
             self.begin_metering(context);
         }
-        let pools: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
-        for pool in pools {
+        let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
+        for pool in pool_ids {
             self.measure_pool(pool);
         }
         context.changed(Object::Cluster);
         Ok(Reply::Done)
     }
 
+    /// Records the Raft membership. During a joint-consensus change, `voters` are the old voters
+    /// and `new_voters` the new ones.
     fn set_members(
         &mut self,
         context: &mut Context,
         voters: &BTreeSet<MemberId>,
-        joint: Option<&BTreeSet<MemberId>>,
+        new_voters: Option<&BTreeSet<MemberId>>,
     ) -> Result<Reply, Rejection> {
         between("voters", voters.len(), 1, VOTERS_MAX)?;
-        between("joint", joint.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
+        between("joint", new_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
         let id = MembershipId(context.index);
-        self.membership = Membership { id, voters: voters.clone(), joint: joint.cloned() };
+        self.membership = Membership { id, voters: voters.clone(), joint: new_voters.cloned() };
         self.member_last = self.member_last.max(self.highest_voter());
         context.changed(Object::Cluster);
         Ok(Reply::Done)

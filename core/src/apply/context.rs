@@ -24,8 +24,8 @@ pub(crate) struct Context {
     /// Jobs whose tasks changed. Their state and queue position are updated at the end of the
     /// command.
     pub(crate) touched: Vec<JobId>,
-    /// Tasks that reached a terminal state. Arrays with per-index dependencies on them are
-    /// re-evaluated.
+    /// Tasks that reached a terminal state. At the end of the command, arrays whose tasks depend on
+    /// them index by index are re-evaluated.
     pub(crate) ended: Vec<(JobId, TaskRange)>,
 }
 
@@ -45,14 +45,15 @@ impl Context {
         }
     }
 
-    /// The cluster's time `ms` milliseconds from now.
-    pub(crate) fn in_ms(&self, ms: u64) -> u64 {
-        self.now_ms.saturating_add(ms)
+    /// The cluster's time `delay_ms` milliseconds from now.
+    pub(crate) fn in_ms(&self, delay_ms: u64) -> u64 {
+        self.now_ms.saturating_add(delay_ms)
     }
 
-    /// Converts a wall-clock time to the cluster's time. Returns now if it is past or `None`.
+    /// Converts a wall-clock time to the cluster's time. Returns the current time if `wall_ms` is
+    /// in the past or `None`.
     pub(crate) fn date_ms(&self, wall_ms: Option<u64>) -> u64 {
-        let delay_ms = wall_ms.map_or(0, |at_ms| at_ms.saturating_sub(self.wall_ms));
+        let delay_ms = wall_ms.map_or(0, |at_wall_ms| at_wall_ms.saturating_sub(self.wall_ms));
         self.in_ms(delay_ms.min(DURATION_MS_MAX))
     }
 

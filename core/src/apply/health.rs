@@ -17,29 +17,30 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        gpu: &str,
+        gpu_uuid: &str,
         reason: &str,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        if !node.facts.devices.iter().any(|device| device.uuid == gpu) {
-            let problem = detail::no_such_gpu(&node.name, gpu);
+        if !node.facts.devices.iter().any(|device| device.uuid == gpu_uuid) {
+            let problem = detail::no_such_gpu(&node.name, gpu_uuid);
             return Err(Rejection::invalid("gpu", problem));
         }
         if reason.len() > REASON_BYTES_MAX {
             let problem = detail::text_too_long(REASON_BYTES_MAX);
             return Err(Rejection::invalid("reason", problem));
         }
-        let others = node.held_back.iter().filter(|held| *held.gpu != *gpu).count();
-        if others >= HELD_BACK_MAX {
-            let what = detail::too_many_drained_gpus();
-            return Err(Rejection::LimitReached { what, limit: HELD_BACK_MAX as u64 });
+        let other_drained_count =
+            node.held_back.iter().filter(|drained| *drained.gpu != *gpu_uuid).count();
+        if other_drained_count >= HELD_BACK_MAX {
+            let problem = detail::too_many_drained_gpus();
+            return Err(Rejection::LimitReached { what: problem, limit: HELD_BACK_MAX as u64 });
         }
         let since_wall_ms = context.wall_ms;
-        let held = HeldBack { gpu: gpu.into(), reason: reason.into(), since_wall_ms };
-        let drained = &mut self.nodes[id].held_back;
-        match drained.iter_mut().find(|held| *held.gpu == *gpu) {
-            Some(old) => old.reason = held.reason,
-            None => drained.push(held),
+        let new_entry = HeldBack { gpu: gpu_uuid.into(), reason: reason.into(), since_wall_ms };
+        let drained_gpus = &mut self.nodes[id].held_back;
+        match drained_gpus.iter_mut().find(|drained| *drained.gpu == *gpu_uuid) {
+            Some(old_entry) => old_entry.reason = new_entry.reason,
+            None => drained_gpus.push(new_entry),
         }
         context.changed(Object::Node(id));
         Ok(Reply::Done)
@@ -50,20 +51,20 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        gpu: &str,
+        gpu_uuid: &str,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        let known = node.facts.devices.iter().any(|device| device.uuid == gpu);
-        if !known && !node.held_back.iter().any(|held| *held.gpu == *gpu) {
-            let problem = detail::no_such_gpu(&node.name, gpu);
+        let is_in_inventory = node.facts.devices.iter().any(|device| device.uuid == gpu_uuid);
+        if !is_in_inventory && !node.held_back.iter().any(|drained| *drained.gpu == *gpu_uuid) {
+            let problem = detail::no_such_gpu(&node.name, gpu_uuid);
             return Err(Rejection::invalid("gpu", problem));
         }
-        self.nodes[id].held_back.retain(|held| *held.gpu != *gpu);
+        self.nodes[id].held_back.retain(|drained| *drained.gpu != *gpu_uuid);
         self.request_health_check(context, id);
         Ok(Reply::Done)
     }
 
-    /// Requests a health check from a node.
+    /// Handles an operator's request for a health check. Fails if the node does not exist.
     pub(super) fn check_node(
         &mut self,
         context: &mut Context,
@@ -90,8 +91,14 @@ impl State {
     }
 
     /// Updates a node's health from its new inventory, and lifts its cordon if it passed a due
-    /// check. `previous_check` is the last check that it had completed before this inventory.
-    pub(super) fn settle_health(&mut self, context: &mut Context, id: NodeId, previous_check: u32) {
+    /// check. `previous_check_number` is that of the last check that the node had completed before
+    /// this inventory.
+    pub(super) fn settle_health(
+        &mut self,
+        context: &mut Context,
+        id: NodeId,
+        previous_check_number: u32,
+    ) {
         let node = &mut self.nodes[id];
         node.unwell = self.pools[node.pool].is_unwell(&node.facts);
         node.setup_due = self.pools[node.pool].is_setup_due(&node.facts, node.machine.is_some());
@@ -100,10 +107,11 @@ impl State {
         }
         let node = &mut self.nodes[id];
         let Some(cordon) = node.cordon.as_ref().filter(|_| node.cordoned) else { return };
-        // Only the latest requested check counts, if it was due and has just completed.
+        // A check counts only if it is the latest one requested, was due, and has just completed.
         let is_due = cordon.check_at_ms <= context.now_ms;
-        let is_done = node.facts.checked == node.check && node.facts.checked != previous_check;
-        if !is_due || !is_done {
+        let has_just_completed =
+            node.facts.checked == node.check && node.facts.checked != previous_check_number;
+        if !is_due || !has_just_completed {
             return;
         }
         if node.unwell {
@@ -125,16 +133,17 @@ impl State {
         }
     }
 
-    /// Sets the time at which a cordoned node is asked to check itself.
+    /// Schedules the next health check of a cordoned node. The delay doubles with each repeated
+    /// cordon.
     pub(super) fn set_cordon_timer(&mut self, context: &Context, id: NodeId) {
         let node = &mut self.nodes[id];
         let doublings = node.cordons.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
-        let at_ms = context.in_ms(CORDON_MS << doublings);
+        let check_at_ms = context.in_ms(CORDON_MS << doublings);
         // Mutant: a cordoned node is never checked again.
         if let Some(cordon) = node.cordon.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
             self.timers.unset(cordon.check_at_ms, Timer::Check(id));
-            cordon.check_at_ms = at_ms;
-            self.timers.set(at_ms, Timer::Check(id));
+            cordon.check_at_ms = check_at_ms;
+            self.timers.set(check_at_ms, Timer::Check(id));
         }
     }
 }
@@ -146,8 +155,8 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
         let problem = detail::too_many(conditions.len(), CONDITIONS_MAX);
         return Err(Rejection::invalid("conditions", problem));
     }
-    let key = |condition: &Condition| (condition.kind, condition.device);
-    if !conditions.is_sorted_by(|a, b| key(a) < key(b)) {
+    let sort_key = |condition: &Condition| (condition.kind, condition.device);
+    if !conditions.is_sorted_by(|earlier, later| sort_key(earlier) < sort_key(later)) {
         let problem = detail::conditions_unsorted();
         return Err(Rejection::invalid("conditions", problem));
     }
@@ -156,8 +165,8 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
             let problem = detail::entry_too_long(CONDITION_BYTES_MAX);
             return Err(Rejection::invalid("conditions", problem));
         }
-        let device = condition.device.map(usize::from);
-        if device.is_some_and(|device| device >= inventory.devices.len()) {
+        let device_index = condition.device.map(usize::from);
+        if device_index.is_some_and(|device_index| device_index >= inventory.devices.len()) {
             return Err(Rejection::invalid("conditions", detail::condition_of_unknown_gpu()));
         }
     }

@@ -1,12 +1,12 @@
-//! Workspaces, pools, queues, limits, settings and volumes.
+//! The cluster's configuration: workspaces, pools, queues, quotas, settings and volumes.
 //!
 //! An object cannot be removed while another one refers to it, and those named `default` can never
-//! be removed. Removing an object also removes its limits and the roles in it.
+//! be removed. Removing an object also removes its quotas and the roles in it.
 
-use super::Context;
 use super::cluster::DEFAULT;
 use super::image::check_images;
 use super::validation::{at_most_bytes, between, check_capacity, check_name};
+use super::{Context, QUOTED_CHARS_MAX};
 use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
     Scope, Setup, SetupId, capability, check_needs,
@@ -33,13 +33,13 @@ impl State {
         match command {
             Holder::AddWorkspace(name) => self.add_workspace(context, name),
             Holder::RemoveWorkspace(id) => self.remove_workspace(context, *id),
-            Holder::AddPool(name, set) => self.add_pool(context, name, set),
-            Holder::SetPool(id, set) => self.set_pool(context, *id, set),
+            Holder::AddPool(name, settings) => self.add_pool(context, name, settings),
+            Holder::SetPool(id, settings) => self.set_pool(context, *id, settings),
             Holder::RemovePool(id) => self.remove_pool(context, *id),
-            Holder::AddQueue(name, set) => self.add_queue(context, name, set),
-            Holder::SetQueue(id, set) => self.set_queue(context, *id, set),
+            Holder::AddQueue(name, settings) => self.add_queue(context, name, settings),
+            Holder::SetQueue(id, settings) => self.set_queue(context, *id, settings),
             Holder::RemoveQueue(id) => self.remove_queue(context, *id),
-            Holder::SetLimit(scope, limit) => self.set_limit(context, *scope, *limit),
+            Holder::SetLimit(scope, quota) => self.set_limit(context, *scope, *quota),
             Holder::SetSetting(name, value) => self.set_setting(context, name, value.as_deref()),
             Holder::AddMount { workspace, name, definition } => {
                 self.add_mount(context, *workspace, name, definition)
@@ -56,8 +56,8 @@ impl State {
         name: &str,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
-        if let Some(taken) = self.workspaces.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Workspace(taken)));
+        if let Some(existing) = self.workspaces.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Workspace(existing)));
         }
         check_capacity(detail::too_many_workspaces, self.workspaces.len(), HOLDERS_MAX)?;
         let workspace = Workspace { name: name.into(), jobs: 0, holds: 0 };
@@ -71,25 +71,25 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let object = Object::Workspace(id);
         let workspace = self.workspaces.get(id).ok_or(Rejection::NotFound(object))?;
-        let Workspace { name, jobs, holds } = workspace.clone();
+        let Workspace { name, jobs: job_count, holds: object_count } = workspace.clone();
         check_not_default(object, &name)?;
-        if jobs + holds > 0 {
-            let what = detail::workspace_not_empty(jobs, holds);
-            return Err(Rejection::InUse(object, what));
+        if job_count + object_count > 0 {
+            let problem = detail::workspace_not_empty(job_count, object_count);
+            return Err(Rejection::InUse(object, problem));
         }
         self.check_unreserved(object)?;
         self.workspaces.remove(id, &name);
         self.close_accounts(id);
         self.remove_budgets(BudgetScope::Workspace(id));
         self.holdings.set_limit(LimitScope::Workspace(id), None);
-        let has_role = self
+        let users_with_role = self
             .principals
             .iter()
             .filter(|(_, user)| user.grants.iter().any(|grant| grant.workspace == Some(id)));
-        let has_role: Vec<_> = has_role.map(|(user, _)| user).collect();
-        for user in has_role {
-            self.principals[user].grants.retain(|grant| grant.workspace != Some(id));
-            context.changed(Object::User(user));
+        let user_ids: Vec<_> = users_with_role.map(|(user_id, _)| user_id).collect();
+        for user_id in user_ids {
+            self.principals[user_id].grants.retain(|grant| grant.workspace != Some(id));
+            context.changed(Object::User(user_id));
         }
         context.changed(object);
         Ok(Reply::Done)
@@ -99,19 +99,19 @@ impl State {
         &mut self,
         context: &mut Context,
         name: &str,
-        set: &PoolChange,
+        settings: &PoolChange,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
-        self.check_pool_settings(set)?;
-        if let Some(taken) = self.pools.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Pool(taken)));
+        self.check_pool_settings(settings)?;
+        if let Some(existing) = self.pools.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Pool(existing)));
         }
         check_capacity(detail::too_many_pools, self.pools.len(), HOLDERS_MAX)?;
-        let set = merge_pool_settings(set, PoolChange::default());
+        let settings = merge_pool_settings(settings, PoolChange::default());
         let pool = Pool {
             name: name.into(),
-            able: self.required_capabilities(&set),
-            set,
+            able: self.required_capabilities(&settings),
+            set: settings,
             nodes: 0,
             floor: None,
             setup: None,
@@ -125,48 +125,57 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PoolId,
-        set: &PoolChange,
+        change: &PoolChange,
     ) -> Result<Reply, Rejection> {
-        self.check_pool_settings(set)?;
+        self.check_pool_settings(change)?;
         let pool = self.pools.get(id).ok_or(Rejection::NotFound(Object::Pool(id)))?;
-        self.pools[id].set = merge_pool_settings(set, pool.set.clone());
+        self.pools[id].set = merge_pool_settings(change, pool.set.clone());
         self.settle_pool(context, id);
         Ok(Reply::Done)
     }
 
-    /// Recomputes a pool's requirements, and the health of its nodes, after they may have changed.
+    /// Recomputes which capabilities a pool requires, and which of its nodes are healthy, after a
+    /// change of its settings or volumes.
     fn settle_pool(&mut self, context: &mut Context, id: PoolId) {
         self.pools[id].able = self.required_capabilities(&self.pools[id].set);
         let pool = self.pools[id].clone();
         // A node takes no new work until it has checked each required path and found it.
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
-        let unhealthy = pool_nodes.map(|(id, node)| (id, node.unwell, pool.is_unwell(&node.facts)));
-        let changed: Vec<_> = unhealthy.filter(|(_, before, after)| before != after).collect();
-        for (node, _, unhealthy) in changed {
-            self.nodes[node].unwell = unhealthy;
-            context.changed(Object::Node(node));
-            if unhealthy {
-                self.reclaim_node(context, node);
+        let health_changes: Vec<_> = pool_nodes
+            .filter_map(|(node_id, node)| {
+                let is_unhealthy = pool.is_unwell(&node.facts);
+                (is_unhealthy != node.unwell).then_some((node_id, is_unhealthy))
+            })
+            .collect();
+        for (node_id, is_unhealthy) in health_changes {
+            self.nodes[node_id].unwell = is_unhealthy;
+            context.changed(Object::Node(node_id));
+            if is_unhealthy {
+                self.reclaim_node(context, node_id);
             }
         }
         context.changed(Object::Pool(id));
     }
 
     /// The capabilities that a pool's nodes need for its volumes and network restrictions.
-    fn required_capabilities(&self, set: &PoolChange) -> Option<Vec<Box<str>>> {
-        if set.mounts.is_none() && set.networks.is_none() {
+    fn required_capabilities(&self, settings: &PoolChange) -> Option<Vec<Box<str>>> {
+        if settings.mounts.is_none() && settings.networks.is_none() {
             return None;
         }
-        let volumes = set.mounts.iter().flatten().filter_map(|mount| self.volume_of(mount));
-        let capabilities = volumes.flat_map(|volume| {
-            let saves = volume.has_server() && !volume.read_only;
-            let kind = capability::of_mount(&volume.kind);
-            let tuned = volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
-            let saves = saves.then(|| capability::SAVE.into());
-            [volume.answers, saves, tuned, Some(kind)].into_iter().flatten()
+        let volumes = settings.mounts.iter().flatten().filter_map(|mount| self.volume_of(mount));
+        let volume_capabilities = volumes.flat_map(|volume| {
+            let saves_results = volume.has_server() && !volume.read_only;
+            let mount_capability = capability::of_mount(&volume.kind);
+            let tuning_capability =
+                volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
+            let save_capability = saves_results.then(|| capability::SAVE.into());
+            [volume.answers, save_capability, tuning_capability, Some(mount_capability)]
+                .into_iter()
+                .flatten()
         });
+        let egress_capability = settings.networks.as_ref().map(|_| capability::EGRESS.into());
         let mut capabilities: Vec<Box<str>> =
-            capabilities.chain(set.networks.as_ref().map(|_| capability::EGRESS.into())).collect();
+            volume_capabilities.chain(egress_capability).collect();
         capabilities.sort_unstable();
         capabilities.dedup();
         Some(capabilities)
@@ -207,42 +216,48 @@ impl State {
     }
 
     /// Validates a pool's settings.
-    fn check_pool_settings(&self, set: &PoolChange) -> Result<(), Rejection> {
-        at_most_bytes("description", set.description.as_bytes(), REASON_BYTES_MAX)?;
-        if let Some(Err(problem)) = set.needs.as_deref().map(check_needs) {
+    fn check_pool_settings(&self, settings: &PoolChange) -> Result<(), Rejection> {
+        at_most_bytes("description", settings.description.as_bytes(), REASON_BYTES_MAX)?;
+        if let Some(Err(problem)) = settings.needs.as_deref().map(check_needs) {
             return Err(Rejection::invalid("needs", problem));
         }
-        let mounts = set.mounts.as_deref().unwrap_or_default();
+        let mounts = settings.mounts.as_deref().unwrap_or_default();
         let paths: Vec<String> = mounts.iter().map(|mount| mount.path.clone()).collect();
         check_needs(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
-        let key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
-        if let Some(unknown) = mounts.iter().find(|mount| !self.mount_names.contains(&key(mount))) {
-            let name = self.key_of(Object::Workspace(unknown.workspace));
-            let shown = detail::quote(&unknown.name, 80);
-            return Err(Rejection::invalid("mounts", detail::no_such_volume(name, shown)));
+        let volume_key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
+        if let Some(unknown_mount) =
+            mounts.iter().find(|mount| !self.mount_names.contains(&volume_key(mount)))
+        {
+            let workspace_key = self.key_of(Object::Workspace(unknown_mount.workspace));
+            let quoted_name = detail::quote(&unknown_mount.name, QUOTED_CHARS_MAX);
+            let problem = detail::no_such_volume(workspace_key, quoted_name);
+            return Err(Rejection::invalid("mounts", problem));
         }
         for (index, mount) in mounts.iter().enumerate() {
-            if let Some(other) =
+            if let Some(earlier_mount) =
                 mounts[..index].iter().find(|earlier| overlap(&earlier.path, &mount.path))
             {
-                let problem = detail::mounts_overlap(&mount.path, &other.path);
+                let problem = detail::mounts_overlap(&mount.path, &earlier_mount.path);
                 return Err(Rejection::invalid("mounts", problem));
             }
             self.check_volume_secret(mount.workspace, self.volume_of(mount))?;
         }
-        if let Some(policy) = &set.networks {
+        if let Some(policy) = &settings.networks {
             between("networks", policy.allow.len().max(policy.deny.len()), 0, NETWORKS_MAX)?;
-            let invalid = |entry| detail::not_a_network(detail::quote(entry, 80));
-            policy.rules([]).map_err(|entry| Rejection::invalid("networks", invalid(entry)))?;
+            let invalid_network =
+                |entry| detail::not_a_network(detail::quote(entry, QUOTED_CHARS_MAX));
+            policy
+                .rules([])
+                .map_err(|entry| Rejection::invalid("networks", invalid_network(entry)))?;
         }
-        check_images(set)?;
-        if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
+        check_images(settings)?;
+        if let Some(fence_ms) = settings.fence_ms.filter(|duration_ms| *duration_ms > 0) {
             between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
-        if set.lease_ms == 0 {
+        if settings.lease_ms == 0 {
             return Ok(());
         }
-        between("lease_ms", set.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
+        between("lease_ms", settings.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     }
 
     /// The pools that mount a volume for all of their jobs.
@@ -250,13 +265,13 @@ impl State {
         let is_same_volume = |pool_mount: &PoolMount| {
             pool_mount.workspace == mount.workspace && *pool_mount.name == *mount.name
         };
-        let pools = self.pools.iter();
-        let pools = pools.filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_same_volume));
-        pools.map(|(id, _)| id).collect()
+        let mounts_volume = |pool: &Pool| pool.set.mounts.iter().flatten().any(is_same_volume);
+        self.pools.iter().filter(|(_, pool)| mounts_volume(pool)).map(|(id, _)| id).collect()
     }
 
-    /// Sets a pool's setup. From this command on, nodes that have not run it take no new work, even
-    /// before they receive it. An identical setup is no change, and does not run again.
+    /// Sets the setup that each node of a pool must run before it takes work. From this command on,
+    /// nodes that have not run it take no new work, even before they receive it. An identical setup
+    /// is no change, and does not run again.
     fn set_setup(
         &mut self,
         context: &mut Context,
@@ -274,20 +289,24 @@ impl State {
         pool.setup_id = pool.setup_id.next(setup);
         let pool = pool.clone();
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
-        let due = pool_nodes.map(|(id, node)| {
-            (id, node.setup_due, pool.is_setup_due(&node.facts, node.machine.is_some()))
-        });
-        let changed: Vec<_> = due.filter(|(_, before, after)| before != after).collect();
-        for (node, _, due) in changed {
-            self.nodes[node].setup_due = due;
-            context.changed(Object::Node(node));
-            if due {
-                self.reclaim_node(context, node);
+        let setup_changes: Vec<_> = pool_nodes
+            .filter_map(|(node_id, node)| {
+                let is_setup_due = pool.is_setup_due(&node.facts, node.machine.is_some());
+                (is_setup_due != node.setup_due).then_some((node_id, is_setup_due))
+            })
+            .collect();
+        for (node_id, is_setup_due) in setup_changes {
+            self.nodes[node_id].setup_due = is_setup_due;
+            context.changed(Object::Node(node_id));
+            if is_setup_due {
+                self.reclaim_node(context, node_id);
             }
         }
         context.changed(Object::Pool(id));
-        // The setup may install a driver for GPUs that no machine has reported so far.
-        self.forget_measurements(context, id, true);
+        // Measure the pool's shapes again: the setup may install a driver for GPUs that no machine
+        // has reported so far.
+        let discard_all = true;
+        self.forget_measurements(context, id, discard_all);
         Ok(Reply::Done)
     }
 
@@ -295,16 +314,16 @@ impl State {
         let object = Object::Pool(id);
         let pool = self.pools.get(id).ok_or(Rejection::NotFound(object))?;
         let name = pool.name.clone();
-        let nodes = pool.nodes;
+        let node_count = pool.nodes;
         check_not_default(object, &name)?;
         self.check_no_machines(id)?;
         self.check_unreserved(object)?;
-        if nodes > 0 {
-            return Err(Rejection::InUse(object, detail::pool_not_empty(nodes)));
+        if node_count > 0 {
+            return Err(Rejection::InUse(object, detail::pool_not_empty(node_count)));
         }
-        if let Some(user) = self.user_of_pool(id) {
-            let user = self.key_of(user);
-            return Err(Rejection::InUse(object, detail::pool_referenced(user)));
+        if let Some(referrer) = self.user_of_pool(id) {
+            let referrer_key = self.key_of(referrer);
+            return Err(Rejection::InUse(object, detail::pool_referenced(referrer_key)));
         }
         self.pools.remove(id, &name);
         self.managed_pools.remove(&id);
@@ -317,11 +336,11 @@ impl State {
     /// A queue or an unfinished job that refers to a pool, if any.
     fn user_of_pool(&self, id: PoolId) -> Option<Object> {
         let mut queues = self.queues.iter();
-        if let Some((queue, _)) = queues.find(|(_, queue)| queue.set.pools.contains(&id)) {
-            return Some(Object::Queue(queue));
+        if let Some((queue_id, _)) = queues.find(|(_, queue)| queue.set.pools.contains(&id)) {
+            return Some(Object::Queue(queue_id));
         }
-        let mut jobs = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-        let job = jobs.find(|(_, job)| {
+        let mut unfinished_jobs = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
+        let job = unfinished_jobs.find(|(_, job)| {
             let mut shapes = std::iter::once(&job.plan.shape).chain(&job.plan.any_of);
             shapes.any(|shape| shape.pool == Some(id))
         });
@@ -332,15 +351,15 @@ impl State {
         &mut self,
         context: &mut Context,
         name: &str,
-        set: &QueueChange,
+        settings: &QueueChange,
     ) -> Result<Reply, Rejection> {
         check_name(self.feature_level, "name", name)?;
-        self.check_queue_settings(set)?;
-        if let Some(taken) = self.queues.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Queue(taken)));
+        self.check_queue_settings(settings)?;
+        if let Some(existing) = self.queues.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Queue(existing)));
         }
         check_capacity(detail::too_many_queues, self.queues.len(), HOLDERS_MAX)?;
-        let queue = Queue { name: name.into(), set: set.clone(), jobs: 0 };
+        let queue = Queue { name: name.into(), set: settings.clone(), jobs: 0 };
         Ok(announce_created(context, Object::Queue(self.queues.push(name, queue))))
     }
 
@@ -348,13 +367,13 @@ impl State {
         &mut self,
         context: &mut Context,
         id: QueueId,
-        set: &QueueChange,
+        change: &QueueChange,
     ) -> Result<Reply, Rejection> {
-        self.check_queue_settings(set)?;
+        self.check_queue_settings(change)?;
         let queue = self.queues.get_mut(id).ok_or(Rejection::NotFound(Object::Queue(id)))?;
-        let capacity_order = set.capacity_order.or(queue.set.capacity_order);
-        let policy = set.policy.or(queue.set.policy);
-        queue.set = QueueChange { capacity_order, policy, ..set.clone() };
+        let capacity_order = change.capacity_order.or(queue.set.capacity_order);
+        let policy = change.policy.or(queue.set.policy);
+        queue.set = QueueChange { capacity_order, policy, ..change.clone() };
         context.changed(Object::Queue(id));
         self.reclaim_queue(context, id);
         Ok(Reply::Done)
@@ -364,11 +383,11 @@ impl State {
         let object = Object::Queue(id);
         let queue = self.queues.get(id).ok_or(Rejection::NotFound(object))?;
         let name = queue.name.clone();
-        let jobs = queue.jobs;
+        let job_count = queue.jobs;
         check_not_default(object, &name)?;
-        if jobs > 0 {
-            let what = detail::queue_not_empty(jobs);
-            return Err(Rejection::InUse(object, what));
+        if job_count > 0 {
+            let problem = detail::queue_not_empty(job_count);
+            return Err(Rejection::InUse(object, problem));
         }
         self.queues.remove(id, &name);
         self.holdings.set_limit(LimitScope::Queue(id), None);
@@ -378,29 +397,30 @@ impl State {
     }
 
     /// Validates a queue's settings.
-    fn check_queue_settings(&self, set: &QueueChange) -> Result<(), Rejection> {
-        between("priority", set.priority, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
-        super::sharing::check_policy(set.policy())?;
-        let job_max = set.job_priority_max;
-        between("job_priority_max", job_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
-        let max_ms = set.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
-        between("time_limit_max_ms", max_ms, 1, DURATION_MS_MAX)?;
-        between("time_limit_default_ms", set.time_limit_default_ms.unwrap_or(1), 1, max_ms)?;
-        between("pools", set.pools.len(), 0, HOLDERS_MAX)?;
-        let mut pools = set.pools.clone();
+    fn check_queue_settings(&self, settings: &QueueChange) -> Result<(), Rejection> {
+        between("priority", settings.priority, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
+        super::sharing::check_policy(settings.policy())?;
+        let job_priority_max = settings.job_priority_max;
+        between("job_priority_max", job_priority_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
+        let time_limit_max_ms = settings.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
+        between("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
+        let time_limit_default_ms = settings.time_limit_default_ms.unwrap_or(1);
+        between("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
+        between("pools", settings.pools.len(), 0, HOLDERS_MAX)?;
+        let mut pools = settings.pools.clone();
         pools.sort_unstable();
         if pools.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(Rejection::invalid("pools", detail::duplicate_pool()));
         }
-        let absent = pools.into_iter().find(|pool| self.pools.get(*pool).is_none());
-        absent.map_or(Ok(()), |pool| Err(Rejection::NotFound(Object::Pool(pool))))
+        let missing_pool = pools.into_iter().find(|pool| self.pools.get(*pool).is_none());
+        missing_pool.map_or(Ok(()), |pool| Err(Rejection::NotFound(Object::Pool(pool))))
     }
 
     fn set_limit(
         &mut self,
         context: &mut Context,
         scope: LimitScope,
-        limit: Option<HolderLimit>,
+        quota: Option<HolderLimit>,
     ) -> Result<Reply, Rejection> {
         let (exists, object) = match scope {
             LimitScope::Queue(id) | LimitScope::EachOwner(id) => {
@@ -412,7 +432,7 @@ impl State {
         if !exists {
             return Err(Rejection::NotFound(object));
         }
-        self.holdings.set_limit(scope, limit);
+        self.holdings.set_limit(scope, quota);
         context.changed(object);
         self.reclaim_limited(context, scope);
         Ok(Reply::Done)
@@ -457,8 +477,8 @@ impl State {
         check_name(self.feature_level, "name", name)?;
         at_most_bytes("definition", definition.as_bytes(), DEFINITION_BYTES_MAX)?;
         let key = (workspace, Box::from(name));
-        if let Some(taken) = self.mount_names.get(&key) {
-            return Err(Rejection::AlreadyExists(Object::Mount(*taken)));
+        if let Some(existing) = self.mount_names.get(&key) {
+            return Err(Rejection::AlreadyExists(Object::Mount(*existing)));
         }
         check_capacity(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
         let mount = Mount { workspace, name: name.into(), definition: definition.into() };
@@ -494,8 +514,8 @@ impl State {
         let object = Object::Mount(id);
         let mount = self.mounts.get(id).ok_or(Rejection::NotFound(object))?;
         if let Some(pool) = self.pools_with(mount).first() {
-            let pool = self.key_of(Object::Pool(*pool));
-            return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool)));
+            let pool_key = self.key_of(Object::Pool(*pool));
+            return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool_key)));
         }
         let mount = self.mounts.remove(id).ok_or(Rejection::NotFound(object))?;
         self.mount_names.remove(&(mount.workspace, mount.name));
@@ -519,13 +539,28 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
 
 /// A pool's settings after a change. Fields that the change omits keep their values, so that a
 /// client that does not know them cannot remove them.
-fn merge_pool_settings(set: &PoolChange, before: PoolChange) -> PoolChange {
-    let needs = set.needs.clone().or(before.needs).filter(|needs| !needs.is_empty());
-    let mounts = set.mounts.clone().or(before.mounts).filter(|mounts| !mounts.is_empty());
-    let fence_ms = set.fence_ms.or(before.fence_ms).filter(|ms| *ms > 0);
-    let isolation = set.isolation.or(before.isolation);
-    let image = set.image.clone().or(before.image).filter(|image| !image.is_empty());
-    let preload = set.preload.clone().or(before.preload).filter(|images| !images.is_empty());
-    let networks = set.networks.clone().or(before.networks).filter(|policy| !policy.is_empty());
-    PoolChange { needs, mounts, fence_ms, isolation, image, preload, networks, ..set.clone() }
+fn merge_pool_settings(change: &PoolChange, old_settings: PoolChange) -> PoolChange {
+    let required_paths = change
+        .needs
+        .clone()
+        .or(old_settings.needs)
+        .filter(|required_paths| !required_paths.is_empty());
+    let mounts = change.mounts.clone().or(old_settings.mounts).filter(|mounts| !mounts.is_empty());
+    let fence_ms = change.fence_ms.or(old_settings.fence_ms).filter(|duration_ms| *duration_ms > 0);
+    let isolation = change.isolation.or(old_settings.isolation);
+    let image = change.image.clone().or(old_settings.image).filter(|image| !image.is_empty());
+    let preload =
+        change.preload.clone().or(old_settings.preload).filter(|images| !images.is_empty());
+    let networks =
+        change.networks.clone().or(old_settings.networks).filter(|policy| !policy.is_empty());
+    PoolChange {
+        needs: required_paths,
+        mounts,
+        fence_ms,
+        isolation,
+        image,
+        preload,
+        networks,
+        ..change.clone()
+    }
 }

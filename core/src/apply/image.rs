@@ -1,6 +1,6 @@
 //! Container images: the pinned digest of an attempt, and a pool's image settings (docs/adr/0050).
 
-use super::Context;
+use super::{Context, QUOTED_CHARS_MAX};
 use crate::command::{Object, PoolChange, Rejection, Reply};
 use crate::detail;
 use crate::state::State;
@@ -14,47 +14,45 @@ impl State {
         &mut self,
         context: &mut Context,
         node: NodeId,
-        id: AllocationId,
+        allocation_id: AllocationId,
         digest: Digest,
     ) -> Result<Reply, Rejection> {
-        let allocation = self.allocations.get(id);
-        let (job, attempt) = allocation
-            .filter(|allocation| allocation.shares.iter().any(|share| share.node == node))
+        let allocation = self.allocations.get(allocation_id);
+        let (job_id, attempt) = allocation
+            .filter(|allocation| allocation.shares.iter().any(|assignment| assignment.node == node))
             .and_then(|allocation| Some((allocation.job, allocation.attempt()?)))
-            .filter(|(job, _)| self.jobs[*job].plan.has_image())
-            .ok_or(Rejection::NotFound(Object::Allocation(id)))?;
-        self.jobs[job].pin_image(attempt, digest);
-        context.changed(Object::Job(job));
+            .filter(|(job_id, _)| self.jobs[*job_id].plan.has_image())
+            .ok_or(Rejection::NotFound(Object::Allocation(allocation_id)))?;
+        self.jobs[job_id].pin_image(attempt, digest);
+        context.changed(Object::Job(job_id));
         Ok(Reply::Done)
     }
 }
 
-/// Checks the images of a pool.
-pub(super) fn check_images(set: &PoolChange) -> Result<(), Rejection> {
-    let check = |field: &'static str, text: &str| {
+/// Validates a pool's default image, and the images that its nodes preload.
+pub(super) fn check_images(settings: &PoolChange) -> Result<(), Rejection> {
+    let check_image = |field: &'static str, text: &str| {
+        let quoted_text = || detail::quote(text, QUOTED_CHARS_MAX);
         let problem = match text.parse::<Reference>() {
-            _ if text == HOST => detail::image_is_host(detail::quote(text, 80)),
-            Err(error) => {
-                detail::invalid_image(detail::quote(text, 80), &error.key, error.to_string())
-            }
-            Ok(Reference::File(_)) if field == "preload" => {
-                detail::preload_of_file(detail::quote(text, 80))
-            }
+            _ if text == HOST => detail::image_is_host(quoted_text()),
+            Err(error) => detail::invalid_image(quoted_text(), &error.key, error.to_string()),
+            Ok(Reference::File(_)) if field == "preload" => detail::preload_of_file(quoted_text()),
             Ok(Reference::File(file)) if !file.path.starts_with('/') => {
-                detail::image_path_relative(detail::quote(text, 80))
+                detail::image_path_relative(quoted_text())
             }
             Ok(Reference::File(_) | Reference::Registry(_)) => return Ok(()),
         };
         Err(Rejection::invalid(field, problem))
     };
-    let preload = set.preload.as_deref().unwrap_or_default();
+    let preload = settings.preload.as_deref().unwrap_or_default();
     if preload.len() > IMAGES_PRELOADED_MAX {
         let problem = detail::too_many_images(preload.len(), IMAGES_PRELOADED_MAX);
         return Err(Rejection::invalid("preload", problem));
     }
-    set.image
+    settings
+        .image
         .iter()
         .filter(|image| !image.is_empty())
-        .try_for_each(|image| check("image", image))?;
-    preload.iter().try_for_each(|image| check("preload", image))
+        .try_for_each(|image| check_image("image", image))?;
+    preload.iter().try_for_each(|image| check_image("preload", image))
 }

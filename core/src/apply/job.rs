@@ -19,14 +19,14 @@ impl State {
     ) -> Result<Reply, Rejection> {
         match command {
             JobCommand::Submit(submit) => {
-                let request = context
+                let request_id = context
                     .request
                     .ok_or_else(|| Rejection::invalid("request", detail::missing_request_id()))?;
                 let owner = context.user()?;
-                self.submit(context, owner, request, submit)
+                self.submit(context, owner, request_id, submit)
             }
-            JobCommand::Replace { job, revision, new } => {
-                self.replace(context, *job, *revision, new)
+            JobCommand::Replace { job, revision, new: replacement } => {
+                self.replace(context, *job, *revision, replacement)
             }
             JobCommand::Adjust { job, change } => self.adjust(context, *job, change),
             JobCommand::Cancel { job, tasks, reason } => {
@@ -47,7 +47,7 @@ impl State {
         }
     }
 
-    /// Fails unless the job exists and has not ended.
+    /// Fails unless the job exists and is unfinished.
     fn check_unfinished(&self, id: JobId) -> Result<(), Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         if job.state.is_terminal() {
@@ -56,6 +56,7 @@ impl State {
         Ok(())
     }
 
+    /// Changes a job's priority, time limit or `array.max_running`.
     fn adjust(
         &mut self,
         context: &mut Context,
@@ -65,26 +66,27 @@ impl State {
         self.check_unfinished(id)?;
         let job = &self.jobs[id];
         let queue = job.queue;
-        let place = job.place(id);
+        let pending_key = job.place(id);
         if let Some(priority) = change.priority {
             self.check_priority(queue, priority)?;
         }
-        let limit_ms = change.time_limit_ms.map(|limit_ms| (limit_ms > 0).then_some(limit_ms));
-        if let Some(limit_ms) = limit_ms {
+        // The outer `None` keeps the time limit. The inner `None`, requested as 0, removes it.
+        let new_limit_ms = change.time_limit_ms.map(|limit_ms| (limit_ms > 0).then_some(limit_ms));
+        if let Some(limit_ms) = new_limit_ms {
             self.check_time_limit(queue, limit_ms)?;
         }
         if change.running_max.is_some() && job.plan.array.is_none() {
             return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
-        self.pending.remove(&place);
+        self.pending.remove(&pending_key);
         let job = &mut self.jobs[id];
         job.revision += 1;
-        let plan = job.plan.make_mut();
-        plan.priority = change.priority.unwrap_or(plan.priority);
-        if let (Some(array), Some(max)) = (&mut plan.array, change.running_max) {
-            array.running_max = (max > 0).then_some(max);
+        let compiled = job.plan.make_mut();
+        compiled.priority = change.priority.unwrap_or(compiled.priority);
+        if let (Some(array), Some(running_max)) = (&mut compiled.array, change.running_max) {
+            array.running_max = (running_max > 0).then_some(running_max);
         }
-        if let Some(limit_ms) = limit_ms {
+        if let Some(limit_ms) = new_limit_ms {
             self.move_time_limit(context, id, limit_ms);
         }
         if change.running_max.is_some() {
@@ -97,10 +99,10 @@ impl State {
 
     /// Changes a job's time limit, and moves the deadlines of its running attempts accordingly.
     fn move_time_limit(&mut self, context: &mut Context, id: JobId, limit_ms: Option<u64>) {
-        let old_ms = self.jobs[id].plan.time_limit_ms;
+        let old_limit_ms = self.jobs[id].plan.time_limit_ms;
         self.jobs[id].plan.make_mut().time_limit_ms = limit_ms;
         let tasks = self.jobs[id].tasks.iter();
-        let mut running: Vec<_> = tasks
+        let mut running_allocations: Vec<_> = tasks
             .filter_map(|(_, status)| match status.phase {
                 Phase::Running(allocation) => Some(allocation),
                 Phase::Blocked
@@ -113,17 +115,18 @@ impl State {
                 | Phase::Cancelled => None,
             })
             .collect();
-        running.dedup();
-        for allocation in running {
-            self.shift_time_limit(allocation, old_ms, limit_ms);
+        running_allocations.dedup();
+        for allocation in running_allocations {
+            self.shift_time_limit(allocation, old_limit_ms, limit_ms);
             if self.feature_level >= feature::NODE_FAULTS {
-                // The nodes also enforce the limit.
+                // The nodes also enforce the limit, so they need the new one.
                 self.push_desired(context, allocation);
             }
         }
     }
 
-    /// Stops running tasks. A cancel also ends pending ones.
+    /// Cancels or requeues tasks, depending on `cause`. Both stop running tasks; a cancel also
+    /// finishes pending ones.
     fn end_tasks(
         &mut self,
         context: &mut Context,
@@ -139,14 +142,14 @@ impl State {
         if range.len == 0 || range.first < job_tasks.first || range.end() > job_tasks.end() {
             return Err(Rejection::invalid("tasks", detail::tasks_out_of_range(range, job_tasks)));
         }
-        let stopped = self.stop_tasks(context, id, range, cause);
-        if cause == ExitCause::Cancelled && stopped > 0 {
-            let by = context.actor;
+        let affected_count = self.stop_tasks(context, id, range, cause);
+        if cause == ExitCause::Cancelled && affected_count > 0 {
+            let actor = context.actor;
             let reason = reason.into();
-            self.jobs[id].note_cancel(Cancel { tasks: range, by, reason });
+            self.jobs[id].note_cancel(Cancel { tasks: range, by: actor, reason });
         }
         context.changed(Object::Job(id));
-        Ok(Reply::Tasks(stopped))
+        Ok(Reply::Tasks(affected_count))
     }
 
     pub(super) fn hold(
@@ -186,11 +189,11 @@ impl State {
         self.check_unfinished(id)?;
         check_reason(reason)?;
         self.jobs[id].waits.suspended = Some(reason.into());
-        let blocked = self.block_tasks(context, id);
+        let blocked_count = self.block_tasks(context, id);
         let range = self.jobs[id].tasks.range();
-        let stopped = self.stop_tasks(context, id, range, ExitCause::Suspended);
+        let stopped_count = self.stop_tasks(context, id, range, ExitCause::Suspended);
         context.changed(Object::Job(id));
-        Ok(Reply::Tasks(blocked + stopped))
+        Ok(Reply::Tasks(blocked_count + stopped_count))
     }
 
     fn resume(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
@@ -204,8 +207,8 @@ impl State {
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
-    /// Admits an exec session next to a task's ranks. The agent decides which attempt that is, and
-    /// whether it is running yet.
+    /// Admits an exec session next to a task's ranks. The agent decides which attempt the session
+    /// joins, and whether that attempt is running yet.
     fn interact(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
@@ -231,43 +234,45 @@ impl State {
         copy
     }
 
-    /// Re-evaluates a job's whole-job dependencies: its tasks are unblocked, keep waiting, or fail.
+    /// Re-evaluates the dependencies of a job on whole other jobs, as opposed to their single
+    /// tasks. Its tasks are unblocked, keep waiting, or fail.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
-        let satisfied =
-            job.plan.after.whole().map(|(other, required)| self.satisfies(other, required));
-        let satisfied: Vec<_> = satisfied.collect();
+        let dependencies = job.plan.after.whole();
+        // Whether each dependency is satisfied; `None` while its job is unfinished.
+        let outcomes: Vec<_> =
+            dependencies.map(|(other_job, required)| self.satisfies(other_job, required)).collect();
         let range = job.tasks.range();
-        if satisfied.contains(&Some(false)) {
+        if outcomes.contains(&Some(false)) {
             let cause = Some(ExitCause::DependencyFailed);
             let is_pending = |phase: Phase| phase.state().is_pending();
             self.move_tasks(context, id, range, is_pending, Phase::Failed, cause);
             return;
         }
-        let unresolved = satisfied.iter().filter(|answer| answer.is_none()).count();
-        let unresolved = u32::try_from(unresolved).unwrap_or(u32::MAX);
-        if self.jobs[id].waits.jobs != unresolved {
-            self.jobs[id].waits.jobs = unresolved;
+        let unresolved_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        let unresolved_count = u32::try_from(unresolved_count).unwrap_or(u32::MAX);
+        if self.jobs[id].waits.jobs != unresolved_count {
+            self.jobs[id].waits.jobs = unresolved_count;
         }
-        if unresolved == 0 {
+        if unresolved_count == 0 {
             self.unblock_tasks(context, id, range);
         }
     }
 
-    /// Queues the tasks from `first` on whose back-off has expired.
-    pub(super) fn end_backoff(&mut self, context: &mut Context, id: JobId, first: u32) {
+    /// Queues the consecutive tasks from `first_task` on whose back-off has expired.
+    pub(super) fn end_backoff(&mut self, context: &mut Context, id: JobId, first_task: u32) {
         let Some(job) = self.jobs.get(id) else { return };
-        let end = job.tasks.range().end();
-        if first >= end {
+        let tasks_end = job.tasks.range().end();
+        if first_task >= tasks_end {
             return;
         }
         let now_ms = context.now_ms;
         let is_due = |phase: Phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= now_ms);
-        let runs = job.tasks.within(TaskRange::between(first, end));
-        let last = runs.take_while(|(_, status)| is_due(status.phase)).last();
-        if let Some((run, _)) = last {
-            let range = TaskRange::between(first, run.end());
-            self.move_tasks(context, id, range, |_| true, Phase::Queued, None);
+        let statuses = job.tasks.within(TaskRange::between(first_task, tasks_end));
+        let last_due = statuses.take_while(|(_, status)| is_due(status.phase)).last();
+        if let Some((last_due_range, _)) = last_due {
+            let due_tasks = TaskRange::between(first_task, last_due_range.end());
+            self.move_tasks(context, id, due_tasks, |_| true, Phase::Queued, None);
         }
     }
 }

@@ -17,6 +17,7 @@ use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 type Proof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
 
 impl State {
+    /// Admits a new coordinator, which does not vote yet. A repeated request gets the same id.
     pub(super) fn join_member(
         &mut self,
         context: &mut Context,
@@ -34,33 +35,38 @@ impl State {
             let problem = detail::level_unsupported(level_max, self.feature_level);
             return Err(Rejection::invalid("level_max", problem));
         }
-        let has_address =
+        let uses_address =
             |(_, member): &(&MemberId, &Member)| !member.leaves && &*member.address == address;
-        if let Some((id, _)) = self.members.iter().find(has_address) {
+        if let Some((id, _)) = self.members.iter().find(uses_address) {
             let problem = detail::address_taken(id);
             return Err(Rejection::invalid("address", problem));
         }
-        // Founders have no records, so count one more. Agents reject a list longer than
-        // `MEMBERS_MAX`.
+        // The founding coordinator has no record, so count one more. Agents reject a list of more
+        // than `MEMBERS_MAX` coordinators.
         check_capacity(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
-        let last = self.member_last.max(self.highest_voter());
-        let id = last
+        let last_id = self.member_last.max(self.highest_voter());
+        let id = last_id
             .checked_add(1)
             .map(MemberId)
-            .ok_or(limit_reached(detail::member_ids_exhausted(), last))?;
-        let ends_ms = self.tokens.get(&token).map_or(0, |token| token.ends_ms);
+            .ok_or(limit_reached(detail::member_ids_exhausted(), last_id))?;
+        let token_expires_at_ms = self.tokens.get(&token).map_or(0, |token| token.ends_ms);
         self.redeem_token(context, token, secret_sha256, is_member_scope)?;
-        let joined =
-            Joined { token, secret_sha256: *secret_sha256, key_sha256: *key_sha256, ends_ms };
+        let join_record = Joined {
+            token,
+            secret_sha256: *secret_sha256,
+            key_sha256: *key_sha256,
+            ends_ms: token_expires_at_ms,
+        };
         self.member_last = id.0;
         let address = address.into();
-        let member = Member { address, joined: Some(joined), votes: false, leaves: false };
+        let member = Member { address, joined: Some(join_record), votes: false, leaves: false };
         self.members.insert(id, member);
         context.changed(Object::Member(id));
         Ok(Reply::Member(id))
     }
 
-    /// The coordinator that joined with this token and key, until the token would have expired.
+    /// The coordinator that joined with this token and key. `None` once the token's lifetime is
+    /// over, or if that coordinator is leaving.
     #[must_use]
     pub fn member_of(
         &self,
@@ -69,25 +75,29 @@ impl State {
         key_sha256: &[u8; 32],
     ) -> Option<MemberId> {
         let now_ms = self.now_ms();
-        let found = self.members.iter().find(|(_, member)| {
-            let joined = member.joined.as_ref().filter(|joined| joined.ends_ms > now_ms);
+        let matching_member = self.members.iter().find(|(_, member)| {
+            let join_record =
+                member.joined.as_ref().filter(|join_record| join_record.ends_ms > now_ms);
             !member.leaves
-                && joined.is_some_and(|joined| joined.matches(token, secret_sha256, key_sha256))
+                && join_record.is_some_and(|join_record| {
+                    join_record.matches(token, secret_sha256, key_sha256)
+                })
         });
-        found.map(|(id, _)| *id)
+        matching_member.map(|(id, _)| *id)
     }
 
-    /// The coordinators that must understand every log entry: voters, and those that have joined.
-    /// Excludes those that are leaving, which may be permanently down.
+    /// The coordinators that must support the feature level, because they apply every log entry:
+    /// the voters, and those that have joined. Excludes those that are leaving, which may be
+    /// permanently down.
     #[must_use]
     pub fn must_understand(&self) -> BTreeSet<MemberId> {
-        let Membership { voters, joint, .. } = &self.membership;
+        let Membership { voters, joint: new_voters, .. } = &self.membership;
         let ids = voters
             .iter()
-            .chain(joint.iter().flatten())
+            .chain(new_voters.iter().flatten())
             .chain(self.members.iter().map(|(id, _)| id));
-        let leaves = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
-        ids.filter(|id| !leaves(id)).copied().collect()
+        let is_leaving = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
+        ids.filter(|id| !is_leaving(id)).copied().collect()
     }
 
     /// Whether a coordinator has left the cluster. Ids are never reused, so it cannot return.
@@ -102,8 +112,8 @@ impl State {
         context: &mut Context,
         id: MemberId,
     ) -> Result<Reply, Rejection> {
-        let known = self.members.get(&id).cloned();
-        match known {
+        let record = self.members.get(&id).cloned();
+        match record {
             Some(member) if !member.leaves => {
                 self.members.insert(id, Member { votes: true, ..member });
             }
@@ -115,38 +125,41 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Marks a coordinator as leaving, unless it is the last voter.
     pub(super) fn remove_member(
         &mut self,
         context: &mut Context,
         id: MemberId,
     ) -> Result<Reply, Rejection> {
         let object = Object::Member(id);
-        let votes = self.membership.is_voter(id);
-        let known = self.members.get(&id).cloned();
-        if known.is_none() && !votes {
+        let is_voter = self.membership.is_voter(id);
+        let record = self.members.get(&id).cloned();
+        if record.is_none() && !is_voter {
             return Err(Rejection::NotFound(object));
         }
         let voters = self.membership.joint.as_ref().unwrap_or(&self.membership.voters);
-        let leaves = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
-        if votes && !voters.iter().any(|other| *other != id && !leaves(other)) {
-            let state = detail::last_voter();
-            return Err(Rejection::WrongState(object, state));
+        let is_leaving = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
+        if is_voter && !voters.iter().any(|other| *other != id && !is_leaving(other)) {
+            let problem = detail::last_voter();
+            return Err(Rejection::WrongState(object, problem));
         }
-        let founder = || Member { address: "".into(), joined: None, votes: true, leaves: true };
-        let member = known.map_or_else(founder, |known| Member { leaves: true, ..known });
+        let founder_record =
+            || Member { address: "".into(), joined: None, votes: true, leaves: true };
+        let member = record.map_or_else(founder_record, |record| Member { leaves: true, ..record });
         self.members.insert(id, member);
         context.changed(object);
         Ok(Reply::Done)
     }
 
-    /// The highest id among the voters. A state from an earlier release records no other member
-    /// ids.
+    /// The highest id among the voters. A state from an earlier release records no other
+    /// coordinator ids.
     pub(super) fn highest_voter(&self) -> u64 {
-        let old = &self.membership.voters;
-        let new = &self.membership.joint;
-        old.iter().chain(new.iter().flatten()).map(|id| id.0).max().unwrap_or(0)
+        let old_voters = &self.membership.voters;
+        let new_voters = &self.membership.joint;
+        old_voters.iter().chain(new_voters.iter().flatten()).map(|id| id.0).max().unwrap_or(0)
     }
 
+    /// Drops the record of a leaving coordinator, once it is no longer a voter.
     pub(super) fn member_left(
         &mut self,
         context: &mut Context,

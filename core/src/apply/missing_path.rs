@@ -1,4 +1,5 @@
-//! Missing paths: whether the node or the job is at fault, and which other nodes are asked.
+//! Paths that a job did not find on a node. Other nodes are asked to check the path: if they have
+//! it, the node is at fault and the task moves; otherwise the job is at fault.
 
 use super::Context;
 use crate::feature;
@@ -12,42 +13,46 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::state::NodeState;
 
 impl State {
-    /// Decides whether tasks that failed on a missing path are retried on another node. Returns
-    /// `None` if the ordinary retry rules apply.
+    /// Records that tasks failed on a missing path, requests checks of it, and decides whether they
+    /// are retried on another node. Returns `None` if the ordinary retry rules apply.
     pub(super) fn judge_missing_path(
         &mut self,
         context: &mut Context,
-        id: JobId,
-        run: TaskRange,
-        allocation: AllocationId,
+        job_id: JobId,
+        tasks: TaskRange,
+        allocation_id: AllocationId,
         cause: ExitCause,
     ) -> Option<Elsewhere> {
-        // Below this level, a missing path is always the job's fault.
-        let job = self.jobs.get(id).filter(|_| self.feature_level >= feature::REQUIRED_PATHS)?;
+        // Below the feature level `REQUIRED_PATHS`, a missing path is always the job's fault.
+        let job =
+            self.jobs.get(job_id).filter(|_| self.feature_level >= feature::REQUIRED_PATHS)?;
         let path = job.plan.needs.as_ref()?.missed(cause)?.to_string();
-        let node = node_with_exit(self.allocations.get(allocation)?, cause)?;
+        let node = node_with_exit(self.allocations.get(allocation_id)?, cause)?;
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix.clone());
         let path_index = self.missing_at(&path, login, context.now_ms);
         let is_new_node = !self.missing[path_index].knows(node);
-        if self.missing[path_index].miss(node, context.now_ms, context.wall_ms) {
+        let is_check_renumbered =
+            self.missing[path_index].miss(node, context.now_ms, context.wall_ms);
+        if is_check_renumbered {
             self.push_path_checks(context, path_index);
         }
         self.set_missing_timer(context.now_ms);
-        // Compare each new node that lacks the path with others: most nodes may lack it.
+        // Ask further nodes whenever a new node is blamed: it may turn out that most nodes lack the
+        // path.
         let is_node_fault =
-            self.missing_path_verdict(path_index, id, context.now_ms) == Verdict::Node;
+            self.missing_path_verdict(path_index, job_id, context.now_ms) == Verdict::Node;
         if is_new_node && is_node_fault
-            || self.count_asked_nodes(path_index, id, node) < MISSING_ASKED
+            || self.count_asked_nodes(path_index, job_id, node) < MISSING_ASKED
         {
-            self.request_path_checks(context, id, node, path_index);
+            self.request_path_checks(context, job_id, node, path_index);
         }
-        match self.missing_path_verdict(path_index, id, context.now_ms) {
+        match self.missing_path_verdict(path_index, job_id, context.now_ms) {
             Verdict::Node => Some(Elsewhere::Now),
             Verdict::Job => None,
             Verdict::Open => {
-                let waits = &mut self.missing[path_index].waits;
-                if waits.len() < MISSING_WAITS_MAX {
-                    waits.push((id, run));
+                let waiting_tasks = &mut self.missing[path_index].waits;
+                if waiting_tasks.len() < MISSING_WAITS_MAX {
+                    waiting_tasks.push((job_id, tasks));
                 }
                 Some(Elsewhere::After(MISSING_ASKED_MS))
             }
@@ -55,50 +60,57 @@ impl State {
     }
 
     /// Whether the node or the job is at fault for a missing path.
-    fn missing_path_verdict(&self, path_index: usize, id: JobId, now_ms: u64) -> Verdict {
-        self.verdict(&self.missing[path_index], &self.jobs[id], now_ms)
+    fn missing_path_verdict(&self, path_index: usize, job_id: JobId, now_ms: u64) -> Verdict {
+        self.verdict(&self.missing[path_index], &self.jobs[job_id], now_ms)
     }
 
     /// How many other nodes that the job could use were asked to check the path.
-    fn count_asked_nodes(&self, path_index: usize, id: JobId, node: NodeId) -> usize {
-        let others = self.missing[path_index].nodes.iter().map(|(other, _)| *other);
-        others.filter(|other| *other != node && self.could_use(&self.jobs[id], *other)).count()
+    fn count_asked_nodes(&self, path_index: usize, job_id: JobId, failing_node: NodeId) -> usize {
+        let checking_nodes = self.missing[path_index].nodes.iter().map(|(node_id, _)| *node_id);
+        checking_nodes
+            .filter(|node_id| {
+                *node_id != failing_node && self.could_use(&self.jobs[job_id], *node_id)
+            })
+            .count()
     }
 
     /// Requests a check of the path from a few other nodes that the job could use.
     fn request_path_checks(
         &mut self,
         context: &mut Context,
-        id: JobId,
-        node: NodeId,
+        job_id: JobId,
+        failing_node: NodeId,
         path_index: usize,
     ) {
         // Start after the failing node, so that the same nodes are not always chosen.
-        let after = self.nodes.iter().filter(|(other, _)| *other > node);
-        let before = self.nodes.iter().filter(|(other, _)| *other < node);
-        let others = after.chain(before).filter(|(other, candidate)| {
+        let later_nodes = self.nodes.iter().filter(|(node_id, _)| *node_id > failing_node);
+        let earlier_nodes = self.nodes.iter().filter(|(node_id, _)| *node_id < failing_node);
+        let candidates = later_nodes.chain(earlier_nodes).filter(|(node_id, candidate)| {
             candidate.state == NodeState::Up
                 && !candidate.is_away(context.now_ms)
-                && !self.missing[path_index].knows(*other)
-                && self.could_use(&self.jobs[id], *other)
+                && !self.missing[path_index].knows(*node_id)
+                && self.could_use(&self.jobs[job_id], *node_id)
         });
-        let asked: Vec<NodeId> = others.map(|(other, _)| other).take(MISSING_ASKED).collect();
-        if asked.is_empty() {
+        let nodes_to_ask: Vec<NodeId> =
+            candidates.map(|(node_id, _)| node_id).take(MISSING_ASKED).collect();
+        if nodes_to_ask.is_empty() {
             return;
         }
         self.missing[path_index].asked_ms = context.now_ms;
-        for other in asked {
-            self.missing[path_index].see(other, PathStatus::Asked);
-            self.bump(context, other);
+        for node_id in nodes_to_ask {
+            self.missing[path_index].see(node_id, PathStatus::Asked);
+            self.bump(context, node_id);
         }
         // The failing node also checks, so that the cluster learns when the path appears there.
-        self.bump(context, node);
+        self.bump(context, failing_node);
     }
 
     /// Sends new desired sets to the nodes that check a path, after the check has changed.
     fn push_path_checks(&mut self, context: &mut Context, path_index: usize) {
         let nodes: Vec<NodeId> = self.missing[path_index].nodes.iter().map(|(id, _)| *id).collect();
-        nodes.into_iter().for_each(|id| self.bump(context, id));
+        for id in nodes {
+            self.bump(context, id);
+        }
     }
 
     /// Records the results of the path checks that a node has reported.
@@ -106,12 +118,13 @@ impl State {
         if self.missing.is_empty() {
             return;
         }
-        let facts = self.nodes[id].facts.clone();
-        for missing in self.missing.iter_mut().filter(|missing| missing.knows(id)) {
-            let reported = facts.looked.iter().flatten().find(|result| result.look == missing.look);
-            match reported.map(|result| &result.lack) {
-                Some(None) => missing.see(id, PathStatus::There),
-                Some(Some(lack)) => missing.lack(id, lack, context.wall_ms),
+        let inventory = self.nodes[id].facts.clone();
+        for record in self.missing.iter_mut().filter(|record| record.knows(id)) {
+            let check_result =
+                inventory.looked.iter().flatten().find(|result| result.look == record.look);
+            match check_result.map(|result| &result.lack) {
+                Some(None) => record.see(id, PathStatus::There),
+                Some(Some(path_error)) => record.lack(id, path_error, context.wall_ms),
                 None => {}
             }
         }
@@ -120,27 +133,31 @@ impl State {
 
     /// Drops the path check results of a removed node.
     pub(super) fn forget_path_results(&mut self, context: &mut Context, id: NodeId) {
-        self.missing.iter_mut().for_each(|missing| missing.nodes.retain(|(node, _)| *node != id));
+        self.missing.iter_mut().for_each(|record| record.nodes.retain(|(node, _)| *node != id));
         self.settle_missing(context);
     }
 
-    /// Resolves the waiting tasks for which the fault is now known, and drops obsolete records.
+    /// Resolves the waiting tasks for which it is now known whether the node or the job is at
+    /// fault, and drops obsolete records.
     fn settle_missing(&mut self, context: &mut Context) {
         for path_index in 0..self.missing.len() {
-            let waits = std::mem::take(&mut self.missing[path_index].waits);
-            for (id, run) in waits {
-                if self.jobs.get(id).is_none() {
+            let waiting_tasks = std::mem::take(&mut self.missing[path_index].waits);
+            for (job_id, tasks) in waiting_tasks {
+                if self.jobs.get(job_id).is_none() {
                     continue;
                 }
-                match self.missing_path_verdict(path_index, id, context.now_ms) {
-                    Verdict::Open => self.missing[path_index].waits.push((id, run)),
-                    Verdict::Node => self.resolve_waiting_tasks(context, id, run, true),
-                    Verdict::Job => self.resolve_waiting_tasks(context, id, run, false),
+                let verdict = self.missing_path_verdict(path_index, job_id, context.now_ms);
+                match verdict {
+                    Verdict::Open => self.missing[path_index].waits.push((job_id, tasks)),
+                    Verdict::Node | Verdict::Job => {
+                        let is_node_fault = verdict == Verdict::Node;
+                        self.resolve_waiting_tasks(context, job_id, tasks, is_node_fault);
+                    }
                 }
             }
         }
-        for id in self.forget_missing(context.now_ms) {
-            self.bump(context, id);
+        for node_id in self.forget_missing(context.now_ms) {
+            self.bump(context, node_id);
         }
     }
 
@@ -152,44 +169,49 @@ impl State {
 
     /// Sets the timer for the next expiry of a missing path's record.
     fn set_missing_timer(&mut self, now_ms: u64) {
-        let expiries = self.missing.iter().flat_map(|missing| {
-            [MISSING_MS, MISSING_KEPT_MS].map(|kept_ms| missing.at_ms.saturating_add(kept_ms))
+        let expiry_times_ms = self.missing.iter().flat_map(|record| {
+            [MISSING_MS, MISSING_KEPT_MS]
+                .map(|retention_ms| record.at_ms.saturating_add(retention_ms))
         });
-        if let Some(at_ms) = expiries.filter(|at_ms| *at_ms > now_ms).min() {
+        if let Some(at_ms) = expiry_times_ms.filter(|at_ms| *at_ms > now_ms).min() {
             self.timers.set(at_ms, Timer::Missing);
         }
     }
 
-    /// Ends the wait of tasks for path checks: requeues them if `elsewhere`, and otherwise applies
-    /// their job's retry policy.
+    /// Ends the wait of tasks for path checks. Requeues them if the node is at fault, and otherwise
+    /// applies their job's retry policy.
     fn resolve_waiting_tasks(
         &mut self,
         context: &mut Context,
-        id: JobId,
-        run: TaskRange,
-        elsewhere: bool,
+        job_id: JobId,
+        tasks: TaskRange,
+        is_node_fault: bool,
     ) {
-        let mut from = run.first;
-        while let Some((part, status)) = self.jobs[id].tasks.next_run(from, run.end()) {
-            from = part.end();
-            let needs = self.jobs[id].plan.needs.as_ref();
-            let cause = status
-                .cause
-                .filter(|cause| needs.is_some_and(|needs| needs.missed(*cause).is_some()));
+        let mut next_task = tasks.first;
+        while let Some((subrange, status)) =
+            self.jobs[job_id].tasks.next_run(next_task, tasks.end())
+        {
+            next_task = subrange.end();
+            let required_paths = self.jobs[job_id].plan.needs.as_ref();
+            let cause = status.cause.filter(|cause| {
+                required_paths.is_some_and(|required_paths| required_paths.missed(*cause).is_some())
+            });
             let (Some(cause), Phase::Backoff(_)) = (cause, status.phase) else { continue };
-            if elsewhere {
-                self.set_tasks(context, id, part, TaskStatus { phase: Phase::Queued, ..status });
+            if is_node_fault {
+                let new_status = TaskStatus { phase: Phase::Queued, ..status };
+                self.set_tasks(context, job_id, subrange, new_status);
                 continue;
             }
-            let settled = Tries { elsewhere: None, ..status.tries };
-            let verdict = decide(self.feature_level, cause, &self.jobs[id].plan.retry, settled);
-            self.apply_verdict(context, id, part, status, cause, verdict);
+            let tries_without_moves = Tries { elsewhere: None, ..status.tries };
+            let policy = &self.jobs[job_id].plan.retry;
+            let verdict = decide(self.feature_level, cause, policy, tries_without_moves);
+            self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
     }
 }
 
-/// The first node whose share exited with `cause`.
+/// The first node whose assignment exited with `cause`.
 fn node_with_exit(allocation: &Allocation, cause: ExitCause) -> Option<NodeId> {
-    let share = allocation.shares.iter().find(|share| share.exit == Some(cause))?;
-    Some(share.node)
+    let assignment = allocation.shares.iter().find(|assignment| assignment.exit == Some(cause))?;
+    Some(assignment.node)
 }

@@ -38,31 +38,35 @@ impl State {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Suspect)
             }
-            NodeCommand::Lost(lost) => self.mark_lost(context, lost),
+            NodeCommand::Lost(loss) => self.mark_lost(context, loss),
             NodeCommand::Returned { node, lease } => {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Up)
             }
             NodeCommand::Lift(lift) => self.lift_lease_promises(context, lift),
-            NodeCommand::Maintenance { node, for_ms } => {
-                self.set_maintenance(context, *node, *for_ms)
+            NodeCommand::Maintenance { node, for_ms: duration_ms } => {
+                self.set_maintenance(context, *node, *duration_ms)
             }
-            NodeCommand::GoesDown { node, for_ms } => {
-                self.prepare_shutdown(context, *node, *for_ms)
+            NodeCommand::GoesDown { node, for_ms: duration_ms } => {
+                self.prepare_shutdown(context, *node, *duration_ms)
             }
-            NodeCommand::Notice { node, plan } => self.set_notice(context, *node, plan.as_ref()),
+            NodeCommand::Notice { node, plan: notice } => {
+                self.set_notice(context, *node, notice.as_ref())
+            }
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }
             NodeCommand::Back(node) => self.mark_agent_back(context, *node),
-            NodeCommand::Drain { node, plan } => self.drain(context, *node, plan),
+            NodeCommand::Drain { node, plan: request } => self.drain(context, *node, request),
             NodeCommand::Undrain(node) => self.undrain(context, *node),
             NodeCommand::ConfirmDead(node) => self.confirm_dead(context, *node),
             NodeCommand::Remove(node) => self.remove_node(context, *node),
-            NodeCommand::DrainGpu { node, gpu, reason } => {
-                self.drain_gpu(context, *node, gpu, reason)
+            NodeCommand::DrainGpu { node, gpu: gpu_uuid, reason } => {
+                self.drain_gpu(context, *node, gpu_uuid, reason)
             }
-            NodeCommand::UndrainGpu { node, gpu } => self.undrain_gpu(context, *node, gpu),
+            NodeCommand::UndrainGpu { node, gpu: gpu_uuid } => {
+                self.undrain_gpu(context, *node, gpu_uuid)
+            }
             NodeCommand::Check(node) => self.check_node(context, *node),
         }
     }
@@ -71,6 +75,8 @@ impl State {
         self.nodes.get(id).ok_or(Rejection::NotFound(Object::Node(id)))
     }
 
+    /// Admits a new node: with a pool's join token, or as a machine that the cluster has ordered. A
+    /// machine that has already joined gets the same node again.
     fn join(
         &mut self,
         context: &mut Context,
@@ -91,11 +97,11 @@ impl State {
             let Node { lease, generation, .. } = self.nodes[id];
             return Ok(Reply::Node { node: id, lease, generation });
         }
-        if let Some(taken) = self.nodes.find(name) {
-            return Err(Rejection::AlreadyExists(Object::Node(taken)));
+        if let Some(existing) = self.nodes.find(name) {
+            return Err(Rejection::AlreadyExists(Object::Node(existing)));
         }
-        if let Some((taken, _)) = self.machine_named(name).filter(|_| machine.is_none()) {
-            return Err(Rejection::AlreadyExists(Object::Machine(taken)));
+        if let Some((existing, _)) = self.machine_named(name).filter(|_| machine.is_none()) {
+            return Err(Rejection::AlreadyExists(Object::Machine(existing)));
         }
         check_capacity(detail::too_many_nodes, self.nodes.len(), limits::NODES_MAX)?;
         let pool = match machine {
@@ -122,16 +128,15 @@ impl State {
         machine: Option<MachineId>,
         inventory: &Inventory,
     ) -> Reply {
-        let facts = inventory.clone();
         let lease = LeaseId(1);
         let generation = Generation(1);
-        let device_parts = Shared::from(vec![0; facts.devices.len()]);
-        let unwell = self.pools[pool].is_unwell(&facts);
-        let setup_due = self.pools[pool].is_setup_due(&facts, machine.is_some());
+        let device_parts = Shared::from(vec![0; inventory.devices.len()]);
+        let is_unhealthy = self.pools[pool].is_unwell(inventory);
+        let is_setup_due = self.pools[pool].is_setup_due(inventory, machine.is_some());
         let node = Node {
             name: name.into(),
             pool,
-            facts: Shared::from(facts),
+            facts: Shared::from(inventory.clone()),
             state: NodeState::Up,
             lease,
             generation,
@@ -150,8 +155,8 @@ impl State {
             cordon: None,
             cordons: 0,
             check: 0,
-            unwell,
-            setup_due,
+            unwell: is_unhealthy,
+            setup_due: is_setup_due,
             failing_ms: None,
             losses: None,
             boot_before: None,
@@ -160,10 +165,10 @@ impl State {
             machine,
         };
         let id = self.nodes.push(name, node);
-        let gpus = inventory.devices.len() as u32;
+        let gpu_count = inventory.devices.len() as u32;
         let pool = &mut self.pools[pool];
         pool.nodes += 1;
-        pool.floor = Some(Floor::with(pool.floor, &inventory.amounts, gpus));
+        pool.floor = Some(Floor::with(pool.floor, &inventory.amounts, gpu_count));
         if let Some(sizes) = &mut pool.sizes {
             Size::add(sizes, &inventory.amounts, &inventory.devices);
         }
@@ -183,32 +188,32 @@ impl State {
         let node = self.node(id)?;
         check_inventory(inventory)?;
         let pool = node.pool;
-        let rebooted = node.facts.boot != inventory.boot
+        let has_rebooted = node.facts.boot != inventory.boot
             || mutant!("change_is_boot") && node.facts.amounts != inventory.amounts;
         let mut device_pairs = node.facts.devices.iter().zip(&inventory.devices);
-        let in_order = inventory.devices.len() >= node.facts.devices.len()
+        let keeps_device_order = inventory.devices.len() >= node.facts.devices.len()
             && device_pairs.all(|(old, new)| old.uuid == new.uuid);
-        if !rebooted && !in_order {
+        if !has_rebooted && !keeps_device_order {
             let problem = detail::devices_reordered();
             return Err(Rejection::invalid("devices", problem));
         }
-        if rebooted {
+        if has_rebooted {
             self.note_loss(context, id, |_, _| true);
             self.note_boot(context, id, inventory);
             self.clear_node(context, id);
         }
         let node = &mut self.nodes[id];
-        let previous_check = node.facts.checked;
+        let previous_check_number = node.facts.checked;
         let is_resized =
             node.facts.amounts != inventory.amounts || node.facts.devices != inventory.devices;
-        let facts = inventory.clone();
-        node.device_parts.make_mut().resize(facts.devices.len(), 0);
-        node.facts = Shared::from(facts);
+        node.device_parts.make_mut().resize(inventory.devices.len(), 0);
+        node.facts = Shared::from(inventory.clone());
         let lease = node.lease;
         let generation = node.generation;
-        self.settle_health(context, id, previous_check);
+        self.settle_health(context, id, previous_check_number);
         self.note_path_results(context, id);
-        // Every new node reports once, and measuring takes time for each node of the pool.
+        // Recompute the sizes only if necessary: that visits every node of the pool, and every new
+        // node sends an update.
         if is_resized || self.pools[pool].sizes.is_none() || self.feature_level < feature::SHARING {
             self.measure_pool(pool);
         }
@@ -219,28 +224,29 @@ impl State {
         Ok(Reply::Node { node: id, lease, generation })
     }
 
-    /// Recomputes the node sizes of a pool. A managed pool has sizes even while it is empty.
+    /// Recomputes the node sizes of a pool, and its smallest node. The shapes of a managed pool
+    /// count too, so it has sizes even while it is empty.
     pub(super) fn measure_pool(&mut self, pool: PoolId) {
         let records_sizes = self.feature_level >= feature::NODE_FAULTS;
-        let mut floor = None;
+        let mut smallest_node = None;
         let mut sizes = Vec::new();
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
-            let gpus = node.facts.devices.len() as u32;
-            floor = Some(Floor::with(floor, &node.facts.amounts, gpus));
+            let gpu_count = node.facts.devices.len() as u32;
+            smallest_node = Some(Floor::with(smallest_node, &node.facts.amounts, gpu_count));
             Size::add(&mut sizes, &node.facts.amounts, &node.facts.devices);
         }
         for shape in
             self.managed_pools.get(&pool).into_iter().flat_map(|managed| managed.known_resources())
         {
-            floor = Some(Floor::with(floor, &shape.amounts, shape.gpus.into()));
+            smallest_node = Some(Floor::with(smallest_node, &shape.amounts, shape.gpus.into()));
             Size::add(&mut sizes, &shape.amounts, &shape.devices());
         }
         let pool = &mut self.pools[pool];
-        pool.floor = floor;
+        pool.floor = smallest_node;
         pool.sizes = records_sizes.then_some(sizes);
     }
 
-    /// Rejects a command that refers to a superseded lease.
+    /// Returns the node, or rejects a command that refers to a superseded lease.
     fn check_lease(&self, id: NodeId, lease: LeaseId) -> Result<&Node, Rejection> {
         let node = self.node(id)?;
         if node.lease == lease { Ok(node) } else { Err(Rejection::Stale(Object::Node(id))) }
@@ -255,8 +261,8 @@ impl State {
         lease: LeaseId,
     ) -> Result<(), Rejection> {
         if self.check_lease(id, lease)?.is_away(context.now_ms) {
-            let state = detail::in_maintenance();
-            return Err(Rejection::WrongState(Object::Node(id), state));
+            let problem = detail::in_maintenance();
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
         Ok(())
     }
@@ -266,31 +272,32 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        to: NodeState,
+        new_state: NodeState,
     ) -> Result<Reply, Rejection> {
         let node = &mut self.nodes[id];
-        if !node.state.may_become(to) {
+        if !node.state.may_become(new_state) {
             return Err(Rejection::WrongState(Object::Node(id), detail::node_state(node.state)));
         }
-        node.state = to;
-        context.events.push(Event::Node { node: id, state: to });
+        node.state = new_state;
+        context.events.push(Event::Node { node: id, state: new_state });
         Ok(Reply::Done)
     }
 
-    /// Marks a node `Lost`, after a majority has promised never to renew its lease. Its shares are
-    /// abandoned, except those of jobs with `tolerant` isolation.
-    fn mark_lost(&mut self, context: &mut Context, lost: &Lost) -> Result<Reply, Rejection> {
-        let id = lost.node;
-        // Even if the agent is back: ranks that ran when it left rely on the whole maintenance
-        // window.
-        if self.check_lease(id, lost.lease)?.maintenance_until_ms > context.now_ms {
-            let state = detail::maintenance_not_over();
-            return Err(Rejection::WrongState(Object::Node(id), state));
+    /// Marks a node `Lost`, after a majority of the coordinators has promised never to renew its
+    /// lease. Its assignments are abandoned, except those of jobs with `tolerant` isolation, which
+    /// get `TOLERANCE_MS` to return.
+    fn mark_lost(&mut self, context: &mut Context, loss: &Lost) -> Result<Reply, Rejection> {
+        let id = loss.node;
+        // Refuse until the maintenance window ends, even if the agent is back: ranks that were
+        // running when it left rely on the whole window.
+        if self.check_lease(id, loss.lease)?.maintenance_until_ms > context.now_ms {
+            let problem = detail::maintenance_not_over();
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        let next = lost.next_lease(self.nodes[id].lease, self.membership.id);
-        let next = next.ok_or(Rejection::Stale(Object::Node(id)))?;
+        let next_lease = loss.next_lease(self.nodes[id].lease, self.membership.id);
+        let next_lease = next_lease.ok_or(Rejection::Stale(Object::Node(id)))?;
         self.transition_node(context, id, NodeState::Lost)?;
-        self.nodes[id].lease = next;
+        self.nodes[id].lease = next_lease;
         self.bump(context, id);
         let is_tolerant =
             |state: &State, job| state.jobs[job].plan.isolation.class == IsolationClass::Tolerant;
@@ -309,56 +316,59 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Cancels the tolerance timers of a node's earlier losses. They would fire while its ranks
-    /// rely on the period of the latest loss.
+    /// Cancels the timers that limit how long `tolerant` jobs outlive a node's earlier losses. They
+    /// would fire too early: the node's ranks rely on the full period from the latest loss.
     fn forget_tolerance(&mut self, id: NodeId) {
-        let earlier = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
-        for (at_ms, timer) in earlier.collect::<Vec<_>>() {
+        let earlier_timers = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
+        for (at_ms, timer) in earlier_timers.collect::<Vec<_>>() {
             self.timers.unset(at_ms, timer);
         }
     }
 
-    /// Issues a new lease, which voids promises about the old one that did not lead to the node's
-    /// loss.
+    /// Issues a new lease to a node that was not marked `Lost`, although some coordinators promised
+    /// not to renew its old lease. Those promises do not cover the new one.
     fn lift_lease_promises(
         &mut self,
         context: &mut Context,
         lift: &Lift,
     ) -> Result<Reply, Rejection> {
         let id = lift.node;
-        let next = lift.next_lease(self.node(id)?.lease);
-        let next = next.ok_or(Rejection::Stale(Object::Node(id)))?;
+        let next_lease = lift.next_lease(self.node(id)?.lease);
+        let next_lease = next_lease.ok_or(Rejection::Stale(Object::Node(id)))?;
         if self.nodes[id].state == NodeState::Suspect {
             self.transition_node(context, id, NodeState::Up)?;
         }
-        self.nodes[id].lease = next;
+        self.nodes[id].lease = next_lease;
         self.bump(context, id);
         let node = &self.nodes[id];
         Ok(Reply::Node { node: id, lease: node.lease, generation: node.generation })
     }
 
+    /// Starts or extends a node's maintenance window. A `duration_ms` of 0 ends it.
     fn set_maintenance(
         &mut self,
         context: &mut Context,
         id: NodeId,
-        for_ms: u64,
+        duration_ms: u64,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.state == NodeState::Lost {
             return Err(Rejection::WrongState(Object::Node(id), detail::node_state(node.state)));
         }
-        if for_ms > limits::MAINTENANCE_MS_MAX {
-            let problem = detail::duration_too_long(for_ms, limits::MAINTENANCE_MS_MAX);
+        if duration_ms > limits::MAINTENANCE_MS_MAX {
+            let problem = detail::duration_too_long(duration_ms, limits::MAINTENANCE_MS_MAX);
             return Err(Rejection::invalid("for_ms", problem));
         }
-        // Only the node's agent knows whether ranks still rely on the maintenance window.
-        if for_ms == 0 && context.actor != Actor::Node(id) {
+        // Only the node's agent may end the window, since only it knows whether ranks still rely on
+        // it.
+        if duration_ms == 0 && context.actor != Actor::Node(id) {
             return self.mark_agent_back(context, id);
         }
-        let old_ms = node.maintenance_until_ms;
-        self.timers.unset(old_ms, Timer::Maintenance(id));
+        let old_until_ms = node.maintenance_until_ms;
+        self.timers.unset(old_until_ms, Timer::Maintenance(id));
         // Never shorten the window: ranks may rely on the time that was already granted.
-        let until_ms = if for_ms == 0 { 0 } else { old_ms.max(context.in_ms(for_ms)) };
+        let until_ms =
+            if duration_ms == 0 { 0 } else { old_until_ms.max(context.in_ms(duration_ms)) };
         let node = &mut self.nodes[id];
         node.maintenance_until_ms = until_ms;
         node.back = false;
@@ -375,21 +385,20 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        for_ms: u64,
+        downtime_ms: u64,
     ) -> Result<Reply, Rejection> {
-        if for_ms == 0 {
+        if downtime_ms == 0 {
             return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
-        // Once the provider has reclaimed the machine, missing heartbeats mean a loss as usual.
-        let remaining_ms =
+        // End the window no later than the cloud's reclaim of the machine: from then on, missing
+        // heartbeats mean a loss as usual.
+        let reclaim_delay_ms =
             self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
-        self.set_maintenance(
-            context,
-            id,
-            remaining_ms.map_or(for_ms, |remaining_ms| remaining_ms.clamp(1, for_ms)),
-        )?;
-        for allocation in self.allocations_on(id) {
-            self.begin_stop_within(context, allocation, ExitCause::PlannedEvent, for_ms);
+        let window_ms =
+            reclaim_delay_ms.map_or(downtime_ms, |delay_ms| delay_ms.clamp(1, downtime_ms));
+        self.set_maintenance(context, id, window_ms)?;
+        for allocation_id in self.allocations_on(id) {
+            self.begin_stop_within(context, allocation_id, ExitCause::PlannedEvent, downtime_ms);
         }
         Ok(Reply::Done)
     }
@@ -407,33 +416,36 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        plan: &DrainPlan,
+        request: &DrainPlan,
     ) -> Result<Reply, Rejection> {
-        self.check_drain_change(id, plan.in_ms == 0)?;
-        let latest_ms = plan.in_ms.max(plan.deadline_ms.unwrap_or(0));
-        if latest_ms > limits::DURATION_MS_MAX {
-            let problem = detail::duration_too_long(latest_ms, limits::DURATION_MS_MAX);
+        let is_immediate = request.in_ms == 0;
+        self.check_drain_change(id, is_immediate)?;
+        let longest_delay_ms = request.in_ms.max(request.deadline_ms.unwrap_or(0));
+        if longest_delay_ms > limits::DURATION_MS_MAX {
+            let problem = detail::duration_too_long(longest_delay_ms, limits::DURATION_MS_MAX);
             return Err(Rejection::invalid("at", problem));
         }
-        if plan.reason.len() > limits::REASON_BYTES_MAX {
+        if request.reason.len() > limits::REASON_BYTES_MAX {
             let problem = detail::text_too_long(limits::REASON_BYTES_MAX);
             return Err(Rejection::invalid("reason", problem));
         }
-        self.begin_drain(context, id, plan);
+        self.begin_drain(context, id, request);
         Ok(Reply::Done)
     }
 
-    /// Replaces the drain of a node.
-    pub(super) fn begin_drain(&mut self, context: &mut Context, id: NodeId, plan: &DrainPlan) {
+    /// Starts or schedules the drain of a node, in place of any earlier drain.
+    pub(super) fn begin_drain(&mut self, context: &mut Context, id: NodeId, request: &DrainPlan) {
         self.forget_drain(id);
-        let at_ms = context.in_ms(plan.in_ms);
-        let deadline_ms = plan.deadline_ms.map(|ms| at_ms.saturating_add(ms));
-        self.timers.set(at_ms, Timer::Drain(id));
-        if let Some(deadline_ms) = deadline_ms {
-            self.timers.set(deadline_ms, Timer::Drain(id));
+        let drain_at_ms = context.in_ms(request.in_ms);
+        let deadline_at_ms =
+            request.deadline_ms.map(|grace_ms| drain_at_ms.saturating_add(grace_ms));
+        self.timers.set(drain_at_ms, Timer::Drain(id));
+        if let Some(deadline_at_ms) = deadline_at_ms {
+            self.timers.set(deadline_at_ms, Timer::Drain(id));
         }
-        let reason = plan.reason.as_str().into();
-        self.nodes[id].drain = Some(Drain { at_ms, deadline_ms, reason });
+        let reason = request.reason.as_str().into();
+        self.nodes[id].drain =
+            Some(Drain { at_ms: drain_at_ms, deadline_ms: deadline_at_ms, reason });
         context.changed(Object::Node(id));
     }
 
@@ -441,14 +453,16 @@ impl State {
     pub(super) fn forget_drain(&mut self, id: NodeId) {
         if let Some(drain) = self.nodes[id].drain.take() {
             self.timers.unset(drain.at_ms, Timer::Drain(id));
-            if let Some(deadline_ms) = drain.deadline_ms {
-                self.timers.unset(deadline_ms, Timer::Drain(id));
+            if let Some(deadline_at_ms) = drain.deadline_ms {
+                self.timers.unset(deadline_at_ms, Timer::Drain(id));
             }
         }
     }
 
+    /// Returns a node to service: removes its drain and its cordon, or else its cloud notice.
     fn undrain(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
-        self.check_drain_change(id, true)?;
+        let is_immediate = true;
+        self.check_drain_change(id, is_immediate)?;
         let node = &self.nodes[id];
         if node.drain.is_none() && !node.cordoned {
             if node.notice.is_some() {
@@ -456,10 +470,11 @@ impl State {
                 // cloud.
                 return self.set_notice(context, id, None);
             }
-            let state = detail::not_drained();
-            return Err(Rejection::WrongState(Object::Node(id), state));
+            let problem = detail::not_drained();
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        let is_draining = |id: &MachineId| self.machines[*id].phase == MachinePhase::Draining;
+        let is_draining =
+            |machine_id: &MachineId| self.machines[*machine_id].phase == MachinePhase::Draining;
         if let Some(machine) = node.machine.filter(is_draining) {
             self.keep_machine(context, machine)?;
         }
@@ -474,14 +489,16 @@ impl State {
     fn confirm_dead(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.state == NodeState::Up {
-            let state = detail::node_alive();
-            return Err(Rejection::WrongState(Object::Node(id), state));
+            let problem = detail::node_alive();
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
         let machine = node.machine;
         self.declare_dead(context, id);
-        // A VM that is off still costs money.
-        if let Some(id) = machine.filter(|id| self.machines[*id].phase < MachinePhase::Deleting) {
-            self.begin_deletion(context, id, Reason::Operator);
+        // Delete the VM too: it costs money even while it is off.
+        if let Some(machine_id) =
+            machine.filter(|machine_id| self.machines[*machine_id].phase < MachinePhase::Deleting)
+        {
+            self.begin_deletion(context, machine_id, Reason::Operator);
         }
         Ok(Reply::Done)
     }
@@ -503,32 +520,33 @@ impl State {
     fn remove_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.machine.is_some() {
-            let state = detail::node_is_managed(&node.name);
-            return Err(Rejection::WrongState(Object::Node(id), state));
+            let problem = detail::node_is_managed(&node.name);
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
         let takes_no_work = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
             || node.state == NodeState::Lost;
         if !node.is_idle() {
-            let holder_count =
+            let occupant_count =
                 node.allocations.len() + node.leftovers.len() + node.spare_of().len();
-            let what = detail::node_busy(holder_count);
-            return Err(Rejection::InUse(Object::Node(id), what));
+            let problem = detail::node_busy(occupant_count);
+            return Err(Rejection::InUse(Object::Node(id), problem));
         }
         if !takes_no_work {
-            let state = detail::node_accepts_jobs();
-            return Err(Rejection::WrongState(Object::Node(id), state));
+            let problem = detail::node_accepts_jobs();
+            return Err(Rejection::WrongState(Object::Node(id), problem));
         }
         self.drop_node(context, id);
         Ok(Reply::Done)
     }
 
-    /// Removes a node that holds nothing.
+    /// Deletes the record of a node that has no allocations or leftovers, and everything that
+    /// refers to it.
     pub(super) fn drop_node(&mut self, context: &mut Context, id: NodeId) {
-        let until_ms = self.nodes[id].maintenance_until_ms;
+        let maintenance_until_ms = self.nodes[id].maintenance_until_ms;
         self.forget_drain(id);
         self.forget_notice(id);
         self.end_cordon(id);
-        self.timers.unset(until_ms, Timer::Maintenance(id));
+        self.timers.unset(maintenance_until_ms, Timer::Maintenance(id));
         let name = self.nodes[id].name.clone();
         let pool = self.nodes[id].pool;
         self.nodes.remove(id, &name);
@@ -560,7 +578,9 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
         let problem = detail::entry_too_long(limits::LABEL_BYTES_MAX);
         return Err(Rejection::invalid("inventory", problem));
     }
-    if labels.len() > limits::LABELS_MAX || !labels.is_sorted_by(|a, b| a.0 < b.0) {
+    if labels.len() > limits::LABELS_MAX
+        || !labels.is_sorted_by(|(key, _), (next_key, _)| key < next_key)
+    {
         let problem = detail::invalid_labels(limits::LABELS_MAX);
         return Err(Rejection::invalid("labels", problem));
     }

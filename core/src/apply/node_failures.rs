@@ -2,7 +2,7 @@
 //! jobs, but never for a fault of users or coordinators (docs/adr/0028).
 
 use super::Context;
-use crate::agent::ChainLink;
+use crate::agent::{Chain, ChainLink};
 use crate::command::{Condition, Inventory, Object};
 use crate::detail::cordon;
 use crate::feature;
@@ -20,7 +20,8 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TaskRange};
 const DISK_REPORT_DELAY_MS: u64 = 10_000;
 
 impl State {
-    /// Records how tasks, or a gang's share, ended on a node, and cordons the node if it is faulty.
+    /// Records how an attempt exited on a node, and cordons the node if it is faulty. `link` names
+    /// the tasks and their attempt number.
     pub(super) fn note_end(
         &mut self,
         context: &mut Context,
@@ -34,16 +35,17 @@ impl State {
                 self.nodes[node].failing_ms = None;
                 self.note_success(context, node, job, link);
             } else if is_local_failure(cause) {
-                let first_ms =
-                    self.nodes[node].failing_ms.map_or(context.now_ms, |(first, _)| first);
-                self.nodes[node].failing_ms = Some((first_ms, context.now_ms));
+                let failing_period = self.nodes[node].failing_ms;
+                let first_failure_at_ms =
+                    failing_period.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
+                self.nodes[node].failing_ms = Some((first_failure_at_ms, context.now_ms));
                 self.note_failure(context.now_ms, node, job, link, cause);
             }
         }
         self.judge_node(context, node, job, cause);
     }
 
-    /// Records in the job where one of its attempts failed.
+    /// Records in the job on which node one of its attempts failed.
     fn note_failure(
         &mut self,
         at_ms: u64,
@@ -54,14 +56,14 @@ impl State {
     ) {
         let task = link.tasks.first;
         let attempt = link.attempt;
-        let in_a_row = link.tasks.len;
+        let consecutive_failures = link.tasks.len;
         let failure = Failure {
             node,
             task,
             attempt,
             cause,
             at_ms,
-            in_a_row,
+            in_a_row: consecutive_failures,
             elsewhere: false,
             counted: false,
         };
@@ -70,50 +72,64 @@ impl State {
 
     /// Records a success. The earlier failures of these tasks now count against the nodes where
     /// they occurred.
-    fn note_success(&mut self, context: &mut Context, node: NodeId, id: JobId, link: &ChainLink) {
-        let job = &self.jobs[id];
+    fn note_success(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+        job_id: JobId,
+        link: &ChainLink,
+    ) {
+        let job = &self.jobs[job_id];
         let Some(mut failures) = job.failures.clone() else { return };
         let is_unfinished = |task| {
             let status = job.tasks.get(task);
             status.is_some_and(|status| !status.phase.state().is_terminal())
         };
-        let explained = failures.settle(context.now_ms, node, link.tasks, is_unfinished);
-        self.jobs[id].failures = Some(failures).filter(|failures| !failures.all().is_empty());
+        let node_specific_failures =
+            failures.settle(context.now_ms, node, link.tasks, is_unfinished);
+        self.jobs[job_id].failures = Some(failures).filter(|failures| !failures.all().is_empty());
         let level = self.feature_level;
-        for failure in explained.iter().filter(|failure| !is_reported_by_node(level, failure.cause))
+        for failure in node_specific_failures
+            .iter()
+            .filter(|failure| !is_reported_by_node(level, failure.cause))
         {
-            self.count_against_node(context, id, failure);
+            self.count_against_node(context, job_id, failure);
         }
     }
 
     /// Counts a failure against its node, after the job has succeeded elsewhere.
     ///
-    /// That is evidence only if the program could have caused the failure, no attempt has succeeded
-    /// on the node since, and the node is an outlier: a network share that hangs briefly makes jobs
-    /// fail on all nodes.
+    /// The success is evidence against the node only if the failure's cause alone left open who was
+    /// at fault, no attempt has succeeded on the node since, and the node is an outlier: a network
+    /// share that hangs briefly makes jobs fail on all nodes.
     fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &Failure) {
         let Some(node) = self.nodes.get(failure.node) else { return };
         let is_still_failing =
             node.failing_ms.is_some_and(|(since_ms, _)| since_ms <= failure.at_ms);
         // A missing path excludes only the jobs that need it.
-        let needs = self.jobs[job].plan.needs.as_ref();
-        let lacks_path = needs.is_some_and(|needs| needs.missed(failure.cause).is_some());
+        let required_paths = self.jobs[job].plan.needs.as_ref();
+        let lacks_path = required_paths
+            .is_some_and(|required_paths| required_paths.missed(failure.cause).is_some());
         if !is_still_failing || !may_be_program_fault(failure.cause) || lacks_path {
             return;
         }
-        // A single user must not be able to take nodes from the others, by mistake or on purpose.
-        let owner = |id: JobId| self.jobs.get(id).map(|job| job.owner);
+        // Count one failure per job and, if there are several users, per owner: a single user must
+        // not be able to take nodes from the others, by mistake or on purpose.
+        let owner_of = |id: JobId| self.jobs.get(id).map(|job| job.owner);
         let has_other_users = self.principals.len() - self.services.len() > 1;
-        let is_same_source =
-            |other: JobId| other == job || has_other_users && owner(other) == owner(job);
+        let is_same_source = |other_job: JobId| {
+            other_job == job || has_other_users && owner_of(other_job) == owner_of(job)
+        };
         let mut failures = node.failures.clone();
-        failures
-            .retain(|(other, at_ms)| !is_same_source(*other) && is_recent(*at_ms, context.now_ms));
+        failures.retain(|(other_job, at_ms)| {
+            !is_same_source(*other_job) && is_recent(*at_ms, context.now_ms)
+        });
         failures.push((job, context.now_ms));
         let has_enough_failures = failures.len() >= NODE_FAILURES_MAX;
         let jobs: Vec<JobId> = failures.iter().map(|(job, _)| *job).collect();
         self.nodes[failure.node].failures = failures;
-        let failed_recently = |(_, last_ms)| is_recent(last_ms, context.now_ms);
+        let failed_recently =
+            |(_, last_failure_at_ms)| is_recent(last_failure_at_ms, context.now_ms);
         let is_failing = |node: &Node| node.failing_ms.is_some_and(failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
             let reason = cordon::failed_only_here(&jobs, failure.cause);
@@ -121,89 +137,98 @@ impl State {
         }
     }
 
-    /// Records that a node was lost or powered off while it ran the `affected` allocations.
-    /// Repeated losses cordon the node.
+    /// Records that a node was lost or powered off while it ran the allocations for which
+    /// `is_affected` holds. Repeated losses cordon the node.
     pub(super) fn note_loss(
         &mut self,
         context: &mut Context,
         id: NodeId,
-        affected: impl Fn(&State, &Allocation) -> bool,
+        is_affected: impl Fn(&State, &Allocation) -> bool,
     ) {
         let now_ms = context.now_ms;
-        let mut lost = Vec::new();
-        for allocation in self.allocations_on(id) {
-            let allocation = &self.allocations[allocation];
-            let is_cause = allocation.cause.is_none() || self.may_be_caused_by_node(allocation, id);
-            if is_cause && affected(self, allocation) {
+        let mut lost_attempts = Vec::new();
+        for allocation_id in self.allocations_on(id) {
+            let allocation = &self.allocations[allocation_id];
+            let is_ended_by_loss =
+                allocation.cause.is_none() || self.may_be_caused_by_node(allocation, id);
+            if is_ended_by_loss && is_affected(self, allocation) {
                 // Only the current task has failed, not those that wait behind it in the chain.
                 let first_task = |link: &ChainLink| ChainLink {
                     tasks: TaskRange::one(link.tasks.first),
                     ..*link
                 };
-                lost.extend(
-                    allocation.left().0.first().map(|link| (allocation.job, first_task(link))),
-                );
+                let Chain(remaining_links) = allocation.left();
+                lost_attempts
+                    .extend(remaining_links.first().map(|link| (allocation.job, first_task(link))));
             }
         }
-        if self.feature_level < feature::NODE_FAULTS || lost.is_empty() {
+        if self.feature_level < feature::NODE_FAULTS || lost_attempts.is_empty() {
             return;
         }
-        for (job, link) in &lost {
+        for (job, link) in &lost_attempts {
             self.note_failure(now_ms, id, *job, link, ExitCause::NodeLost);
         }
         let losses = self.nodes[id].losses.get_or_insert_default();
         losses.retain(|at_ms| is_recent(*at_ms, now_ms));
         losses.push(now_ms);
-        let count = losses.len();
+        let loss_count = losses.len();
         // Many simultaneous losses indicate a network or power failure.
         let was_lost_recently = |node: &Node| {
-            let last_ms = node.losses.iter().flatten().last();
-            last_ms.is_some_and(|at_ms| is_recent(*at_ms, now_ms))
+            let last_loss_at_ms = node.losses.iter().flatten().last();
+            last_loss_at_ms.is_some_and(|at_ms| is_recent(*at_ms, now_ms))
         };
-        if count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
-            let minutes = NODE_FAILURE_WINDOW_MS / 60_000;
-            let reason = cordon::lost_repeatedly(count, minutes);
+        if loss_count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
+            let window_minutes = NODE_FAILURE_WINDOW_MS / 60_000;
+            let reason = cordon::lost_repeatedly(loss_count, window_minutes);
             self.cordon(context, id, reason);
         }
     }
 
-    /// Detects cloned nodes. A boot id never recurs, so if one does, a machine was copied together
-    /// with its agent's directory. Each of the two then ends the other's attempts.
+    /// Records a node's new boot id, and cordons the node if it is cloned. A boot id never recurs
+    /// on one machine, so if the previous one returns, a machine was copied together with its
+    /// agent's directory. Each copy then appears to reboot the other, which ends the other's
+    /// attempts.
     pub(super) fn note_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
-        let last = &node.facts;
-        if self.feature_level < feature::NODE_FAULTS || last.boot.is_same_boot(inventory.boot) {
+        let old_inventory = &node.facts;
+        if self.feature_level < feature::NODE_FAULTS
+            || old_inventory.boot.is_same_boot(inventory.boot)
+        {
             return;
         }
-        let before = node.boot_before.replace((last.boot, last.address.as_str().into()));
-        if before.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot)) {
+        let earlier_boot =
+            node.boot_before.replace((old_inventory.boot, old_inventory.address.as_str().into()));
+        if earlier_boot.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot)) {
             return;
         }
-        let machines: [Box<str>; 2] =
-            [inventory.address.as_str().into(), last.address.as_str().into()];
-        let reason = cordon::cloned(&machines[0], &machines[1]);
+        let addresses: [Box<str>; 2] =
+            [inventory.address.as_str().into(), old_inventory.address.as_str().into()];
+        let [new_address, old_address] = &addresses;
+        let reason = cordon::cloned(new_address, old_address);
         self.cordon(context, id, reason.clone());
-        // Whatever the cordon's original reason, it lasts as long as the two machines keep
-        // alternating.
+        // Even if the node was already cordoned for another reason, show this one and postpone its
+        // health check: the cordon must last as long as the two machines keep alternating.
         if let Some(cordon) = &mut self.nodes[id].cordon {
             cordon.reason = reason.into();
-            cordon.machines = Some(machines);
+            cordon.machines = Some(addresses);
         }
         self.set_cordon_timer(context, id);
     }
 
     /// Whether so many other nodes are affected that this one is not the cause.
     fn is_widespread(&self, id: NodeId, is_affected: impl Fn(&Node) -> bool) -> bool {
-        let others = self.nodes.iter().filter(|(other, node)| *other != id && is_affected(node));
-        let others = others.count();
-        let nodes = self.nodes.len();
+        let affected_others =
+            self.nodes.iter().filter(|(other_id, node)| *other_id != id && is_affected(node));
+        let affected_other_count = affected_others.count();
+        let node_count = self.nodes.len();
         // In a single-node cluster, any problem is widespread.
-        let is_alone = others == 0 && nodes > 1;
-        !is_alone && (others + 1) * WIDESPREAD_ONE_IN > nodes
+        let is_only_affected_node = affected_other_count == 0 && node_count > 1;
+        !is_only_affected_node && (affected_other_count + 1) * WIDESPREAD_ONE_IN > node_count
     }
 
-    /// Cordons a node that has caused consecutive failures of several jobs, so that it cannot use
-    /// up the retries of all other jobs.
+    /// Counts a failure whose cause blames the node; a success resets the count. Cordons a node
+    /// that has caused consecutive failures of several jobs, so that it cannot use up the retries
+    /// of all other jobs.
     fn judge_node(&mut self, context: &mut Context, id: NodeId, job: JobId, cause: ExitCause) {
         let now_ms = context.now_ms;
         if cause.is_success() {
@@ -216,15 +241,16 @@ impl State {
             return;
         }
         let is_legacy = self.feature_level < feature::NODE_FAULTS;
-        let blamed = if is_legacy { legacy_blames_node(cause) } else { cause.blames_machine() };
+        let blames_node =
+            if is_legacy { legacy_blames_node(cause) } else { cause.blames_machine() };
         // Mutant: a misspelled program name counts against the nodes that were to run it.
         let is_self_reported = is_reported_by_node(self.feature_level, cause)
             && self.nodes[id].may_report_disk_pressure(now_ms);
-        if (!blamed || is_self_reported) && !mutant!("typo_blames_machine") {
+        if (!blames_node || is_self_reported) && !mutant!("typo_blames_machine") {
             return;
         }
         let node = &mut self.nodes[id];
-        node.failures.retain(|(other, at_ms)| *other != job && is_recent(*at_ms, now_ms));
+        node.failures.retain(|(other_job, at_ms)| *other_job != job && is_recent(*at_ms, now_ms));
         node.failures.push((job, now_ms));
         if node.failures.len() < NODE_FAILURES_MAX {
             return;
@@ -252,14 +278,16 @@ impl State {
 }
 
 impl Node {
-    /// Whether the node reports disk pressure, or may be about to. A node that does not is out of
-    /// space in a way that it cannot detect, such as a quota, and would keep receiving work.
+    /// Whether the node reports disk pressure, or still has time to. Otherwise a node on which
+    /// attempts run out of space cannot detect the cause, such as a quota, and would keep receiving
+    /// work.
     fn may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;
-        let since_ms = self.failing_ms.map_or(now_ms, |(first_ms, _)| first_ms);
+        let failing_since_ms =
+            self.failing_ms.map_or(now_ms, |(first_failure_at_ms, _)| first_failure_at_ms);
         self.facts.conditions.iter().any(is_disk_pressure)
-            || now_ms < since_ms + DISK_REPORT_DELAY_MS
+            || now_ms < failing_since_ms + DISK_REPORT_DELAY_MS
     }
 }
 
@@ -267,8 +295,8 @@ fn is_recent(at_ms: u64, now_ms: u64) -> bool {
     at_ms.saturating_add(NODE_FAILURE_WINDOW_MS) > now_ms
 }
 
-/// Whether a failure originated on the node: the attempt was not stopped by request or with its
-/// gang, and did not fail because of the coordinators, which affects all nodes alike.
+/// Whether a failure originated on the node. That excludes attempts that were stopped by request or
+/// with their gang, and failures that the coordinators caused, which affect all nodes alike.
 fn is_local_failure(cause: ExitCause) -> bool {
     let lease_expired = ExitCause::Lost(LostReason::LeaseExpired);
     let code_lost = ExitCause::PrepareFailed(PrepareStep::CodeLost);
@@ -282,20 +310,22 @@ fn is_local_failure(cause: ExitCause) -> bool {
     matches!(cause.fault(), Fault::User | Fault::Infra) && !cluster_causes.contains(&cause)
 }
 
-/// Whether a node itself reports this problem, refuses new work, and reports its recovery. Attempts
-/// that arrived just before are no reason to exclude it for longer.
+/// Whether the node handles this cause of failure itself: it reports a health condition, refuses
+/// new work, and reports its recovery. Attempts that failed just before that report are no reason
+/// to cordon it.
 fn is_reported_by_node(level: FeatureLevel, cause: ExitCause) -> bool {
     level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 
-/// Whether only a success elsewhere can distinguish the node's fault from the job's. Neither is at
-/// fault if an agent or a node was stopped, and losses are counted separately.
+/// Whether the cause leaves open if the node or the job is at fault, so that only a success
+/// elsewhere can decide. Neither is at fault if an agent or a node was stopped, and losses are
+/// counted separately.
 fn may_be_program_fault(cause: ExitCause) -> bool {
     cause.fault() == Fault::User || matches!(cause, ExitCause::PrepareFailed(_))
 }
 
-/// The causes that counted against a node below `NODE_FAULTS`, including some that were reported as
-/// the user's fault.
+/// Whether a cause counts against its node below the feature level `NODE_FAULTS`. This includes
+/// some causes that are reported as the user's fault.
 fn legacy_blames_node(cause: ExitCause) -> bool {
     match cause {
         ExitCause::GpuFault(_)

@@ -1,4 +1,5 @@
-//! Cloud notices: a node is drained before the announced event, and not waited for once it is gone.
+//! Cloud notices. A node is drained before the announced event. If the event takes the machine
+//! away, the resources of its `Lost` node are freed without a confirmation.
 
 use super::Context;
 use super::validation::at_most_bytes;
@@ -15,46 +16,54 @@ use yard_common::state::NodeState;
 
 /// How long before the event ranks are killed, so that their exit can still be reported.
 const REPORT_MS: u64 = 2_000;
-/// The time that a machine is assumed to have left if its provider gives none. Any longer time came
-/// from the provider, and means that the event was postponed.
+/// The delay until the event that agents assume if the cloud announces no time. Any longer delay
+/// came from the cloud itself, so a repeated notice with one has postponed the event.
 const UNDATED_MS: u64 = 30_000;
 
 impl State {
-    /// Replaces a node's notice with its provider's current announcement, if any.
+    /// Replaces a node's notice with the cloud's current announcement, if any.
     pub(super) fn set_notice(
         &mut self,
         context: &mut Context,
         id: NodeId,
-        plan: Option<&NoticePlan>,
+        announcement: Option<&NoticePlan>,
     ) -> Result<Reply, Rejection> {
         self.node(id)?;
-        if let Some(plan) = plan {
-            at_most_bytes("name", plan.name.as_bytes(), NOTICE_BYTES_MAX)?;
-            if plan.in_ms > DURATION_MS_MAX {
-                let problem = detail::duration_too_long(plan.in_ms, DURATION_MS_MAX);
+        if let Some(announcement) = announcement {
+            at_most_bytes("name", announcement.name.as_bytes(), NOTICE_BYTES_MAX)?;
+            if announcement.in_ms > DURATION_MS_MAX {
+                let problem = detail::duration_too_long(announcement.in_ms, DURATION_MS_MAX);
                 return Err(Rejection::invalid("in_ms", problem));
             }
         }
-        let previous = self.forget_notice(id);
-        if previous.is_some() || plan.is_some() {
+        let previous_notice = self.forget_notice(id);
+        if previous_notice.is_some() || announcement.is_some() {
             context.changed(Object::Node(id));
         }
-        let Some(plan) = plan else { return Ok(Reply::Done) };
-        let announced_ms = context.in_ms(plan.in_ms);
-        // Some providers give no time, and a restarted agent counts from its restart.
-        let is_repeat = |old: &&Notice| old.kind == NoticeKind::Gone && *old.name == *plan.name;
-        let repeated = previous.as_deref().filter(is_repeat).filter(|_| plan.in_ms <= UNDATED_MS);
-        // The replacement of a machine at risk is likely to be at risk too, so the machine stays.
-        let stays_open = plan.kind == NoticeKind::AtRisk
+        let Some(announcement) = announcement else { return Ok(Reply::Done) };
+        let announced_at_ms = context.in_ms(announcement.in_ms);
+        // A repeated notice keeps the earlier time: some clouds announce none, and a restarted
+        // agent would count the assumed delay from its restart.
+        let is_repeat = |old_notice: &&Notice| {
+            old_notice.kind == NoticeKind::Gone && *old_notice.name == *announcement.name
+        };
+        let repeated_notice = previous_notice
+            .as_deref()
+            .filter(is_repeat)
+            .filter(|_| announcement.in_ms <= UNDATED_MS);
+        // Do not drain a managed machine that is merely at risk: its replacement is likely to be at
+        // risk too.
+        let keeps_taking_work = announcement.kind == NoticeKind::AtRisk
             && self.nodes[id].machine.is_some()
             && self.feature_level >= feature::BUDGETS;
-        let drains_in_ms = plan.drains_in_ms().filter(|_| !stays_open);
+        let drain_delay_ms = announcement.drains_in_ms().filter(|_| !keeps_taking_work);
         let notice = Notice {
-            kind: plan.kind,
-            name: plan.name.as_str().into(),
-            at_ms: repeated.map_or(announced_ms, |old| old.at_ms.min(announced_ms)),
-            drain_ms: drains_in_ms.map(|in_ms| context.in_ms(in_ms)),
-            kept_ms: announced_ms.saturating_add(KEPT_MS),
+            kind: announcement.kind,
+            name: announcement.name.as_str().into(),
+            at_ms: repeated_notice
+                .map_or(announced_at_ms, |old_notice| old_notice.at_ms.min(announced_at_ms)),
+            drain_ms: drain_delay_ms.map(|delay_ms| context.in_ms(delay_ms)),
+            kept_ms: announced_at_ms.saturating_add(KEPT_MS),
         };
         for at_ms in notice.times_ms() {
             self.timers.set(at_ms, Timer::Notice(id));
@@ -87,13 +96,14 @@ impl State {
         self.reclaim_node(context, id);
         if notice.kind.stops() && !mutant!("notice_stops_nothing") {
             let cause = ExitCause::PlannedEvent;
-            let within_ms = notice.at_ms.saturating_sub(context.in_ms(REPORT_MS));
-            for allocation in self.allocations_on(id) {
-                match within_ms {
-                    // The remaining time is unknown, so the jobs may as well try to save a
-                    // checkpoint.
-                    0 => self.begin_stop(context, allocation, cause),
-                    _ => self.begin_stop_within(context, allocation, cause, within_ms),
+            let time_left_ms = notice.at_ms.saturating_sub(context.in_ms(REPORT_MS));
+            for allocation_id in self.allocations_on(id) {
+                if time_left_ms == 0 {
+                    // The announced time is over, and the actual one is unknown. So stop without a
+                    // deadline: the jobs may as well try to save a checkpoint.
+                    self.begin_stop(context, allocation_id, cause);
+                } else {
+                    self.begin_stop_within(context, allocation_id, cause, time_left_ms);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The outcome of an attempt, decided from the exits of its shares (docs/adr/0051).
+//! The outcome of an attempt, decided from the exits of its assignments (docs/adr/0051).
 
 use crate::feature;
 use crate::mutant;
@@ -11,12 +11,12 @@ use yard_common::state::AssignmentState;
 impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
     pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
-        let all_succeeded = if self.first_rank_decides {
+        let has_succeeded = if self.first_rank_decides {
             self.shares.first().is_some_and(Share::has_succeeded)
         } else {
             self.shares.iter().all(Share::has_succeeded)
         };
-        if all_succeeded
+        if has_succeeded
             && level >= feature::RESULTS
             && !mutant!("stopped_is_success")
             && let Some(interruption) = self.interruption()
@@ -25,41 +25,45 @@ impl Allocation {
         }
         match self.cause {
             // The attempt finished before the stop reached it.
-            Some(cause) if all_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
+            Some(cause) if has_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
             // The deciding rank succeeded, but a node was lost before all results were saved.
             Some(cause) if cause.is_success() => ExitCause::NodeLost,
             Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
             Some(cause) => cause,
-            None if all_succeeded => ExitCause::Exited(0),
+            None if has_succeeded => ExitCause::Exited(0),
             None => {
-                let failed = self.shares.iter().filter_map(|share| share.exit);
-                let mut failed = failed.filter(|exit| !exit.is_success());
-                failed.next().unwrap_or(ExitCause::Lost(LostReason::Unknown))
+                let mut exits = self.shares.iter().filter_map(|assignment| assignment.exit);
+                let first_failure = exits.find(|exit| !exit.is_success());
+                first_failure.unwrap_or(ExitCause::Lost(LostReason::Unknown))
             }
         }
     }
 
-    /// Why the cluster, or a node failure, stopped a share. Its ranks may have asked their peers to
-    /// save and exit, so exit code 0 of the deciding rank does not prove that the work is done.
+    /// Why the cluster, or a node failure, stopped one of the assignments, if that happened. Its
+    /// ranks may have asked their peers to save and exit, so exit code 0 of the deciding rank does
+    /// not prove that the work is done.
     fn interruption(&self) -> Option<ExitCause> {
-        let is_lost = |share: &Share| self.lost.iter().flatten().any(|node| *node == share.node);
-        self.shares.iter().find_map(|share| match share.exit {
+        let is_lost =
+            |assignment: &Share| self.lost.iter().flatten().any(|node| *node == assignment.node);
+        self.shares.iter().find_map(|assignment| match assignment.exit {
             Some(exit) => Some(exit).filter(|exit| is_interruption(*exit)),
             // An unreachable node sends its ranks the stop signal on its own.
-            None => is_lost(share).then_some(ExitCause::NodeLost),
+            None => is_lost(assignment).then_some(ExitCause::NodeLost),
         })
     }
 
-    /// Whether the attempt runs and no longer needs a node: all ranks there have succeeded, and
-    /// their results are saved if `saves` says that there are any.
-    pub(super) fn is_done_with(&self, node: NodeId, saves: bool) -> bool {
-        // The exit of a share that still runs is that of the previous task of its chain.
-        let is_done = |share: &Share| {
-            share.is_over()
-                && share.has_succeeded()
-                && (!saves || share.state == AssignmentState::Reaped)
+    /// Whether the attempt is not stopping, and no longer needs a node: all ranks there have
+    /// succeeded and, if `saves_results`, their results are saved.
+    pub(super) fn is_done_with(&self, node: NodeId, saves_results: bool) -> bool {
+        // Check `is_over` too: in a chain, the recorded exit of a running assignment is that of the
+        // previous task.
+        let is_done = |assignment: &Share| {
+            assignment.is_over()
+                && assignment.has_succeeded()
+                && (!saves_results || assignment.state == AssignmentState::Reaped)
         };
-        self.cause.is_none() && self.shares.iter().filter(|share| share.node == node).all(is_done)
+        self.cause.is_none()
+            && self.shares.iter().filter(|assignment| assignment.node == node).all(is_done)
     }
 }
 

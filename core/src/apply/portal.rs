@@ -27,18 +27,16 @@ impl State {
     ) -> Result<Reply, Rejection> {
         match command {
             PortalCommand::SignIn(sign_in) => self.sign_in(context, sign_in),
-            PortalCommand::SetSso(id, roles) => self.set_sso(context, *id, *roles),
-            PortalCommand::LinkSubject(id, subject, roles) => {
-                self.link_subject(context, *id, subject, *roles)
+            PortalCommand::SetSso(id, role_source) => self.set_sso(context, *id, *role_source),
+            PortalCommand::LinkSubject(id, subject, role_source) => {
+                self.link_subject(context, *id, subject, *role_source)
             }
             PortalCommand::SetWebhooks(webhooks) => self.set_webhooks(webhooks),
             PortalCommand::Acknowledge(id, failure) => {
-                at_most_bytes(
-                    "failure",
-                    failure.as_deref().unwrap_or_default().as_bytes(),
-                    REASON_BYTES_MAX,
-                )?;
-                if let (Some(_), Some(failure)) = (self.outbox.pending.remove(id), failure) {
+                let failure_text = failure.as_deref().unwrap_or_default();
+                at_most_bytes("failure", failure_text.as_bytes(), REASON_BYTES_MAX)?;
+                let was_pending = self.outbox.pending.remove(id).is_some();
+                if was_pending && let Some(failure) = failure {
                     self.outbox.failures.insert(id.job, failure.as_str().into());
                 }
                 Ok(Reply::Done)
@@ -73,6 +71,8 @@ impl State {
         }
     }
 
+    /// Adds a notification for each of a job's subscriptions to `trigger`, unless that subscription
+    /// already has one pending.
     fn queue_notification(&mut self, context: &Context, job: JobId, trigger: Trigger) {
         let subscriptions = self.jobs.get(job).and_then(|job| job.plan.notify.as_ref());
         let pending = &mut self.outbox.pending;
@@ -102,13 +102,14 @@ impl State {
         (!self.outbox.started.contains(job)).then_some(*job)
     }
 
+    /// The job and the trigger of an event, except for `Started`.
     fn trigger_of(&self, event: &Event) -> Option<(JobId, Trigger)> {
         if let Event::Silence { job, since_ms: Some(_), .. } = event {
             return Some((*job, Trigger::Stalled));
         }
         if let Event::AttemptEnded { job, tasks, .. } = event {
-            let record = self.jobs.get(*job).filter(|job| job.plan.notify.is_some())?;
-            let state = record.tasks.get(tasks.first)?.phase.state();
+            let subscribed_job = self.jobs.get(*job).filter(|job| job.plan.notify.is_some())?;
+            let state = subscribed_job.tasks.get(tasks.first)?.phase.state();
             return matches!(state, TaskState::Queued | TaskState::Backoff)
                 .then_some((*job, Trigger::Retried));
         }
@@ -124,6 +125,7 @@ impl State {
         Some((*job, trigger))
     }
 
+    /// Drops everything that the outbox holds for a job.
     pub(super) fn forget_notifications(&mut self, job: JobId) {
         let ids: Vec<_> =
             self.outbox.pending.range(NotificationId::of_job(job)).map(|(id, _)| *id).collect();

@@ -1,4 +1,5 @@
-//! Connects the tasks of searches and batch scoring jobs to their trials and work queues.
+//! Passes the progress and the exits of tasks to a search's trials, or to a batch scoring job's
+//! work queue.
 
 use super::Context;
 use crate::agent::Progress;
@@ -16,24 +17,25 @@ impl State {
         progress: &Progress,
     ) {
         let allocation = &self.allocations[id];
-        let job = allocation.job;
+        let job_id = allocation.job;
         let Some((task, _)) = allocation.left().tasks().next() else { return };
         match progress {
-            Progress::Trial(report) => self.trial_reported(context, job, task, report),
+            Progress::Trial(report) => self.trial_reported(context, job_id, task, report),
             Progress::Work(report) => {
-                let Some(queue) = &mut self.jobs[job].batch else { return };
-                for changed in queue.report(task, id, *report, context.now_ms) {
-                    self.push_desired(context, changed);
+                let Some(work_queue) = &mut self.jobs[job_id].batch else { return };
+                for changed_allocation in work_queue.report(task, id, *report, context.now_ms) {
+                    self.push_desired(context, changed_allocation);
                 }
             }
         }
-        context.touch(job);
+        context.touch(job_id);
     }
 
-    /// Grants waiting work, and cancels the workers that are no longer needed.
+    /// Grants waiting batches to running workers. Once the job's results are merged, cancels the
+    /// workers that are still pending instead.
     pub(super) fn settle_batch(&mut self, context: &mut Context, id: JobId) {
-        let Job { batch: Some(queue), tasks, .. } = &mut self.jobs[id] else { return };
-        if queue.is_merged {
+        let Job { batch: Some(work_queue), tasks, .. } = &mut self.jobs[id] else { return };
+        if work_queue.is_merged {
             let range = tasks.range();
             let is_pending = |phase: Phase| phase.state().is_pending();
             self.move_tasks(
@@ -48,8 +50,8 @@ impl State {
         }
         let is_running =
             |task| tasks.get(task).is_some_and(|status| status.phase.state() == TaskState::Running);
-        for granted in queue.dispatch(is_running) {
-            self.push_desired(context, granted);
+        for granted_allocation in work_queue.dispatch(is_running) {
+            self.push_desired(context, granted_allocation);
         }
     }
 }
@@ -62,9 +64,10 @@ impl Job {
         }
         for task in tasks.indices() {
             self.update_trial(task, state);
-            self.batch
-                .iter_mut()
-                .for_each(|queue| queue.release(task, state == TaskState::Succeeded));
+            if let Some(work_queue) = &mut self.batch {
+                let has_succeeded = state == TaskState::Succeeded;
+                work_queue.release(task, has_succeeded);
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Recalls tasks that nodes hold but have not started: array tasks that wait behind another task,
-//! and tasks that are being prepared. Holds, drains and limits thus apply to them as they do to
-//! queued tasks.
+//! Recalls tasks that are placed on nodes but have not started: array tasks that wait behind
+//! another task in a chain, and tasks that are being prepared. Job holds, drains and quotas thus
+//! apply to them as they do to queued tasks.
 //!
 //! **Invariant.** Only a node knows which tasks it has started. A recalled task stays with its node
 //! until the node has answered or is marked `Lost`: a task that starts just then keeps running, and
@@ -39,38 +39,39 @@ fn is_past_recall(allocation: &Allocation) -> bool {
 
 impl State {
     /// Recalls unstarted tasks of an allocation.
-    pub(super) fn reclaim(&mut self, context: &mut Context, id: AllocationId, which: Unstarted) {
+    pub(super) fn reclaim(&mut self, context: &mut Context, id: AllocationId, scope: Unstarted) {
         let is_legacy = self.feature_level < feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
-        let keep = match which {
+        let startable_count = match scope {
             Unstarted::All if !is_legacy && !is_past_recall(allocation) => allocation.started,
             Unstarted::All | Unstarted::Behind => allocation.started.max(allocation.ended + 1),
         };
-        if keep < allocation.keep {
-            allocation.keep = keep;
+        if startable_count < allocation.keep {
+            allocation.keep = startable_count;
             self.push_desired(context, id);
         }
     }
 
-    /// Recalls unstarted tasks of several allocations. Does nothing below `NODE_FAULTS`.
+    /// Recalls unstarted tasks of several allocations. Does nothing below the feature level
+    /// `NODE_FAULTS`.
     fn reclaim_each(
         &mut self,
         context: &mut Context,
         ids: impl IntoIterator<Item = AllocationId>,
-        which: Unstarted,
+        scope: Unstarted,
     ) {
         if self.feature_level < feature::NODE_FAULTS || mutant!("never_recalled") {
             return;
         }
         for id in ids {
-            self.reclaim(context, id, which);
+            self.reclaim(context, id, scope);
         }
     }
 
     /// The allocations that tasks of a job hold.
     fn allocations_of(&self, id: JobId) -> BTreeSet<AllocationId> {
-        let runs = self.jobs[id].tasks.iter();
-        runs.filter_map(|(_, status)| status.phase.allocation()).collect()
+        let statuses = self.jobs[id].tasks.iter();
+        statuses.filter_map(|(_, status)| status.phase.allocation()).collect()
     }
 
     /// Recalls all unstarted tasks of a job.
@@ -90,53 +91,58 @@ impl State {
 
     /// Recalls a queue's unstarted tasks, if it starts no jobs or may no longer use their pool.
     pub(super) fn reclaim_queue(&mut self, context: &mut Context, id: QueueId) {
-        let set = &self.queues[id].set;
-        let may_use = |node: &NodeId| {
+        let settings = &self.queues[id].set;
+        let may_use_node = |node: &NodeId| {
             let pool = self.nodes.get(*node).map(|node| node.pool);
-            set.pools.is_empty() || pool.is_some_and(|pool| set.pools.contains(&pool))
+            settings.pools.is_empty() || pool.is_some_and(|pool| settings.pools.contains(&pool))
         };
-        let affected = self.allocations.iter().filter(|(_, allocation)| {
-            let mut nodes = allocation.shares.iter().map(|share| share.node);
+        let affected_allocations = self.allocations.iter().filter(|(_, allocation)| {
+            let mut nodes = allocation.shares.iter().map(|assignment| assignment.node);
             self.jobs[allocation.job].queue == id
-                && (!set.starts || !nodes.all(|node| may_use(&node)))
+                && (!settings.starts || !nodes.all(|node| may_use_node(&node)))
         });
-        let affected: Vec<_> = affected.map(|(id, _)| id).collect();
-        self.reclaim_each(context, affected, Unstarted::All);
+        let affected_allocations: Vec<_> = affected_allocations.map(|(id, _)| id).collect();
+        self.reclaim_each(context, affected_allocations, Unstarted::All);
     }
 
-    /// Recalls the unstarted tasks that would exceed a changed limit. Running tasks continue, and
+    /// Recalls the unstarted tasks that would exceed a changed quota. Running tasks continue, and
     /// allocations that were granted earlier take precedence.
     pub(super) fn reclaim_limited(&mut self, context: &mut Context, scope: LimitScope) {
-        let Some(limit) = self.holdings.limit(scope) else { return };
+        let Some(quota) = self.holdings.limit(scope) else { return };
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
-        let mut held = Holdings::under(scope, *limit);
+        let mut usage = Holdings::under(scope, *quota);
         let in_scope = self.allocations.iter().map(|(id, allocation)| {
             let payers = State::payers(&self.jobs[allocation.job]);
-            let holding = allocation.holding();
+            let quota_usage = allocation.holding();
             let has_started = allocation.started > 0 || is_past_recall(allocation);
-            (id, payers, holding, has_started)
+            (id, payers, quota_usage, has_started)
         });
-        let in_scope =
-            in_scope.filter(|(_, payers, ..)| payers.keys().iter().any(|key| key.1 == scope));
+        let in_scope = in_scope.filter(|(_, payers, ..)| {
+            payers.keys().iter().any(|(_, key_scope, _)| *key_scope == scope)
+        });
         let (started, unstarted): (Vec<_>, Vec<_>) =
             in_scope.partition(|(.., has_started)| *has_started);
-        started.iter().for_each(|(_, payers, holding, _)| held.add(payers, holding));
-        let mut over_limit = Vec::new();
-        for (id, payers, holding, has_started) in started.iter().chain(&unstarted) {
+        for (_, payers, quota_usage, _) in &started {
+            usage.add(payers, quota_usage);
+        }
+        let mut over_quota = Vec::new();
+        for (id, payers, quota_usage, has_started) in started.iter().chain(&unstarted) {
+            // Test each allocation against the usage of the others. A started one counts even if it
+            // exceeds the quota, since only the rest of its chain can be recalled.
             if *has_started {
-                held.take_off(payers, holding);
+                usage.take_off(payers, quota_usage);
             }
-            let exceeds_limit = held.excess(payers, holding).is_some();
-            if *has_started || !exceeds_limit {
-                held.add(payers, holding);
+            let exceeds_quota = usage.excess(payers, quota_usage).is_some();
+            if *has_started || !exceeds_quota {
+                usage.add(payers, quota_usage);
             }
-            if exceeds_limit {
-                over_limit.push(*id);
+            if exceeds_quota {
+                over_quota.push(*id);
             }
         }
-        self.reclaim_each(context, over_limit, Unstarted::All);
+        self.reclaim_each(context, over_quota, Unstarted::All);
     }
 
     /// Applies a change of an array's `max_running`. Tasks that wait behind others are recalled, to
@@ -147,100 +153,108 @@ impl State {
             return;
         }
         let array = self.jobs[id].plan.array.as_ref();
-        let max = array.and_then(|array| array.running_max).map_or(usize::MAX, |max| max as usize);
-        // A stopping attempt may be running, even if its start was not reported. Below this level
-        // it was not counted.
-        let counts_unreported = self.feature_level >= feature::REQUIRED_PATHS;
+        let running_max = array
+            .and_then(|array| array.running_max)
+            .map_or(usize::MAX, |running_max| running_max as usize);
+        // A stopping attempt may be running, even if its start was not reported. Below the feature
+        // level `REQUIRED_PATHS`, it does not count as started.
+        let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
-            allocation.started > 0 || counts_unreported && is_past_recall(allocation)
+            allocation.started > 0 || counts_unreported_starts && is_past_recall(allocation)
         };
         let (started, unstarted): (Vec<_>, Vec<_>) =
             self.allocations_of(id).into_iter().partition(has_started);
-        let (kept, excess) =
-            unstarted.split_at(max.saturating_sub(started.len()).min(unstarted.len()));
-        self.reclaim_each(context, excess.iter().copied(), Unstarted::All);
-        self.reclaim_each(context, started.into_iter().chain(kept.to_vec()), Unstarted::Behind);
+        let free_slots = running_max.saturating_sub(started.len());
+        let (within_limit, over_limit) = unstarted.split_at(free_slots.min(unstarted.len()));
+        self.reclaim_each(context, over_limit.iter().copied(), Unstarted::All);
+        let allowed_allocations = started.into_iter().chain(within_limit.to_vec());
+        self.reclaim_each(context, allowed_allocations, Unstarted::Behind);
     }
 
     /// Cancels a job's pending tasks, and recalls its unstarted ones. Those are cancelled when
     /// their nodes return them.
     pub(super) fn cancel_waiting(&mut self, context: &mut Context, id: JobId) {
         let range = self.jobs[id].tasks.range();
-        let waiting = |phase: Phase| phase.state().is_pending();
+        let is_pending = |phase: Phase| phase.state().is_pending();
         let cause = Some(ExitCause::Cancelled);
-        self.move_tasks(context, id, range, waiting, Phase::Cancelled, cause);
+        self.move_tasks(context, id, range, is_pending, Phase::Cancelled, cause);
         for allocation in self.allocations_of(id) {
             self.reclaim(context, allocation, Unstarted::All);
         }
     }
 
-    /// Starts timing the next task of an array's chain.
+    /// Starts timing the task that has just reached the front of an array's chain.
     pub(super) fn begin_turn(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &self.allocations[id];
         let is_array = self.jobs[allocation.job].plan.array.is_some();
         if self.feature_level < feature::NODE_FAULTS || !is_array || !allocation.ends_in_turn() {
             return;
         }
-        let has_tail = allocation.has_tail();
-        let before_ms = self.allocations[id].turn_ms.replace(now_ms);
-        if let Some(before_ms) = before_ms {
-            self.timers.unset(before_ms + CHAIN_DURATION_MS, Timer::Turn(id));
+        let has_tasks_behind = allocation.has_tail();
+        let previous_since_ms = self.allocations[id].turn_ms.replace(now_ms);
+        if let Some(previous_since_ms) = previous_since_ms {
+            self.timers.unset(previous_since_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
-        if has_tail {
+        if has_tasks_behind {
             self.timers.set(now_ms + CHAIN_DURATION_MS, Timer::Turn(id));
         }
     }
 
-    /// Records the duration of finished tasks of a chain, and starts timing the next one.
-    pub(super) fn end_turns(&mut self, now_ms: u64, id: AllocationId, tasks: u32) {
+    /// Records the duration of the `task_count` tasks of a chain that have just finished, and
+    /// starts timing the next one.
+    pub(super) fn end_turns(&mut self, now_ms: u64, id: AllocationId, task_count: u32) {
         let allocation = &self.allocations[id];
         let Some(since_ms) = allocation.turn_ms.filter(|_| allocation.cause.is_none()) else {
             return;
         };
         let task_duration = self.jobs[allocation.job].task_duration.get_or_insert_default();
-        task_duration.note(tasks, now_ms.saturating_sub(since_ms));
+        task_duration.note(task_count, now_ms.saturating_sub(since_ms));
         self.begin_turn(now_ms, id);
     }
 
-    /// Handles a task that has been current for the time that was planned for its whole chain.
-    /// The tasks behind it are recalled, so that they can start elsewhere.
+    /// Handles a task that has been at the front of its chain for the time that was planned for the
+    /// whole chain. The tasks behind it are recalled, so that they can start elsewhere.
     pub(super) fn on_turn_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.turn_ms.filter(|_| allocation.has_tail());
         if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
             if allocation.started > allocation.ended {
                 let job = allocation.job;
-                self.jobs[job].task_duration.get_or_insert_default().note(1, CHAIN_DURATION_MS);
+                let task_count = 1;
+                self.jobs[job]
+                    .task_duration
+                    .get_or_insert_default()
+                    .note(task_count, CHAIN_DURATION_MS);
             }
             self.reclaim_each(context, [id], Unstarted::Behind);
         }
     }
 
-    /// Returns an allocation's tasks to the queue without charging a retry. `never_started` means
-    /// that all nodes have confirmed that they did not start, so their attempt numbers can be
-    /// reused.
+    /// Returns tasks of an allocation to the queue without charging a retry, or finishes them if
+    /// they were cancelled. `never_started` means that all nodes have confirmed that the tasks did
+    /// not start, so their attempt numbers can be reused.
     pub(super) fn give_back_tasks(
         &mut self,
         context: &mut Context,
         id: AllocationId,
-        tail: &Chain,
+        unstarted_tasks: &Chain,
         never_started: bool,
     ) {
         let job = self.allocations[id].job;
-        let cancelled = self.allocations[id].cancelled.clone();
-        // Below this level tasks were returned one by one, and coordinators compare the resulting
-        // events.
+        let cancelled_ranges = self.allocations[id].cancelled.clone();
+        // Below the feature level `NODE_FAULTS`, tasks must be returned one by one, as older
+        // coordinators do: they all compare the resulting events.
         let is_legacy = self.feature_level < feature::NODE_FAULTS;
-        let reuse_attempt = never_started && !is_legacy || mutant!("number_used_twice");
-        for link in &tail.0 {
-            if cancelled.is_empty() && !is_legacy {
-                self.give_back(context, job, link.tasks, reuse_attempt);
+        let should_reuse_attempt = never_started && !is_legacy || mutant!("number_used_twice");
+        for link in &unstarted_tasks.0 {
+            if cancelled_ranges.is_empty() && !is_legacy {
+                self.give_back(context, job, link.tasks, should_reuse_attempt);
                 continue;
             }
             for index in link.tasks.indices() {
                 let task = TaskRange::one(index);
-                if cancelled.iter().any(|range| range.contains(index)) {
+                if cancelled_ranges.iter().any(|range| range.contains(index)) {
                     self.conclude_attempts(
                         context,
                         job,
@@ -250,7 +264,7 @@ impl State {
                         id,
                     );
                 } else {
-                    self.give_back(context, job, task, reuse_attempt);
+                    self.give_back(context, job, task, should_reuse_attempt);
                 }
             }
         }
@@ -261,15 +275,15 @@ impl State {
         context: &mut Context,
         id: JobId,
         tasks: TaskRange,
-        reuse_attempt: bool,
+        should_reuse_attempt: bool,
     ) {
         let phase =
             if self.jobs[id].is_blocked(tasks.first) { Phase::Blocked } else { Phase::Queued };
-        let mut from = tasks.first;
-        while let Some((run, status)) = self.jobs[id].tasks.next_run(from, tasks.end()) {
-            from = run.end();
-            let attempt = AttemptNumber(status.attempt.0 - u32::from(reuse_attempt));
-            self.set_tasks(context, id, run, TaskStatus { phase, attempt, ..status });
+        let mut next_task = tasks.first;
+        while let Some((subrange, status)) = self.jobs[id].tasks.next_run(next_task, tasks.end()) {
+            next_task = subrange.end();
+            let attempt = AttemptNumber(status.attempt.0 - u32::from(should_reuse_attempt));
+            self.set_tasks(context, id, subrange, TaskStatus { phase, attempt, ..status });
         }
     }
 }

@@ -14,7 +14,8 @@ impl State {
     /// Whether the loss of `node` may explain why an attempt is stopping. Ranks that lose a peer
     /// fail or hang seconds before its node can be marked `Lost`.
     pub(super) fn may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
-        let is_active_on_node = |share: &Share| share.node == node && !share.is_over();
+        let is_active_on_node =
+            |assignment: &Share| assignment.node == node && !assignment.is_over();
         self.feature_level >= feature::RECOVERY
             && allocation.shares.len() > 1
             && allocation.cause.is_some_and(may_be_peer_loss)
@@ -22,8 +23,8 @@ impl State {
             && !mutant!("survivors_blamed")
     }
 
-    /// Records that a node's failure is about to end an attempt's shares there. Returns whether
-    /// that failure, and not an earlier cause, ends the attempt.
+    /// Records that a node's failure is about to end an attempt's assignments there. Returns
+    /// whether that failure, and not an earlier cause, ends the attempt.
     pub(super) fn blame_machine(
         &mut self,
         context: &mut Context,
@@ -37,35 +38,39 @@ impl State {
         if self.feature_level < feature::RECOVERY || self.jobs[job].plan.shape.is_single_node() {
             return was_running;
         }
-        let takes_blame = self.may_be_caused_by_node(allocation, node);
-        let is_cause = was_running || takes_blame;
-        // A node that was ordered to stop may report the cause of that stop as its own.
-        if is_cause || cause == ExitCause::NodeLost {
-            let lost = self.allocations[id].lost.get_or_insert_default();
-            if !lost.contains(&node) {
-                lost.push(node);
+        let explains_stop = self.may_be_caused_by_node(allocation, node);
+        let ends_attempt = was_running || explains_stop;
+        // Otherwise the node does not count as failed: one that was ordered to stop may report the
+        // cause of that stop as its own.
+        if ends_attempt || cause == ExitCause::NodeLost {
+            let lost_nodes = self.allocations[id].lost.get_or_insert_default();
+            if !lost_nodes.contains(&node) {
+                lost_nodes.push(node);
             }
         }
-        if takes_blame {
+        if explains_stop {
             self.allocations[id].cause = Some(cause);
             self.acquit(id, node);
             // The new cause gives the ranks less time to exit.
             self.push_desired(context, id);
         }
-        is_cause
+        ends_attempt
     }
 
-    /// Discards an attempt's failures on all nodes but `culprit`: those nodes were not at fault.
-    fn acquit(&mut self, id: AllocationId, culprit: NodeId) {
+    /// Discards an attempt's failures on all nodes but `failed_node`: the other nodes were not at
+    /// fault.
+    fn acquit(&mut self, id: AllocationId, failed_node: NodeId) {
         let allocation = &self.allocations[id];
         let Some((task, attempt)) = allocation.left().tasks().next() else { return };
         let job = &mut self.jobs[allocation.job];
         let Some(mut failures) = job.failures.take() else { return };
-        let acquitted = failures.acquit(task, attempt, culprit);
+        let cleared_failures = failures.acquit(task, attempt, failed_node);
         job.failures = Some(failures).filter(|failures| !failures.all().is_empty());
-        for failure in acquitted {
+        for failure in cleared_failures {
             if let Some(node) = self.nodes.get_mut(failure.node) {
-                node.failing_ms = node.failing_ms.filter(|(first_ms, _)| *first_ms < failure.at_ms);
+                node.failing_ms = node
+                    .failing_ms
+                    .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.at_ms);
             }
         }
     }
@@ -76,20 +81,21 @@ impl State {
         &mut self,
         now_ms: u64,
         id: AllocationId,
-        index: TaskIndex,
+        task_index: TaskIndex,
         cause: ExitCause,
     ) {
         let is_planned =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
         let has_failed = cause == ExitCause::NodeLost || is_node_failure(cause);
-        // A repair lasts until the next attempt has started.
-        let is_unprepared = matches!(cause, ExitCause::PrepareFailed(_));
-        let is_due = |allocation: &&Allocation| {
+        // A repair lasts until the next attempt has started, so it begins again if that attempt
+        // fails to prepare.
+        let has_prepare_failed = matches!(cause, ExitCause::PrepareFailed(_));
+        let needs_repair = |allocation: &&Allocation| {
             is_planned
                 || has_failed && allocation.lost.is_some()
-                || is_unprepared && allocation.repaired.is_some()
+                || has_prepare_failed && allocation.repaired.is_some()
         };
-        let Some(allocation) = self.allocations.get(id).filter(is_due) else { return };
+        let Some(allocation) = self.allocations.get(id).filter(needs_repair) else { return };
         let job = &self.jobs[allocation.job];
         if self.feature_level < feature::RECOVERY
             || allocation.shares.len() + allocation.spares().len() < 2
@@ -98,48 +104,46 @@ impl State {
         {
             return;
         }
-        let since_ms = match job.tasks.get(index).map(|status| status.phase) {
+        let earliest_start_at_ms = match job.tasks.get(task_index).map(|status| status.phase) {
             Some(Phase::Queued) => now_ms,
             Some(Phase::Backoff(at_ms)) if at_ms <= now_ms.saturating_add(RETRY_CLAIM_MS) => at_ms,
             Some(_) | None => return,
         };
         let sizing = job.plan.sizing();
-        let sizes = job.plan.running_nodes(sizing.group.into());
+        let size_range = job.plan.running_nodes(sizing.group.into());
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
         // The gang grows by the spares that it holds beyond the requested number.
         let growth = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
-        let size = allocation.size_of(sizing.group).saturating_add(growth).min(*sizes.end());
-        let waits_for_full_size = size > *sizes.start() && cause != ExitCause::Resized;
+        let size = allocation.size_of(sizing.group).saturating_add(growth).min(*size_range.end());
+        let waits_for_full_size = size > *size_range.start() && cause != ExitCause::Resized;
         let has_survived =
-            |node: &NodeId| !allocation.lost.iter().flatten().any(|lost| lost == node);
+            |node: &NodeId| !allocation.lost.iter().flatten().any(|lost_node| lost_node == node);
         let failures = || job.failures.iter().flat_map(Failures::all);
-        let attempt = job.tasks.get(index).map(|status| status.attempt);
-        let is_prepared = |node: &NodeId| {
-            !is_unprepared
+        let attempt = job.tasks.get(task_index).map(|status| status.attempt);
+        let has_prepared = |node: &NodeId| {
+            !has_prepare_failed
                 || !failures().any(|failure| {
-                    (failure.node, failure.task, Some(failure.attempt)) == (*node, index, attempt)
+                    (failure.node, failure.task, Some(failure.attempt))
+                        == (*node, task_index, attempt)
                 })
         };
-        let kept_share = |share: &Share| {
-            (share.group, Some(share.node).filter(has_survived).filter(is_prepared))
+        let surviving_slot = |assignment: &Share| {
+            (assignment.group, Some(assignment.node).filter(has_survived).filter(has_prepared))
         };
+        let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
         let repair = Repair {
             allocation: id,
             cause,
-            shares: allocation.shares.iter().map(kept_share).collect(),
+            shares: allocation.shares.iter().map(surviving_slot).collect(),
             spares,
             size,
-            since_ms,
-            smaller_ms: since_ms.saturating_add(if waits_for_full_size {
-                sizing.regrow_after_ms
-            } else {
-                0
-            }),
+            since_ms: earliest_start_at_ms,
+            smaller_ms: earliest_start_at_ms.saturating_add(shrink_delay_ms),
         };
         if repair.nodes(sizing.group).next().is_none() {
             return;
         }
-        let task = TaskId { job: allocation.job, index };
+        let task = TaskId { job: allocation.job, index: task_index };
         for at_ms in repair.times_ms().into_iter().filter(|at_ms| *at_ms > now_ms) {
             self.timers.set(at_ms, Timer::Repair(task));
         }
@@ -148,12 +152,17 @@ impl State {
 
     /// Whether an attempt failed on a node that it had just grown onto. That costs no retry, and
     /// cannot repeat, since jobs do not grow onto nodes where they failed.
-    pub(super) fn failed_by_growth(&self, id: AllocationId, cause: ExitCause, ran_ms: u64) -> bool {
+    pub(super) fn failed_by_growth(
+        &self,
+        id: AllocationId,
+        cause: ExitCause,
+        runtime_ms: u64,
+    ) -> bool {
         let Some(allocation) = self.allocations.get(id) else { return false };
         let Some(repaired) = &allocation.repaired else { return false };
         let mut failures = self.jobs[allocation.job].failures.iter().flat_map(Failures::all);
         cause.fault() == Fault::User
-            && ran_ms < GROWTH_TRIAL_MS
+            && runtime_ms < GROWTH_TRIAL_MS
             && failures.any(|failure| {
                 failure.at_ms >= allocation.granted_ms
                     && repaired.grown_onto.contains(&failure.node)
@@ -173,9 +182,10 @@ impl State {
         if self.repairs.is_empty() {
             return;
         }
-        let ended = self.repairs_of(job).map(|(index, _)| index);
-        let ended: Vec<TaskIndex> = ended.filter(|index| tasks.contains(*index)).collect();
-        for task in ended.into_iter().map(|index| TaskId { job, index }) {
+        let repaired_tasks = self.repairs_of(job).map(|(index, _)| index);
+        let repaired_tasks: Vec<TaskIndex> =
+            repaired_tasks.filter(|index| tasks.contains(*index)).collect();
+        for task in repaired_tasks.into_iter().map(|index| TaskId { job, index }) {
             for at_ms in self.repairs.remove(&task).iter().flat_map(Repair::times_ms) {
                 self.timers.unset(at_ms, Timer::Repair(task));
             }
@@ -184,13 +194,20 @@ impl State {
 }
 
 impl Repair {
-    /// The record of this repair that the new attempt, with these shares, keeps.
-    pub(super) fn outcome(&self, shares: &[Share]) -> Repaired {
-        let is_new = |share: &&Share| {
+    /// The record of this repair that the new attempt keeps: which of its `assignments` are on
+    /// nodes that a resize has added.
+    pub(super) fn outcome(&self, assignments: &[Share]) -> Repaired {
+        let is_added = |assignment: &&Share| {
             self.cause == ExitCause::Resized
-                && !self.shares.contains(&(share.group, Some(share.node)))
+                && !self.shares.contains(&(assignment.group, Some(assignment.node)))
         };
-        Repaired { grown_onto: shares.iter().filter(is_new).map(|share| share.node).collect() }
+        Repaired {
+            grown_onto: assignments
+                .iter()
+                .filter(is_added)
+                .map(|assignment| assignment.node)
+                .collect(),
+        }
     }
 }
 

@@ -12,31 +12,31 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use yard_common::id::LogIndex;
 
-/// How long due timers are postponed when they may be what breaks an invariant.
+/// How long due timers are postponed when one of them may be breaking an invariant.
 const POSTPONE_MS: u64 = 60_000;
 
 impl State {
-    /// Applies a command like [`State::apply`], but catches a broken invariant and returns its
-    /// message too. The command is then retried with due timers postponed, and refused if it fails
-    /// again. Costs a copy of the data that the command changes.
+    /// Applies a command like [`State::apply`], but catches a broken invariant and also returns its
+    /// panic message. The command is then retried with due timers postponed, and refused if it
+    /// fails again. Costs a copy of the data that the command changes.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,
         envelope: &Envelope,
         command: &Command,
     ) -> (Applied, Option<String>) {
-        let broken = match self.try_change(|state| state.apply(index, envelope, command)) {
+        let violation = match self.try_change(|state| state.apply(index, envelope, command)) {
             Ok(applied) => return (applied, None),
-            Err(broken) => broken,
+            Err(violation) => violation,
         };
-        // Due timers fire with every command, so a faulty one would cause all later commands to be
-        // refused.
+        // Retry without the due timers: they fire with every command, so a faulty one would cause
+        // all later commands to be refused.
         let applied = self.try_change(|state| {
             state.postpone_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
         let applied = applied.unwrap_or_else(|_| self.refuse(index, envelope, command));
-        (applied, Some(broken))
+        (applied, Some(violation))
     }
 
     /// Runs `change` on a copy, and keeps the copy unless `change` panics.
@@ -44,18 +44,19 @@ impl State {
         &mut self,
         change: impl FnOnce(&mut State) -> Applied,
     ) -> Result<Applied, String> {
-        let mut next = self.clone();
-        let changed = catch_unwind(AssertUnwindSafe(|| change(&mut next)));
-        let applied = changed.map_err(|panic| panic_message(&*panic))?;
-        *self = next;
+        let mut copy = self.clone();
+        let result = catch_unwind(AssertUnwindSafe(|| change(&mut copy)));
+        let applied = result.map_err(|panic| panic_message(&*panic))?;
+        *self = copy;
         Ok(applied)
     }
 
-    /// Postpones the due timers, and skips the table that the digest would hash next.
+    /// Postpones the work that runs with every command: the due timers, and the hashing of the
+    /// current table for the consistency check.
     fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
-        let due: Vec<_> = std::iter::from_fn(|| self.timers.pop(now_ms)).collect();
-        for timer in due {
+        let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop(now_ms)).collect();
+        for timer in due_timers {
             self.timers.set(now_ms.saturating_add(POSTPONE_MS), timer);
         }
         self.digest = self.digest.at_next_table();

@@ -1,6 +1,7 @@
 //! Carries out the decisions of a hyperparameter search on its tasks.
 //!
-//! **Invariant:** a trial gets its parameters once, and is judged once at each rung.
+//! **Invariant:** a trial gets its parameters once, and is compared with the others once at each
+//! rung.
 
 use super::Context;
 use super::validation::between;
@@ -16,39 +17,43 @@ use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// Checks a new search. If it extends another one, its tasks continue that one's indices.
+    /// Validates a new search. If it extends an earlier one, renumbers its tasks to follow that
+    /// one's, and adds that one's size to its own.
     pub(super) fn check_search(
         &self,
         workspace: WorkspaceId,
-        plan: &mut JobPlan,
+        compiled: &mut JobPlan,
     ) -> Result<(), Rejection> {
-        let (Some(policy), Some(array)) = (&mut plan.search, &mut plan.array) else {
+        let (Some(policy), Some(array)) = (&mut compiled.search, &mut compiled.array) else {
             return Ok(());
         };
         if let Some(id) = policy.extends {
-            let earlier = self.jobs.get(id).filter(|job| job.workspace == workspace);
-            let earlier = earlier.ok_or(Rejection::NotFound(Object::Job(id)))?;
-            let compatible = earlier.plan.search.as_ref().filter(|other| {
-                earlier.state.is_terminal()
-                    && (&other.names, &other.objective) == (&policy.names, &policy.objective)
+            let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
+            let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
+            let compatible_policy = earlier_job.plan.search.as_ref().filter(|earlier_policy| {
+                earlier_job.state.is_terminal()
+                    && (&earlier_policy.names, &earlier_policy.objective)
+                        == (&policy.names, &policy.objective)
             });
-            let invalid = || Rejection::invalid("search.extends", detail::search_differs(id));
-            policy.bytes = policy.bytes.saturating_add(compatible.ok_or_else(invalid)?.bytes);
-            array.tasks.first = earlier.tasks.range().end();
+            let mismatch = || Rejection::invalid("search.extends", detail::search_differs(id));
+            policy.bytes =
+                policy.bytes.saturating_add(compatible_policy.ok_or_else(mismatch)?.bytes);
+            array.tasks.first = earlier_job.tasks.range().end();
         }
         between("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
         between("search.params", policy.bytes, 0, SEARCH_BYTES_MAX)
     }
 
     /// The initial state of a job's search.
-    pub(super) fn new_search(&self, plan: &JobPlan) -> Option<Box<Search>> {
-        let earlier =
-            plan.search.as_ref()?.extends.and_then(|id| self.jobs.get(id)?.search.as_ref());
-        let trials = earlier.map(|search| search.trials.clone()).unwrap_or_default();
+    pub(super) fn new_search(&self, compiled: &JobPlan) -> Option<Box<Search>> {
+        let earlier_search =
+            compiled.search.as_ref()?.extends.and_then(|id| self.jobs.get(id)?.search.as_ref());
+        let trials = earlier_search.map(|search| search.trials.clone()).unwrap_or_default();
         Some(Box::new(Search { trials, ..Search::default() }))
     }
 
-    /// Gives trials their parameters. Those that no longer need any are skipped.
+    /// Gives trials the parameters that the leader has sampled, and queues them. Trials that no
+    /// longer need any are skipped.
     pub(super) fn advance_search(
         &mut self,
         context: &mut Context,
@@ -61,21 +66,22 @@ impl State {
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
         }
-        let wanted = job.trials_to_draw();
-        let mut count = 0;
-        for draw in
-            draws.iter().filter(|draw| wanted.contains(&draw.task) || mutant!("drawn_twice"))
+        let trials_without_params = job.trials_to_draw();
+        let mut queued_count = 0;
+        for draw in draws
+            .iter()
+            .filter(|draw| trials_without_params.contains(&draw.task) || mutant!("drawn_twice"))
         {
             if let Some(search) = &mut self.jobs[id].search {
                 search.trials.insert(draw.task, Trial::new(id, draw.values.clone()));
             }
-            count += self.queue_trials(context, id, TaskRange::one(draw.task));
+            queued_count += self.queue_trials(context, id, TaskRange::one(draw.task));
         }
         context.touch(id);
-        Ok(Reply::Tasks(count))
+        Ok(Reply::Tasks(queued_count))
     }
 
-    /// Queues the blocked trials of a range that may run.
+    /// Queues the trials in `range` that are `Blocked` but may now run. Returns their number.
     pub(super) fn queue_trials(
         &mut self,
         context: &mut Context,
@@ -83,11 +89,13 @@ impl State {
         range: TaskRange,
     ) -> u32 {
         let job = &self.jobs[id];
-        let ready: Vec<_> = range.indices().filter(|task| !job.is_blocked(*task)).collect();
-        let blocked = |phase| phase == Phase::Blocked;
-        let queue =
-            |task| self.move_tasks(context, id, TaskRange::one(task), blocked, Phase::Queued, None);
-        ready.into_iter().map(queue).sum()
+        let runnable_tasks: Vec<_> =
+            range.indices().filter(|task| !job.is_blocked(*task)).collect();
+        let is_blocked = |phase| phase == Phase::Blocked;
+        let queue_trial = |task| {
+            self.move_tasks(context, id, TaskRange::one(task), is_blocked, Phase::Queued, None)
+        };
+        runnable_tasks.into_iter().map(queue_trial).sum()
     }
 
     pub(super) fn trial_reported(
@@ -97,13 +105,13 @@ impl State {
         task: TaskIndex,
         report: &TrialReport,
     ) {
-        let Job { plan, search, .. } = &mut self.jobs[id];
-        let (Some(policy), Some(search)) = (&plan.search, search) else { return };
-        let decided = search.report(&policy.objective, task, report);
-        self.apply_decisions(context, id, decided);
+        let Job { plan: compiled, search, .. } = &mut self.jobs[id];
+        let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
+        let decided_trials = search.report(&policy.objective, task, report);
+        self.apply_decisions(context, id, decided_trials);
     }
 
-    /// Pauses, stops or continues the tasks of trials, as their status says.
+    /// Pauses, stops or continues the task of each trial, according to the trial's status.
     fn apply_decisions(&mut self, context: &mut Context, id: JobId, trials: Vec<TaskIndex>) {
         for task in trials {
             let job = &self.jobs[id];
@@ -125,24 +133,24 @@ impl State {
 
     /// Promotes trials in place of failed ones, and cancels those that can no longer run.
     pub(super) fn settle_search(&mut self, context: &mut Context, id: JobId) {
-        let Job { plan, search, .. } = &mut self.jobs[id];
-        let (Some(policy), Some(search)) = (&plan.search, search) else { return };
-        let promoted = search.fill_places(&policy.objective);
-        self.apply_decisions(context, id, promoted);
+        let Job { plan: compiled, search, .. } = &mut self.jobs[id];
+        let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
+        let promoted_trials = search.fill_places(&policy.objective);
+        self.apply_decisions(context, id, promoted_trials);
         let job = &self.jobs[id];
         let Some(search) = &job.search else { return };
-        let abort = self.abort_due(job, context.now_ms);
+        let abort_reason = self.abort_due(job, context.now_ms);
         let range = job.tasks.range();
-        // Only the report of another trial could promote a paused one.
-        let paused = search.count(TrialStatus::Paused);
+        // The search is exhausted once all unfinished trials are paused: only the report of another
+        // trial could promote one.
+        let paused_count = search.count(TrialStatus::Paused);
         let counts = job.tasks.counts();
         let is_exhausted =
-            paused > 0 && counts.active() == 0 && paused + counts.ended() == range.len;
-        if abort.is_some() || is_exhausted {
-            self.jobs[id]
-                .search
-                .iter_mut()
-                .for_each(|search| search.abort = search.abort.or(abort));
+            paused_count > 0 && counts.active() == 0 && paused_count + counts.ended() == range.len;
+        if abort_reason.is_some() || is_exhausted {
+            if let Some(search) = &mut self.jobs[id].search {
+                search.abort = search.abort.or(abort_reason);
+            }
             self.stop_tasks(context, id, range, ExitCause::Cancelled);
         }
     }
