@@ -1,7 +1,8 @@
-//! Volumes that jobs describe themselves: only those of servers that an operator allows.
+//! Checks inline mounts: a job file may name an NFS export only on a server that an operator
+//! allows.
 //!
-//! A node mounts with the rights of root, and a server may trust it by its address. So who may
-//! submit jobs must not choose the server.
+//! A node mounts as root, and a server may trust the node because of its address. Users who submit
+//! jobs must therefore not be free to choose the server.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,11 +15,11 @@ pub struct AllowedServers(Servers);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Servers {
-    /// Addresses that begin with so many bits of this one.
+    /// All addresses in a network, given as its address and its prefix length in bits.
     Network(IpAddr, u8),
-    /// A name.
+    /// One host name, in lowercase.
     Host(String),
-    /// All names that end so.
+    /// All host names with this suffix, which is in lowercase and starts with a dot.
     Domain(String),
 }
 
@@ -36,25 +37,30 @@ impl FromStr for AllowedServers {
                 Err(format!("{servers:?} is not a domain pattern such as *.corp.example"))
             };
         }
-        let (address, bits) =
-            servers.split_once('/').map_or((servers, None), |(a, b)| (a, Some(b)));
+        let (address, prefix_text) = match servers.split_once('/') {
+            Some((address, prefix_text)) => (address, Some(prefix_text)),
+            None => (servers, None),
+        };
         let Ok(address) = address.parse::<IpAddr>() else {
-            return match bits {
+            return match prefix_text {
                 None => Ok(AllowedServers(Servers::Host(servers.to_ascii_lowercase()))),
                 Some(_) => Err(format!("{address:?} is not an IP address")),
             };
         };
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Ok(most), str::parse).ok().filter(|bits| *bits <= most);
-        let bits = bits.ok_or_else(|| format!("the prefix length must be from 0 to {most}"))?;
-        Ok(AllowedServers(Servers::Network(address, bits)))
+        let prefix_len_max = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_len = prefix_text
+            .map_or(Ok(prefix_len_max), str::parse)
+            .ok()
+            .filter(|prefix_len| *prefix_len <= prefix_len_max)
+            .ok_or_else(|| format!("the prefix length must be from 0 to {prefix_len_max}"))?;
+        Ok(AllowedServers(Servers::Network(address, prefix_len)))
     }
 }
 
 impl fmt::Display for AllowedServers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Servers::Network(address, bits) => write!(f, "nfs:{address}/{bits}"),
+            Servers::Network(address, prefix_len) => write!(f, "nfs:{address}/{prefix_len}"),
             Servers::Host(name) => write!(f, "nfs:{name}"),
             Servers::Domain(domain) => write!(f, "nfs:*{domain}"),
         }
@@ -62,12 +68,15 @@ impl fmt::Display for AllowedServers {
 }
 
 impl AllowedServers {
-    /// Whether a server is one of them. A name is not looked up: it may be another one's tomorrow.
+    /// Whether `server` matches. Host names are not resolved, because a name's address can change
+    /// after the check.
     fn has(&self, server: &str) -> bool {
-        let plain = server.trim_start_matches('[').trim_end_matches(']');
-        let name = plain.to_ascii_lowercase();
-        match (&self.0, plain.parse::<IpAddr>()) {
-            (Servers::Network(network, bits), Ok(address)) => is_within(*network, *bits, address),
+        let unbracketed = server.trim_start_matches('[').trim_end_matches(']');
+        let name = unbracketed.to_ascii_lowercase();
+        match (&self.0, unbracketed.parse::<IpAddr>()) {
+            (Servers::Network(network, prefix_len), Ok(address)) => {
+                is_within(*network, *prefix_len, address)
+            }
             (Servers::Host(host), _) => name == *host,
             (Servers::Domain(domain), Err(_)) => name.ends_with(domain.as_str()),
             (Servers::Network(..), Err(_)) | (Servers::Domain(_), Ok(_)) => false,
@@ -75,29 +84,30 @@ impl AllowedServers {
     }
 }
 
-fn is_within(network: IpAddr, bits: u8, address: IpAddr) -> bool {
-    let bits = u32::from(bits);
+fn is_within(network: IpAddr, prefix_len: u8, address: IpAddr) -> bool {
+    let prefix_len = u32::from(prefix_len);
     match (network, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => {
-            let differs = network.to_bits() ^ address.to_bits();
-            differs.leading_zeros() >= bits
+            let differing_bits = network.to_bits() ^ address.to_bits();
+            differing_bits.leading_zeros() >= prefix_len
         }
         (IpAddr::V6(network), IpAddr::V6(address)) => {
-            let differs = network.to_bits() ^ address.to_bits();
-            differs.leading_zeros() >= bits
+            let differing_bits = network.to_bits() ^ address.to_bits();
+            differing_bits.leading_zeros() >= prefix_len
         }
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => false,
     }
 }
 
-/// A field of a job file, and what is wrong with it.
+/// The path of a field in a job file, and a description of its problem.
 type Problem = (String, String);
 
-/// Whether a job may mount what it describes.
+/// Checks that every inline NFS mount of a job uses an allowed server, and that no mount covers
+/// `logs.dir`.
 pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Problem> {
-    let logs = spec.logs.dir.as_ref().map(|dir| dir.as_str());
-    for (at, mount) in spec.mounts.iter().enumerate() {
-        if logs.is_some_and(|dir| mount.covers(dir)) {
+    let logs_dir = spec.logs.dir.as_ref().map(|dir| dir.as_str());
+    for (mount_index, mount) in spec.mounts.iter().enumerate() {
+        if logs_dir.is_some_and(|dir| mount.covers(dir)) {
             let problem = format!(
                 "{} is visible only to the job's processes, but the agent exports the logs: \
                  name a directory that the nodes have",
@@ -105,7 +115,7 @@ pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Pr
             );
             return Err(("logs.dir".into(), problem));
         }
-        // An operator has described one that has a name.
+        // A mount without `nfs` refers by name to a volume that an operator has defined.
         let Some(export) = &mount.nfs else { continue };
         let server = &export.server;
         if !allowed.iter().any(|servers| servers.has(server)) {
@@ -113,7 +123,7 @@ pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Pr
                 "jobs may not mount from {server}; an operator allows it with inline_mounts = \
                  [\"nfs:{server}\"] in coordinator.toml, on all coordinators"
             );
-            return Err((format!("mounts[{at}].nfs"), problem));
+            return Err((format!("mounts[{mount_index}].nfs"), problem));
         }
     }
     Ok(())
@@ -147,25 +157,28 @@ mod tests {
             assert_eq!(servers(allowed).has(server), is_allowed, "{allowed} {server}");
             assert_eq!(servers(&servers(allowed).to_string()), servers(allowed));
         }
-        for bad in ["10.0.0.0/8", "nfs:", "nfs:10.0.0.0/33", "nfs:nas/8", "nfs:*", "nfs:*.*.x"] {
-            assert!(bad.parse::<AllowedServers>().is_err(), "{bad}");
+        for invalid_text in
+            ["10.0.0.0/8", "nfs:", "nfs:10.0.0.0/33", "nfs:nas/8", "nfs:*", "nfs:*.*.x"]
+        {
+            assert!(invalid_text.parse::<AllowedServers>().is_err(), "{invalid_text}");
         }
     }
 
     #[test]
     fn what_is_refused_names_the_setting() {
-        let job = |mount: &str| JobSpec::from_yaml(&format!("command: a\nmounts: [{mount}]"));
-        let check = |mount: &str, allowed: &[AllowedServers]| {
-            check(&job(mount).unwrap(), allowed).map_err(|(field, why)| format!("{field}: {why}"))
+        let check_mount = |mount: &str, allowed: &[AllowedServers]| {
+            let spec = JobSpec::from_yaml(&format!("command: a\nmounts: [{mount}]")).unwrap();
+            check(&spec, allowed).map_err(|(field, problem)| format!("{field}: {problem}"))
         };
-        let nfs = "{nfs: '10.0.0.4:/data', path: /data}";
-        assert!(check(nfs, &[servers("nfs:10.0.0.0/8")]).is_ok());
-        let yaml = format!("command: a\nmounts: [{nfs}]\nlogs: {{dir: /data/logs}}");
-        let refused = super::check(&JobSpec::from_yaml(&yaml).unwrap(), &[servers("nfs:10.0.0.4")]);
-        assert_eq!(refused.unwrap_err().0, "logs.dir");
-        let error = check(nfs, &[]).unwrap_err();
+        let nfs_mount = "{nfs: '10.0.0.4:/data', path: /data}";
+        assert!(check_mount(nfs_mount, &[servers("nfs:10.0.0.0/8")]).is_ok());
+        let yaml = format!("command: a\nmounts: [{nfs_mount}]\nlogs: {{dir: /data/logs}}");
+        let logs_in_mount = JobSpec::from_yaml(&yaml).unwrap();
+        let (field, _) = check(&logs_in_mount, &[servers("nfs:10.0.0.4")]).unwrap_err();
+        assert_eq!(field, "logs.dir");
+        let error = check_mount(nfs_mount, &[]).unwrap_err();
         assert!(error.starts_with("mounts[0].nfs: jobs may not mount from 10.0.0.4"), "{error}");
         assert!(error.contains("inline_mounts = [\"nfs:10.0.0.4\"]"), "{error}");
-        assert!(check("{name: data, path: /data}", &[]).is_ok());
+        assert!(check_mount("{name: data, path: /data}", &[]).is_ok());
     }
 }

@@ -1,5 +1,5 @@
-//! Atomic creation of a folder: it is complete or not there, since it is made beside its place, and
-//! then renamed into it.
+//! Atomic creation of a directory. Its contents are written to a staging directory next to the
+//! target, which is then renamed. The target is therefore either complete or absent.
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use std::ffi::OsString;
@@ -8,43 +8,43 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use yard_runtime::files::{self, FileError, FolderLock};
 
-/// Why a folder is not made.
+/// Why a directory cannot be created.
 #[derive(Debug, Error)]
 pub enum AtomicDirError {
-    /// There is something in the folder.
+    /// The target directory is not empty.
     #[error("{} is not empty; it may already belong to a coordinator", .0.display())]
     Exists(PathBuf),
-    /// The folder is a link, or a file system of its own: nothing can be put in its place.
+    /// The target is a symlink or a mount point, so a rename cannot replace it.
     #[error("cannot replace {path} with a new directory: it is {1}", path = .0.display())]
     Fixed(PathBuf, &'static str),
-    /// The folder has no place beside it.
+    /// The path has no final component (such as `/` or `..`), so it has no sibling to stage in.
     #[error("{} is not a valid directory path", .0.display())]
     NoFolder(PathBuf),
-    /// Another process makes the folder at this very time.
+    /// Another process is creating the directory right now.
     #[error("another process is creating {}", .0.display())]
     Busy(PathBuf, #[source] FileError),
-    /// A step of the file system.
+    /// A file system operation failed.
     #[error("cannot {step} {}", path.display())]
     Io {
-        /// The path.
+        /// The path that the operation was applied to.
         path: PathBuf,
-        /// The step.
+        /// The operation, as a verb for the message.
         step: &'static str,
-        /// What the file system says.
+        /// The file system's error.
         #[source]
         source: io::Error,
     },
-    /// A file.
+    /// Creating, locking or flushing a directory failed.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
 }
 
-/// A path without a slash at its end, behind which the system would follow a link.
+/// Removes a trailing `/` or `/.`, which would make the kernel follow a symlink at the path's end.
 pub fn plain(path: &Path) -> PathBuf {
     path.components().collect()
 }
 
-/// Where a folder is to be, and where it is made.
+/// A directory to create, and the staging directory in which its contents are written first.
 pub struct AtomicDir {
     folder: PathBuf,
     parent: PathBuf,
@@ -52,36 +52,35 @@ pub struct AtomicDir {
 }
 
 impl AtomicDir {
-    /// The place of a folder. `word` ends the name of the one beside it.
-    pub fn of(folder: &Path, word: &str) -> Result<AtomicDir, AtomicDirError> {
-        let folder = plain(folder);
-        let name = folder.file_name().ok_or_else(|| AtomicDirError::NoFolder(folder.clone()))?;
-        let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
+    /// Computes the paths for `target`. The staging directory is its sibling `.<name>.<suffix>`.
+    pub fn of(target: &Path, suffix: &str) -> Result<AtomicDir, AtomicDirError> {
+        let target = plain(target);
+        let name = target.file_name().ok_or_else(|| AtomicDirError::NoFolder(target.clone()))?;
+        let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new(".")).to_path_buf();
-        let mut beside = OsString::from(".");
-        beside.push(name);
-        beside.push(".");
-        beside.push(word);
-        let beside = parent.join(beside);
-        Ok(AtomicDir { folder: folder.clone(), parent, beside })
+        let mut staging_name = OsString::from(".");
+        staging_name.push(name);
+        staging_name.push(".");
+        staging_name.push(suffix);
+        let staging_dir = parent.join(staging_name);
+        Ok(AtomicDir { folder: target.clone(), parent, beside: staging_dir })
     }
 
-    /// The folder in which it is made.
+    /// The directory in which the caller writes the contents.
     pub fn beside(&self) -> &Path {
         &self.beside
     }
 
-    /// Refuses a folder that has something in it, or that [`AtomicDir::put`] could not replace.
+    /// Fails if the target is not empty, or if [`AtomicDir::commit`] could not replace it.
     pub fn check(&self) -> Result<(), AtomicDirError> {
         match statx(CWD, &self.folder, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE) {
-            Ok(found) => {
-                let mode = u32::from(found.stx_mode);
+            Ok(metadata) => {
+                let mode = u32::from(metadata.stx_mode);
                 if rustix::fs::FileType::from_raw_mode(mode).is_symlink() {
                     return Err(AtomicDirError::Fixed(self.folder.clone(), "a symlink"));
                 }
-                if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
-                    let what = "a mount point";
-                    return Err(AtomicDirError::Fixed(self.folder.clone(), what));
+                if metadata.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+                    return Err(AtomicDirError::Fixed(self.folder.clone(), "a mount point"));
                 }
             }
             Err(rustix::io::Errno::NOENT) => return Ok(()),
@@ -97,7 +96,7 @@ impl AtomicDir {
         }
     }
 
-    /// Removes what an earlier try left behind.
+    /// Removes the staging directory, if it exists.
     pub fn clear(&self) -> Result<(), AtomicDirError> {
         match std::fs::remove_dir_all(&self.beside) {
             Ok(()) => Ok(()),
@@ -106,8 +105,9 @@ impl AtomicDir {
         }
     }
 
-    /// Makes the folder beside the place, closed to others, and takes it for this process; one that
-    /// is there stays. Then the place is checked: whoever had it before may have put it there.
+    /// Creates the staging directory with access for its owner only, and locks it. An existing one
+    /// keeps its contents. Then checks the target, which the previous holder of the lock may have
+    /// created.
     pub fn begin(&self) -> Result<FolderLock, AtomicDirError> {
         files::private_folder(&self.beside)?;
         let lock = FolderLock::take(&self.beside).map_err(|error| match error {
@@ -118,33 +118,33 @@ impl AtomicDir {
         Ok(lock)
     }
 
-    /// The same, without what an earlier try left in it.
+    /// Like [`AtomicDir::begin`], but deletes the files that an earlier try left in the staging
+    /// directory.
     pub fn begin_anew(&self) -> Result<FolderLock, AtomicDirError> {
         let lock = self.begin()?;
         let entries = std::fs::read_dir(&self.beside).map_err(failed(&self.beside, "read"))?;
         for entry in entries {
             let entry = entry.map_err(failed(&self.beside, "read"))?;
             let path = entry.path();
-            let kind = entry.file_type();
-            let removed = match kind.map_err(failed(&path, "inspect"))?.is_dir() {
-                true => std::fs::remove_dir_all(&path),
-                false if entry.file_name() == files::LOCK_FILE => Ok(()),
-                false => std::fs::remove_file(&path),
-            };
-            removed.map_err(failed(&path, "remove"))?;
+            let file_type = entry.file_type().map_err(failed(&path, "inspect"))?;
+            if file_type.is_dir() {
+                std::fs::remove_dir_all(&path).map_err(failed(&path, "remove"))?;
+            } else if entry.file_name() != files::LOCK_FILE {
+                std::fs::remove_file(&path).map_err(failed(&path, "remove"))?;
+            }
         }
         Ok(lock)
     }
 
-    /// Puts the folder in its place, over an empty one if there is one.
+    /// Durably renames the staging directory to the target, replacing an empty target directory.
     pub fn put(self) -> Result<(), AtomicDirError> {
-        let rename = std::fs::rename(&self.beside, &self.folder);
-        rename.map_err(failed(&self.folder, "rename the new directory to"))?;
+        let rename_result = std::fs::rename(&self.beside, &self.folder);
+        rename_result.map_err(failed(&self.folder, "rename the new directory to"))?;
         Ok(files::flush_folder(&self.parent)?)
     }
 }
 
-/// A step of the file system that failed.
+/// Returns a function that wraps the I/O error of `step` on `path`, for `map_err`.
 fn failed(path: &Path, step: &'static str) -> impl FnOnce(io::Error) -> AtomicDirError {
     let path = path.to_path_buf();
     move |source| AtomicDirError::Io { path, step, source }
@@ -157,40 +157,49 @@ mod tests {
     #[test]
     fn only_what_can_be_replaced_passes() {
         let root = tempfile::tempdir().unwrap();
-        let at = |name: &str| AtomicDir::of(&root.path().join(name), "new").unwrap().check();
-        assert!(at("absent").is_ok());
+        let check_path =
+            |name: &str| AtomicDir::of(&root.path().join(name), "new").unwrap().check();
+        assert!(check_path("absent").is_ok());
         std::fs::create_dir(root.path().join("empty")).unwrap();
-        assert!(at("empty").is_ok());
+        assert!(check_path("empty").is_ok());
         std::os::unix::fs::symlink(root.path().join("empty"), root.path().join("link")).unwrap();
         for link in ["link", "link/", "link/."] {
-            assert!(matches!(at(link), Err(AtomicDirError::Fixed(_, "a symlink"))), "{link}");
+            assert!(
+                matches!(check_path(link), Err(AtomicDirError::Fixed(_, "a symlink"))),
+                "{link}"
+            );
         }
         std::os::unix::fs::symlink("nowhere", root.path().join("dangling")).unwrap();
-        assert!(matches!(at("dangling"), Err(AtomicDirError::Fixed(_, "a symlink"))));
+        assert!(matches!(check_path("dangling"), Err(AtomicDirError::Fixed(_, "a symlink"))));
         std::fs::create_dir_all(root.path().join("full/of")).unwrap();
-        assert!(matches!(at("full"), Err(AtomicDirError::Exists(_))));
+        assert!(matches!(check_path("full"), Err(AtomicDirError::Exists(_))));
         std::fs::write(root.path().join("file"), "").unwrap();
-        assert!(matches!(at("file"), Err(AtomicDirError::Io { step: "read", .. })));
-        let mount = AtomicDir::of(Path::new("/proc"), "new").unwrap().check();
-        assert!(matches!(mount, Err(AtomicDirError::Fixed(_, "a mount point"))));
+        assert!(matches!(check_path("file"), Err(AtomicDirError::Io { step: "read", .. })));
+        let mount_point_result = AtomicDir::of(Path::new("/proc"), "new").unwrap().check();
+        assert!(matches!(mount_point_result, Err(AtomicDirError::Fixed(_, "a mount point"))));
     }
+
     #[test]
     fn one_process_at_a_time_makes_a_folder() {
         let root = tempfile::tempdir().unwrap();
-        let place = || AtomicDir::of(&root.path().join("member"), "new").unwrap();
-        let lock = place().begin_anew().unwrap();
-        std::fs::write(place().beside().join("half"), "").unwrap();
-        let busy = place().begin_anew();
-        assert!(matches!(busy, Err(AtomicDirError::Busy(..))), "{busy:?}");
-        assert!(place().beside().join("half").exists(), "it is the first one's");
+        let atomic_dir = || AtomicDir::of(&root.path().join("member"), "new").unwrap();
+        let lock = atomic_dir().begin_anew().unwrap();
+        std::fs::write(atomic_dir().beside().join("half"), "").unwrap();
+        let second_result = atomic_dir().begin_anew();
+        assert!(matches!(second_result, Err(AtomicDirError::Busy(..))), "{second_result:?}");
+        assert!(atomic_dir().beside().join("half").exists(), "the lock holder's file stays");
         drop(lock);
-        // What a crash left goes.
-        std::fs::create_dir(place().beside().join("folder")).unwrap();
-        let lock = place().begin_anew().unwrap();
-        assert_eq!(std::fs::read_dir(place().beside()).unwrap().count(), 1, "the lock is there");
-        std::fs::write(place().beside().join("whole"), "").unwrap();
-        place().put().unwrap();
+        // Files that a crashed process left behind are deleted.
+        std::fs::create_dir(atomic_dir().beside().join("folder")).unwrap();
+        let lock = atomic_dir().begin_anew().unwrap();
+        assert_eq!(
+            std::fs::read_dir(atomic_dir().beside()).unwrap().count(),
+            1,
+            "only the lock file remains"
+        );
+        std::fs::write(atomic_dir().beside().join("whole"), "").unwrap();
+        atomic_dir().put().unwrap();
         drop(lock);
-        assert!(matches!(place().begin_anew(), Err(AtomicDirError::Exists(_))));
+        assert!(matches!(atomic_dir().begin_anew(), Err(AtomicDirError::Exists(_))));
     }
 }

@@ -1,71 +1,76 @@
-//! How much space a member's disk has, as its consensus and whoever proposes see it.
+//! Tracks the free space of a coordinator's disk, for the Raft code and the proposer.
 
 use crate::limits::LOG_LAST_BYTES;
 use crate::storage::{Gauge, Reserve, StorageError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The free space of a member's disk. Clones are the same.
+/// The free space of a coordinator's disk. Clones share their state.
 #[derive(Clone)]
 pub struct DiskSpace(Arc<Inner>);
 
 struct Inner {
     log: Gauge,
     reserve: Reserve,
-    /// Free bytes that a member with room has at least, and bytes of the reserve.
+    /// Space is low if fewer bytes than this remain after writing a snapshot.
     floor_bytes: u64,
+    /// The intended size of the reserve file.
     reserve_bytes: u64,
     free_bytes: AtomicU64,
     is_low: AtomicBool,
 }
 
 impl DiskSpace {
-    /// Space is low below `floor_bytes` of free space. The reserve has `reserve_bytes`.
+    /// Space is low below `floor_bytes` plus the size of a snapshot. `reserve_bytes` is the
+    /// intended size of the reserve file.
     pub fn new(log: Gauge, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
         let free_bytes = AtomicU64::new(u64::MAX);
         let is_low = AtomicBool::new(false);
         DiskSpace(Arc::new(Inner { log, reserve, floor_bytes, reserve_bytes, free_bytes, is_low }))
     }
 
-    /// Whether it has too little for new work.
+    /// Whether the disk has too little free space to accept new work.
     pub fn is_low(&self) -> bool {
         self.0.is_low.load(Ordering::Acquire)
     }
 
-    /// Bytes that were free at the last look.
+    /// Free bytes as of the last [`DiskSpace::refresh`].
     pub fn free_bytes(&self) -> u64 {
         self.0.free_bytes.load(Ordering::Acquire)
     }
 
-    /// Whether so many bytes can be written to the log, and votes after them.
+    /// Whether the log can take `bytes` more, and still has space for votes afterwards.
     pub fn fits(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
-        let need = bytes.saturating_add(log.queued()).saturating_add(LOG_LAST_BYTES);
-        !self.is_low() || need <= log.left().max(reserve.bytes())
+        let needed_bytes = bytes.saturating_add(log.queued()).saturating_add(LOG_LAST_BYTES);
+        !self.is_low() || needed_bytes <= log.left().max(reserve.bytes())
     }
 
-    /// Looks at the disk, and makes the reserve if it can. `snapshot_bytes`: what a snapshot would
-    /// take. Blocks. Returns whether it has become low, or is no longer.
+    /// Measures the free space, and creates the reserve file if it is missing and fits.
+    /// `snapshot_bytes` is the expected size of a snapshot. Blocks.
+    ///
+    /// Returns the new value of [`DiskSpace::is_low`] if it changed.
     ///
     /// # Errors
-    /// Those of the file system, but for a full disk.
+    /// File system errors, except for a full disk.
     pub fn look(&self, snapshot_bytes: u64) -> Result<Option<bool>, StorageError> {
         let Inner { reserve, floor_bytes, reserve_bytes, .. } = &*self.0;
         let mut free_bytes = reserve.free_bytes()?;
-        let kept = reserve.bytes() > 0 || *reserve_bytes == 0;
-        let need = floor_bytes.saturating_add(snapshot_bytes);
-        if !kept && free_bytes > need.saturating_add(*reserve_bytes) {
+        let is_reserve_ready = reserve.bytes() > 0 || *reserve_bytes == 0;
+        let needed_bytes = floor_bytes.saturating_add(snapshot_bytes);
+        if !is_reserve_ready && free_bytes > needed_bytes.saturating_add(*reserve_bytes) {
             match reserve.make(*reserve_bytes) {
                 Err(error) if error.is_full() => {}
-                made => made?,
+                result => result?,
             }
             free_bytes = reserve.free_bytes()?;
         }
         self.0.free_bytes.store(free_bytes, Ordering::Release);
-        // A little more to come back than to get there, so that it does not flap.
+        // Hysteresis: leaving the low state takes a little more free space, so that it does not
+        // flap.
         let was_low = self.is_low();
-        let margin = if was_low { need / 8 } else { 0 };
-        let is_low = free_bytes < need.saturating_add(margin)
+        let margin_bytes = if was_low { needed_bytes / 8 } else { 0 };
+        let is_low = free_bytes < needed_bytes.saturating_add(margin_bytes)
             || (reserve.bytes() == 0 && *reserve_bytes > 0);
         self.0.is_low.store(is_low, Ordering::Release);
         Ok((was_low != is_low).then_some(is_low))

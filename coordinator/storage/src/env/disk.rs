@@ -1,7 +1,7 @@
-//! Files of a real disk, below the descriptor of their folder.
+//! Files on a real disk, opened relative to the file descriptor of their directory.
 //!
-//! Everything goes by the descriptor that was opened first, so a folder that is renamed or mounted
-//! over while the process runs cannot split its files over two places.
+//! The directory is opened only once. Renaming it or mounting over it while the process runs
+//! therefore cannot split its files between two locations.
 
 use super::{File, Folder, Guard};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags};
@@ -11,34 +11,34 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A folder of a disk.
+/// An open directory on a real disk.
 #[derive(Debug)]
 pub(super) struct DiskFolder(OwnedFd);
 
-/// A file of a disk.
+/// An open file on a real disk.
 #[derive(Debug)]
 struct DiskFile(OwnedFd);
 
-/// A lock on a file; the kernel drops it with the descriptor, also when the process dies.
+/// A file lock. The kernel releases it when the descriptor is closed, even if the process dies.
 #[derive(Debug)]
 struct DiskGuard(#[allow(dead_code)] OwnedFd);
 
 impl DiskFolder {
-    /// Opens the folder, and makes it if need be, for its owner alone.
+    /// Opens the directory, creating it if needed, and restricts access to its owner.
     pub(super) fn open(path: &Path) -> io::Result<DiskFolder> {
         std::fs::create_dir_all(path)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let folder = DiskFolder(fs::open(path, flags, Mode::empty())?);
-        fs::fchmod(&folder.0, Mode::RWXU)?;
+        let directory = DiskFolder(fs::open(path, flags, Mode::empty())?);
+        fs::fchmod(&directory.0, Mode::RWXU)?;
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            // Else the folder itself may be gone after a power cut.
+            // Without this flush, a power loss could lose the new directory itself.
             fs::fsync(fs::open(parent, flags, Mode::empty())?)?;
         }
-        Ok(folder)
+        Ok(directory)
     }
 
-    fn open_file(&self, name: &str, more: OFlags) -> io::Result<OwnedFd> {
-        let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW | more;
+    fn open_file(&self, name: &str, extra_flags: OFlags) -> io::Result<OwnedFd> {
+        let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW | extra_flags;
         Ok(fs::openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?)
     }
 }
@@ -66,7 +66,7 @@ impl Folder for DiskFolder {
         let mut names = Vec::new();
         for entry in fs::Dir::read_from(&self.0)? {
             let entry = entry?;
-            // A name that is not ours is of no interest.
+            // Skip names that are not UTF-8: the coordinator never creates any.
             if let Ok(name) = entry.file_name().to_str()
                 && name != "."
                 && name != ".."
@@ -83,10 +83,11 @@ impl Folder for DiskFolder {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let room = fs::fstatvfs(&self.0)?;
-        // Without inodes there is no room for another file, however many bytes are free.
-        let blocks = if room.f_files > 0 && room.f_favail == 0 { 0 } else { room.f_bavail };
-        Ok(blocks.saturating_mul(room.f_frsize))
+        let stats = fs::fstatvfs(&self.0)?;
+        // Without a free inode no file can be created, however many bytes are free.
+        let is_out_of_inodes = stats.f_files > 0 && stats.f_favail == 0;
+        let free_blocks = if is_out_of_inodes { 0 } else { stats.f_bavail };
+        Ok(free_blocks.saturating_mul(stats.f_frsize))
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>> {
@@ -94,7 +95,7 @@ impl Folder for DiskFolder {
         match fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Box::new(DiskGuard(file))),
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(other) => Err(other.into()),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -111,26 +112,31 @@ impl File for DiskFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buffer.len() {
-            match rustix::io::pread(&self.0, &mut buffer[done..], offset + done as u64) {
+        let mut bytes_read = 0;
+        while bytes_read < buffer.len() {
+            match rustix::io::pread(&self.0, &mut buffer[bytes_read..], offset + bytes_read as u64)
+            {
                 Ok(0) => break,
-                Ok(len) => done += len,
+                Ok(len) => bytes_read += len,
                 Err(Errno::INTR) => (),
-                Err(other) => return Err(other.into()),
+                Err(error) => return Err(error.into()),
             }
         }
-        Ok(done)
+        Ok(bytes_read)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut done = 0;
-        while done < bytes.len() {
-            match rustix::io::pwrite(&self.0, &bytes[done..], offset + done as u64) {
+        let mut bytes_written = 0;
+        while bytes_written < bytes.len() {
+            match rustix::io::pwrite(
+                &self.0,
+                &bytes[bytes_written..],
+                offset + bytes_written as u64,
+            ) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(len) => done += len,
+                Ok(len) => bytes_written += len,
                 Err(Errno::INTR) => (),
-                Err(other) => return Err(other.into()),
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())

@@ -1,9 +1,9 @@
-//! The environment of a member, behind one interface: clocks, randomness, files, connections, and
-//! work that blocks.
+//! A coordinator's environment behind one interface: clocks, randomness, files, connections and
+//! blocking work.
 //!
-//! **Invariant:** the rest of the crate takes these from an [`Env`] and from nowhere else, so that
-//! a whole cluster runs in one thread, on a clock that a test moves, with disks that forget what
-//! was not flushed. [`SystemEnv`] is the machine; [`TestEnv`] is a test's.
+//! **Invariant:** the rest of the coordinator gets these only from an [`Env`]. A whole cluster can
+//! therefore run in one thread, with a clock that the test advances and disks that lose unflushed
+//! writes. [`SystemEnv`] is the real implementation, and [`TestEnv`] the one for tests.
 
 mod disk;
 mod memory;
@@ -26,38 +26,38 @@ use tokio::sync::oneshot;
 /// Work that may block a thread.
 pub type Job = Box<dyn FnOnce() + Send>;
 
-/// What a process needs of its machine.
+/// The operating system services that a coordinator uses.
 pub trait Env: Send + Sync + 'static {
-    /// Milliseconds since some moment of the past. Never falls, runs on in a suspended machine,
-    /// and knows nothing of the calendar.
+    /// Monotonic milliseconds since an arbitrary origin. The clock keeps counting while the machine
+    /// is suspended, and is independent of the wall clock.
     fn boot_ms(&self) -> u64;
 
-    /// Milliseconds since 1970 UTC, as the machine believes. For people, never for decisions.
+    /// The wall clock, in milliseconds since the Unix epoch. Only for display, never for decisions.
     fn wall_ms(&self) -> u64;
 
-    /// Random bits, good enough for secrets.
+    /// Random bits. In production they are cryptographically secure.
     fn random(&self) -> u64;
 
-    /// A folder, made if it does not exist.
+    /// Opens a directory, and creates it if it does not exist.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>>;
 
-    /// Whether a library can open the paths of [`Env::folder`] itself. If not, the history
-    /// database is kept in memory, and a restart loses it.
+    /// Whether a library such as SQLite can open the paths given to [`Env::open_directory`]
+    /// directly. If not, the history database is kept in memory, and a restart loses it.
     fn has_real_files(&self) -> bool {
         false
     }
 
-    /// Runs a job where it may block. The future ends after it.
-    fn blocking(&self, job: Job) -> BoxFuture<'static, ()>;
+    /// Runs `work` on a thread that may block. The future completes when the work has finished.
+    fn blocking(&self, work: Job) -> BoxFuture<'static, ()>;
 
-    /// Runs work that blocks again and again on a thread of its own, until it ends. The future
-    /// that comes back ends after it, and must be awaited by whoever owns the worker.
+    /// Runs a long-lived future that often blocks, on a dedicated thread. The returned future
+    /// completes when `work` has finished, and the worker's owner must await it.
     ///
     /// # Errors
-    /// If the machine gives no further thread.
+    /// If no thread can be spawned.
     fn worker(
         &self,
         name: &'static str,
@@ -67,106 +67,107 @@ pub trait Env: Send + Sync + 'static {
     /// Listens for connections.
     ///
     /// # Errors
-    /// If the address is taken, or not one of this machine.
-    fn listen(&self, at: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
+    /// If the address is in use, or does not belong to this machine.
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
     /// Opens a connection.
     ///
     /// # Errors
-    /// If nobody listens there, or does not answer within a few seconds.
+    /// If the connection is refused, or is not established within a few seconds.
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Socket>>;
 }
 
-/// One folder, without the folders in it.
+/// An open directory. It gives access to its files, but not to subdirectories.
 pub trait Folder: Send + Sync {
-    /// Makes a file that must not exist yet.
+    /// Creates a file, which must not exist yet.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
 
     /// Opens a file for reading and writing.
     ///
     /// # Errors
-    /// Those of the file system; `NotFound` if there is none.
+    /// File system errors; `NotFound` if the file does not exist.
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
 
-    /// Gives a file another name, and replaces the file that has it.
+    /// Renames a file, replacing any file that is already named `to`.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file. Who has it open can go on reading.
+    /// Removes a file. Open handles to it stay readable.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The names of all files, in order.
+    /// The names of all files, sorted.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Makes it durable which files there are and what they are called.
+    /// Makes all creations, renames and removals of files durable.
     ///
     /// # Errors
-    /// Those of the file system. What was not durable before may be lost then.
+    /// File system errors. Changes that were not yet durable may then be lost.
     fn sync(&self) -> io::Result<()>;
 
-    /// Bytes that are free on its disk, for whoever is not privileged.
+    /// The free bytes on the directory's file system that are available to unprivileged users.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Locks a file of this name for this process until the guard is dropped.
+    /// Takes an exclusive lock on the named file, which is held until the guard is dropped.
     ///
     /// # Errors
-    /// `WouldBlock` if another process has it; else those of the file system.
+    /// `WouldBlock` if another process holds the lock; otherwise file system errors.
     fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>>;
 }
 
-/// Holds a lock while it lives.
+/// Holds a file lock until it is dropped.
 pub trait Guard: Send + Sync {}
 
 /// An open file.
 pub trait File: Send + Sync {
-    /// Its length in bytes.
+    /// The file's length in bytes.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills the buffer from this offset on; fewer bytes only at the end of the file.
+    /// Reads at `offset`, and returns the number of bytes read. Fills the whole buffer unless the
+    /// file ends first.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
 
     /// Writes all bytes at this offset.
     ///
     /// # Errors
-    /// Those of the file system. Some of the bytes may have been written.
+    /// File system errors. Some of the bytes may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes bytes and length durable.
+    /// Makes the file's contents and length durable.
     ///
     /// # Errors
-    /// Those of the file system. The bytes may be lost then, and no second try brings them back:
-    /// the process must end.
+    /// File system errors. The bytes may be lost then, and a retry cannot recover them, so
+    /// the process must exit.
     fn sync(&self) -> io::Result<()>;
 
-    /// When it was last written, in nanoseconds since 1970. None: that is not known.
+    /// The modification time in nanoseconds since the Unix epoch, or `None` if it is unknown.
     fn modified_ns(&self) -> Option<i128> {
         None
     }
 
-    /// The whole file.
+    /// Reads the whole file.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     fn read_all(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(self.size()?).map_err(io::Error::other)?];
         let len = self.read_at(0, &mut bytes)?;
@@ -175,10 +176,10 @@ pub trait File: Send + Sync {
     }
 }
 
-/// Runs something that may block, and gives back what came of it.
+/// Runs blocking work through `env`, and returns its result.
 ///
 /// # Errors
-/// What the work returns, or `Interrupted` if the process is ending and did not run it.
+/// The work's own error, or `Interrupted` if the work did not finish, for example during shutdown.
 pub async fn run_blocking<T, E>(
     env: &dyn Env,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
@@ -187,12 +188,13 @@ where
     T: Send + 'static,
     E: From<io::Error> + Send + 'static,
 {
-    let (done, outcome) = oneshot::channel();
-    let job = move || {
-        // Nobody listens any more if the caller was dropped.
-        let _ = done.send(work());
+    let (result_tx, result_rx) = oneshot::channel();
+    let work_and_reply = move || {
+        // The receiver is gone if the caller's future was dropped.
+        let _ = result_tx.send(work());
     };
-    env.blocking(Box::new(job)).await;
-    let gone = || io::Error::new(io::ErrorKind::Interrupted, "a blocking task did not finish");
-    outcome.await.unwrap_or_else(|_| Err(gone().into()))
+    env.blocking(Box::new(work_and_reply)).await;
+    let interrupted_error =
+        || io::Error::new(io::ErrorKind::Interrupted, "a blocking task did not finish");
+    result_rx.await.unwrap_or_else(|_| Err(interrupted_error().into()))
 }

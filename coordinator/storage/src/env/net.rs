@@ -1,4 +1,4 @@
-//! Connections, as bytes: what TCP gives, or the network of a test.
+//! Byte-stream connections, over TCP or over a test's simulated network.
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 use yard_runtime::tls::{self, Sockets};
 
-/// Both directions of a connection.
+/// A bidirectional byte stream.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
@@ -17,24 +17,27 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 /// An open connection.
 pub type Socket = Box<dyn Connection>;
 
-/// Connections that others open, each with where it comes from. It does not end on an error.
+/// A stream of incoming connections, each with its peer's address. An error does not end the
+/// stream.
 pub trait Listener: Stream<Item = io::Result<(Socket, SocketAddr)>> + Send + Unpin {
-    /// Where it listens; the port is real even if 0 was asked for.
+    /// The listening address. If port 0 was requested, it has the port that was actually assigned.
     ///
     /// # Errors
-    /// If the machine does not say.
+    /// If the operating system cannot report the address.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
-/// Connections over TCP.
+/// Accepts TCP connections.
 struct Tcp(Sockets);
 
 impl Stream for Tcp {
     type Item = io::Result<(Socket, SocketAddr)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let boxed = |(socket, address)| (Box::new(socket) as Socket, address);
-        self.0.poll_next_unpin(cx).map(|next| next.map(|accepted| accepted.map(boxed)))
+        let box_socket = |(socket, address)| (Box::new(socket) as Socket, address);
+        self.0
+            .poll_next_unpin(cx)
+            .map(|item| item.map(|accept_result| accept_result.map(box_socket)))
     }
 }
 
@@ -44,9 +47,9 @@ impl Listener for Tcp {
     }
 }
 
-/// Listens for TCP.
-pub(super) fn listen(at: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-    async move { Ok(Box::new(Tcp(Sockets::bind(at).await?)) as Box<dyn Listener>) }.boxed()
+/// Listens for TCP connections.
+pub(super) fn listen(address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+    async move { Ok(Box::new(Tcp(Sockets::bind(address).await?)) as Box<dyn Listener>) }.boxed()
 }
 
 /// Opens a connection over TCP.

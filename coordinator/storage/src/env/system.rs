@@ -1,4 +1,4 @@
-//! The real environment: the machine itself.
+//! The production environment, backed by the operating system.
 
 use super::disk::DiskFolder;
 use super::{Env, Folder, Job, Listener, Socket, net};
@@ -12,12 +12,12 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// Clocks, disks and threads of the machine that runs this process. Used from within a tokio
-/// runtime.
+/// The clocks, disks, threads and network of the machine that runs this process. Must be used
+/// inside a Tokio runtime.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemEnv;
 
-/// A clock in milliseconds; what is negative counts as zero.
+/// Reads a clock in milliseconds. Negative values count as zero.
 fn clock_ms(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -45,9 +45,10 @@ impl Env for SystemEnv {
         true
     }
 
-    fn blocking(&self, job: Job) -> BoxFuture<'static, ()> {
-        // A job that panics or was never started drops its own answer, which the caller sees.
-        tokio::task::spawn_blocking(job).map(|_| ()).boxed()
+    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+        // The join error can be ignored: work that panics or never starts drops its result channel,
+        // which the caller notices.
+        tokio::task::spawn_blocking(work).map(|_| ()).boxed()
     }
 
     fn worker(
@@ -55,19 +56,19 @@ impl Env for SystemEnv {
         name: &'static str,
         work: BoxFuture<'static, ()>,
     ) -> io::Result<BoxFuture<'static, ()>> {
-        let (done, ended) = oneshot::channel::<()>();
+        let (exit_tx, exit_rx) = oneshot::channel::<()>();
         let runtime = Handle::current();
-        let run = move || {
+        let thread_main = move || {
             runtime.block_on(work);
-            drop(done);
+            drop(exit_tx);
         };
-        std::thread::Builder::new().name(name.into()).spawn(run)?;
-        // The sender goes with the thread, whether it returns or panics.
-        Ok(ended.map(|_| ()).boxed())
+        std::thread::Builder::new().name(name.into()).spawn(thread_main)?;
+        // The sender is dropped when the thread exits, whether it returns or panics.
+        Ok(exit_rx.map(|_| ()).boxed())
     }
 
-    fn listen(&self, at: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        net::listen(at)
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+        net::listen(address)
     }
 
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Socket>> {

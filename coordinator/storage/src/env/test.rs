@@ -1,7 +1,8 @@
-//! An environment for tests: tokio's clock, which a test can stop and move, and disks in memory.
+//! An environment for tests: Tokio's clock, which a test can pause and advance, and an in-memory
+//! disk.
 //!
-//! Blocking work runs where it is asked for, so that a whole cluster lives in one thread. It has no
-//! network: a test that needs one brings its own, around this.
+//! Blocking work runs inline, so that a whole cluster fits in one thread. There is no network: a
+//! test that needs one wraps this environment in its own.
 
 use super::{Env, Folder, Job, Listener, MemoryDisk, Socket};
 use futures_util::FutureExt;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 
-/// One process of a test, on one disk.
+/// The environment of one simulated process, with its disk.
 #[derive(Debug)]
 pub struct TestEnv {
     disk: MemoryDisk,
@@ -23,10 +24,15 @@ pub struct TestEnv {
 }
 
 impl TestEnv {
-    /// A process on this disk. `wall_ms`: what its wall clock shows now.
+    /// Creates the environment of a process on `disk`. Its wall clock starts at `start_wall_ms`.
     #[must_use]
-    pub fn new(disk: MemoryDisk, seed: u64, wall_ms: u64) -> TestEnv {
-        TestEnv { disk, began: Instant::now(), wall_ms, random: AtomicU64::new(seed) }
+    pub fn new(disk: MemoryDisk, seed: u64, start_wall_ms: u64) -> TestEnv {
+        TestEnv {
+            disk,
+            began: Instant::now(),
+            wall_ms: start_wall_ms,
+            random: AtomicU64::new(seed),
+        }
     }
 
     fn elapsed_ms(&self) -> u64 {
@@ -51,8 +57,8 @@ impl Env for TestEnv {
         Ok(self.disk.folder())
     }
 
-    fn blocking(&self, job: Job) -> BoxFuture<'static, ()> {
-        job();
+    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+        work();
         futures_util::future::ready(()).boxed()
     }
 

@@ -1,4 +1,4 @@
-//! Errors of storage. Each of these ends the process.
+//! Storage errors. They stop the process, unless the caller can recover from a full disk.
 
 use super::record::Identity;
 use std::io;
@@ -7,85 +7,90 @@ use thiserror::Error;
 use yard_common::ErrorCode;
 use yard_common::id::LogIndex;
 
-/// Why storage cannot go on.
+/// Why a storage operation failed.
 #[derive(Clone, Debug, Error)]
 pub enum StorageError {
-    /// The file system refused something.
+    /// A file system operation failed.
     #[error("cannot {step} {file}")]
     Io {
-        /// What was tried.
+        /// The operation, as a verb for the message.
         step: &'static str,
-        /// With which file.
+        /// The file that the operation was applied to.
         file: String,
-        /// What the file system says.
+        /// The file system's error.
         #[source]
         source: Arc<io::Error>,
     },
-    /// Another process uses the folder.
+    /// Another process has locked the data directory.
     #[error("another process uses this data directory; stop it first")]
     Locked,
-    /// A file is not as it was written.
+    /// A file is corrupt.
     #[error("{file} is damaged at byte {offset}: {what}. Nothing was changed")]
     Damaged {
-        /// The file.
+        /// The file's name.
         file: String,
-        /// Where.
+        /// The byte offset of the damage.
         offset: u64,
-        /// What does not add up.
+        /// A description of the damage.
         what: &'static str,
     },
-    /// Files are missing.
+    /// A required file is missing.
     #[error("{file} is missing. Nothing was changed")]
     Missing {
-        /// What should be there.
+        /// The missing file's name, or a description of it.
         file: String,
     },
-    /// The files are of another member.
+    /// A file belongs to another coordinator, cluster or incarnation.
     #[error("{file} belongs to {found}, not to {wanted}")]
     OtherIdentity {
-        /// The file.
+        /// The file's name.
         file: String,
-        /// Whose it is.
+        /// The identity that the file records.
         found: Box<Identity>,
-        /// Whose it should be.
+        /// This coordinator's identity.
         wanted: Box<Identity>,
     },
-    /// The files were written by another version.
+    /// A file has a format version that this program does not support.
     #[error("{file} has format {found}; this program supports only format {known}")]
     OtherFormat {
-        /// The file.
+        /// The file's name.
         file: String,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// Ours.
+        /// The format version that this program supports.
         known: u32,
     },
-    /// An entry that would leave a hole.
+    /// An appended entry does not directly follow the log's last entry.
     #[error("entry {index} cannot follow entry {last}")]
     Hole {
-        /// The entry.
+        /// The index of the appended entry.
         index: LogIndex,
-        /// The last one.
+        /// The index of the log's last entry.
         last: LogIndex,
     },
-    /// The log was asked for something after it had ended.
+    /// The log's writer has already stopped.
     #[error("the log is closed")]
     Closed,
 }
 
 impl StorageError {
-    /// Whether the disk is full. What was refused for that was not begun: nothing is lost. Only a
-    /// file that could not be made or become longer is so; no room for anything else, such as for
-    /// bytes where there were some, leaves behind what nobody knows.
+    /// Whether the operation failed cleanly because the disk is full, so that no data was lost.
+    ///
+    /// This holds only for creating or extending a file. If any other operation runs out of space,
+    /// such as an overwrite of existing bytes, the file's state is unknown, and this returns
+    /// `false`.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        let full = |source: &io::Error| {
+        let is_out_of_space = |source: &io::Error| {
             matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         };
-        matches!(self, StorageError::Io { step: "create" | "write", source, .. } if full(source))
+        matches!(
+        self,
+        StorageError::Io { step: "create" | "write", source, .. } if is_out_of_space(source)
+        )
     }
 
-    /// The page that says more.
+    /// The error code, which names a page in `docs/errors`.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -103,8 +108,8 @@ impl StorageError {
         }
     }
 
-    /// Whether what is in the folder cannot be relied on, or is somebody else's: to start the
-    /// process again does not help.
+    /// Whether the data directory's contents are untrustworthy or belong to another coordinator, so
+    /// that restarting the process does not help.
     #[must_use]
     pub fn is_of_content(&self) -> bool {
         match self {
@@ -117,7 +122,7 @@ impl StorageError {
         }
     }
 
-    /// A step of the file system that failed.
+    /// Returns a function that wraps the I/O error of `step` on `file`, for `map_err`.
     pub(super) fn io(step: &'static str, file: &str) -> impl FnOnce(io::Error) -> StorageError {
         let file = file.to_string();
         move |source| StorageError::Io { step, file, source: Arc::new(source) }
@@ -125,7 +130,7 @@ impl StorageError {
 }
 
 impl From<io::Error> for StorageError {
-    /// Work that was cut off because the process ends.
+    /// Wraps the error of `run_blocking` for work that did not finish, for example during shutdown.
     fn from(source: io::Error) -> StorageError {
         StorageError::Io {
             step: "finish",

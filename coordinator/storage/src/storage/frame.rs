@@ -1,192 +1,210 @@
-//! Frames: what is written and flushed as a whole.
+//! Frames: the checksummed units in which storage files are written and flushed.
 //!
 //! ```text
-//! magic 4 | length of body 4 | CRC of the frame before 4 | CRC of body 4 | CRC of these 16 bytes 4
+//! magic (4 bytes) | body length (4) | previous frame's CRC (4) | body CRC (4) | header CRC (4)
 //! body
-//! end mark 1
+//! end mark (1)
 //! ```
-//! Integers are little-endian; the CRC of the body takes in the CRC of the frame before it, so
-//! frames make a chain. Each frame is durable before the next one is written, and a file is made
-//! long enough, by zeros, before a frame is written to it. So at most the last one can be torn by
-//! a crash, and how it is torn can be told from damage: a whole sector of it was never written and
-//! reads as zeros. Anything else that does not add up, a file that ends within a frame, and
-//! anything that is followed by a frame that does add up, is damage: what it holds was promised to
-//! somebody, and nobody may drop it.
+//! Integers are little-endian. The header CRC covers the 16 bytes before it. The body CRC also
+//! covers the previous frame's CRC, so frames form a chain.
 //!
-//! The first and the last byte of a frame may be alone in their sectors. To lose one of those is
-//! to lose nothing: what the frame holds still adds up, and it counts as whole.
+//! Each frame is durable before the next is written, and a file is extended with zeros before a
+//! frame is written to it. A crash can therefore tear only the last frame, and a torn frame can be
+//! distinguished from damage: one of its sectors was never written and reads as zeros. Everything
+//! else is damage: any other failed check, a file that ends inside a frame, and an invalid frame
+//! that is followed by a valid one. Damaged data has been acknowledged, so it must never be
+//! dropped.
+//!
+//! The first or last byte of a frame may be the only byte of the frame in its sector. Losing that
+//! sector loses no data: the checksums still match, and the frame counts as complete.
 
 use super::StorageError;
 use std::ops::Range;
 
-/// Begins a frame. No UTF-8 text contains it.
+/// Starts every frame. It cannot occur in UTF-8 text.
 const MAGIC: [u8; 4] = [0xff, b'Y', b'F', 0xfe];
-/// Ends a frame, so that the last piece of it in a sector is never zeros only.
+/// Ends every frame, so that the frame's part of its last sector is never all zeros.
 const END_MARK: u8 = 0xe5;
-/// Length of the header.
 const HEADER: usize = 20;
-/// What a frame takes beyond its body.
+/// The size of a frame without its body: the header and the end mark.
 pub(super) const OVERHEAD: usize = HEADER + 1;
-/// What a disk writes as a whole.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// Frames of a file.
+/// The result of scanning a file for frames.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Scan {
-    /// Where the bodies are.
+    /// The byte range of each valid frame's body.
     pub(super) bodies: Vec<Range<usize>>,
-    /// Where the next frame goes.
+    /// The offset after the last valid frame, where the next frame will be written.
     pub(super) end: usize,
-    /// The CRC that the next frame continues.
+    /// The CRC that the next frame must chain from.
     pub(super) crc: u32,
-    /// Whether a torn frame follows at `end`.
+    /// Whether a torn frame starts at `end_offset`.
     pub(super) torn: bool,
 }
 
-/// The fields of a header that adds up.
+/// The fields of a valid frame header.
 struct Header {
     body: usize,
     previous: u32,
     crc: u32,
 }
 
-fn field(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+fn field(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
 }
 
-fn crc_of(previous: u32, body: &[u8]) -> u32 {
+fn crc_of(previous_crc: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&previous.to_le_bytes());
+    hasher.update(&previous_crc.to_le_bytes());
     hasher.update(body);
     hasher.finalize()
 }
 
-/// Room for a frame at the end of a buffer; its body is appended next.
+/// Appends space for a frame header to `buffer`, and returns the frame's offset. The caller then
+/// appends the body and calls [`finish`].
 pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
-    let at = buffer.len();
-    buffer.resize(at + HEADER, 0);
-    at
+    let start = buffer.len();
+    buffer.resize(start + HEADER, 0);
+    start
 }
 
-/// Completes the frame that was begun there, after its body. Returns its CRC.
-pub(super) fn finish(buffer: &mut Vec<u8>, at: usize, previous: u32) -> u32 {
-    let body = &buffer[at + HEADER..];
-    let len = u32::try_from(body.len()).expect("frames are bounded far below 4 GiB");
-    let crc = crc_of(previous, body);
-    buffer[at..at + 4].copy_from_slice(&MAGIC);
-    buffer[at + 4..at + 8].copy_from_slice(&len.to_le_bytes());
-    buffer[at + 8..at + 12].copy_from_slice(&previous.to_le_bytes());
-    buffer[at + 12..at + 16].copy_from_slice(&crc.to_le_bytes());
-    let own = crc32fast::hash(&buffer[at..at + 16]);
-    buffer[at + 16..at + 20].copy_from_slice(&own.to_le_bytes());
+/// Fills in the header of the frame at `start`, and appends its end mark. Returns the body CRC.
+pub(super) fn finish(buffer: &mut Vec<u8>, start: usize, previous_crc: u32) -> u32 {
+    let body = &buffer[start + HEADER..];
+    let body_len = u32::try_from(body.len()).expect("frames are bounded far below 4 GiB");
+    let body_crc = crc_of(previous_crc, body);
+    buffer[start..start + 4].copy_from_slice(&MAGIC);
+    buffer[start + 4..start + 8].copy_from_slice(&body_len.to_le_bytes());
+    buffer[start + 8..start + 12].copy_from_slice(&previous_crc.to_le_bytes());
+    buffer[start + 12..start + 16].copy_from_slice(&body_crc.to_le_bytes());
+    let header_crc = crc32fast::hash(&buffer[start..start + 16]);
+    buffer[start + 16..start + 20].copy_from_slice(&header_crc.to_le_bytes());
     buffer.push(END_MARK);
-    crc
+    body_crc
 }
 
-/// Whether a mark is there, or was alone in a sector that was never written.
-fn is_mark(found: u8, mark: u8) -> bool {
-    found == mark || found == 0
+/// Whether `byte` is the expected marker byte, or zero because its sector was never written.
+fn is_mark(byte: u8, mark: u8) -> bool {
+    byte == mark || byte == 0
 }
 
+/// Parses the header at the start of `bytes`. Returns `None` if it is truncated or invalid.
 fn header(bytes: &[u8]) -> Option<Header> {
-    let mut head: [u8; HEADER] = bytes.get(..HEADER)?.try_into().ok()?;
-    if !head.iter().zip(MAGIC).all(|(found, mark)| is_mark(*found, mark)) {
+    let mut header_bytes: [u8; HEADER] = bytes.get(..HEADER)?.try_into().ok()?;
+    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_mark(*byte, mark)) {
         return None;
     }
-    head[..4].copy_from_slice(&MAGIC);
-    if crc32fast::hash(&head[..16]) != field(&head, 16) {
+    header_bytes[..4].copy_from_slice(&MAGIC);
+    if crc32fast::hash(&header_bytes[..16]) != field(&header_bytes, 16) {
         return None;
     }
-    let body = field(&head, 4) as usize;
-    Some(Header { body, previous: field(&head, 8), crc: field(&head, 12) })
+    let body_len = field(&header_bytes, 4) as usize;
+    Some(Header {
+        body: body_len,
+        previous: field(&header_bytes, 8),
+        crc: field(&header_bytes, 12),
+    })
 }
 
-/// The frame at the beginning of these bytes, if all of it adds up.
+/// Returns the header of the frame at the start of `bytes`, if the whole frame is valid.
 fn frame(bytes: &[u8]) -> Option<Header> {
     let header = header(bytes)?;
-    let end = HEADER + header.body;
-    let whole = bytes.get(HEADER..end).is_some_and(|b| crc_of(header.previous, b) == header.crc);
-    (whole && bytes.get(end).is_some_and(|found| is_mark(*found, END_MARK))).then_some(header)
+    let body_end = HEADER + header.body;
+    let is_body_valid =
+        bytes.get(HEADER..body_end).is_some_and(|body| crc_of(header.previous, body) == header.crc);
+    let has_end_mark = bytes.get(body_end).is_some_and(|byte| is_mark(*byte, END_MARK));
+    (is_body_valid && has_end_mark).then_some(header)
 }
 
-/// Whether a write of a frame at `at` that never ended can look like this.
-fn is_torn(bytes: &[u8], at: usize) -> bool {
-    // Without its header nobody knows where it ends: only the sectors of the header count, and
-    // they are whole sectors, since what was lost with it was lost as far as the sector goes.
-    let (len, whole) = match header(&bytes[at..]) {
+/// Whether an interrupted write can explain the invalid frame at `start`.
+fn is_torn(bytes: &[u8], start: usize) -> bool {
+    // Without a valid header the frame's length is unknown, so only the header's sectors are
+    // checked. Each must be zero up to its end, because a lost sector is lost entirely.
+    let (checked_len, is_header_invalid) = match header(&bytes[start..]) {
         Some(header) => (HEADER + header.body + 1, false),
         None => (HEADER, true),
     };
-    if at + len > bytes.len() {
+    let checked_end = start + checked_len;
+    if checked_end > bytes.len() {
         return false;
     }
-    let mut from = at;
-    while from < at + len {
-        let sector = (from / SECTOR + 1) * SECTOR;
-        let to = if whole { bytes.len() } else { at + len }.min(sector);
-        if is_zero(&bytes[from..to]) {
+    let limit = if is_header_invalid { bytes.len() } else { checked_end };
+    let mut offset = start;
+    while offset < checked_end {
+        let sector_end = (offset / SECTOR + 1) * SECTOR;
+        if is_zero(&bytes[offset..limit.min(sector_end)]) {
             return true;
         }
-        from = sector;
+        offset = sector_end;
     }
     false
 }
 
-/// Compares whole sectors, because most of a preallocated file is zero.
+/// Whether all bytes are zero. Compares a sector at a time for speed, because most of a
+/// preallocated file is zero.
 fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(SECTOR).all(|chunk| chunk == &[0; SECTOR][..chunk.len()])
 }
 
-/// Whether a frame that adds up begins anywhere in these bytes.
+/// Whether a valid frame starts anywhere in `bytes`.
 fn any_frame(bytes: &[u8]) -> bool {
-    bytes.windows(MAGIC.len()).enumerate().any(|(at, start)| {
-        // The magic first: it is cheap, and rare.
-        start == MAGIC && frame(&bytes[at..]).is_some()
+    bytes.windows(MAGIC.len()).enumerate().any(|(offset, window)| {
+        // Compare the magic first: that is cheap, and it rarely matches.
+        window == MAGIC && frame(&bytes[offset..]).is_some()
     })
 }
 
-/// What may follow the broken frame at the beginning of these bytes. What is within a frame does
-/// not follow it, whatever it looks like.
+/// The bytes in which a successor of the invalid frame at the start of `bytes` could begin. If its
+/// header is valid, its body is skipped, because a body may contain bytes that look like a frame.
 fn behind(bytes: &[u8]) -> &[u8] {
-    let from = header(bytes).map_or(1, |header| HEADER + header.body);
-    bytes.get(from..).unwrap_or_default()
+    let skip_len = header(bytes).map_or(1, |header| HEADER + header.body);
+    bytes.get(skip_len..).unwrap_or_default()
 }
 
-/// Finds the frames of a file. `previous`: the CRC that the first frame continues, if known.
+/// Finds the frames of a file. `previous_crc` is the CRC that the first frame must chain from, if
+/// known.
 ///
 /// # Errors
-/// If something is damaged; `name` goes into the message.
-pub(super) fn scan(name: &str, bytes: &[u8], previous: Option<u32>) -> Result<Scan, StorageError> {
-    let mut scan = Scan { bodies: Vec::new(), end: 0, crc: previous.unwrap_or(0), torn: false };
-    let damaged = |at: usize, what: &'static str| {
-        Err(StorageError::Damaged { file: name.into(), offset: at as u64, what })
+/// If the file is damaged. `name` is the file name for the error.
+pub(super) fn scan(
+    name: &str,
+    bytes: &[u8],
+    previous_crc: Option<u32>,
+) -> Result<Scan, StorageError> {
+    let mut scan = Scan { bodies: Vec::new(), end: 0, crc: previous_crc.unwrap_or(0), torn: false };
+    let damage_error = |offset: usize, problem: &'static str| {
+        Err(StorageError::Damaged { file: name.into(), offset: offset as u64, what: problem })
     };
     loop {
-        let at = scan.end;
-        let rest = &bytes[at..];
+        let offset = scan.end;
+        let rest = &bytes[offset..];
         if is_zero(rest) {
             return Ok(scan);
         }
         match frame(rest) {
             Some(header) => {
-                let first_of_unknown = at == 0 && previous.is_none();
-                if header.previous != scan.crc && !first_of_unknown {
-                    return damaged(at, "a frame does not continue the one before it");
+                let is_previous_crc_unknown = offset == 0 && previous_crc.is_none();
+                if header.previous != scan.crc && !is_previous_crc_unknown {
+                    return damage_error(offset, "a frame does not continue the one before it");
                 }
-                let from = at + HEADER;
-                scan.bodies.push(from..from + header.body);
-                (scan.end, scan.crc) = (from + header.body + 1, header.crc);
+                let body_start = offset + HEADER;
+                let body_end = body_start + header.body;
+                scan.bodies.push(body_start..body_end);
+                scan.end = body_end + 1; // After the end mark.
+                scan.crc = header.crc;
             }
             None if any_frame(behind(rest)) => {
-                return damaged(at, "a frame is corrupt, and valid frames follow it");
+                return damage_error(offset, "a frame is corrupt, and valid frames follow it");
             }
-            None if is_torn(bytes, at) => {
+            None if is_torn(bytes, offset) => {
                 scan.torn = true;
                 return Ok(scan);
             }
             None => {
-                return damaged(
-                    at,
+                return damage_error(
+                    offset,
                     "the last frame is corrupt in a way that a crash cannot explain",
                 );
             }
@@ -198,15 +216,16 @@ pub(super) fn scan(name: &str, bytes: &[u8], previous: Option<u32>) -> Result<Sc
 mod tests {
     use super::*;
 
-    /// A file of frames with these bodies, and where each one ends.
+    /// Builds a file of frames with these bodies. Returns its bytes, and the end offset of each
+    /// frame.
     fn file(bodies: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::new();
         let mut crc = 0;
         let mut ends = Vec::new();
         for body in bodies {
-            let at = begin(&mut bytes);
+            let start = begin(&mut bytes);
             bytes.extend_from_slice(body);
-            crc = finish(&mut bytes, at, crc);
+            crc = finish(&mut bytes, start, crc);
             ends.push(bytes.len());
         }
         (bytes, ends)
@@ -219,41 +238,52 @@ mod tests {
     #[test]
     fn frames_read_back_with_and_without_room_behind_them() {
         let (mut bytes, ends) = file(&[b"one", b"", &[7; 2_000]]);
-        for room in [0, 1, 4_096] {
-            bytes.resize(ends[2] + room, 0);
-            let found = good(&bytes);
-            assert_eq!((found.bodies.len(), found.end, found.torn), (3, ends[2], false));
-            assert_eq!(&bytes[found.bodies[0].clone()], b"one");
+        for padding_len in [0, 1, 4_096] {
+            bytes.resize(ends[2] + padding_len, 0);
+            let frames = good(&bytes);
+            assert_eq!((frames.bodies.len(), frames.end, frames.torn), (3, ends[2], false));
+            assert_eq!(&bytes[frames.bodies[0].clone()], b"one");
         }
     }
 
     #[test]
     fn a_file_that_ends_within_a_frame_is_damaged() {
         let (bytes, ends) = file(&[b"one", &[1; 700], b"three"]);
-        for cut in 0..bytes.len() {
-            let whole = ends.iter().filter(|end| **end <= cut).count();
-            match scan("f", &bytes[..cut], Some(0)) {
-                Ok(found) => {
-                    assert_eq!((found.bodies.len(), found.torn), (whole, false), "cut at {cut}");
-                    assert!(cut == 0 || ends.contains(&cut), "cut at {cut}");
+        for file_len in 0..bytes.len() {
+            let complete_frame_count = ends.iter().filter(|end| **end <= file_len).count();
+            match scan("f", &bytes[..file_len], Some(0)) {
+                Ok(frames) => {
+                    assert_eq!(
+                        (frames.bodies.len(), frames.torn),
+                        (complete_frame_count, false),
+                        "length {file_len}"
+                    );
+                    assert!(file_len == 0 || ends.contains(&file_len), "length {file_len}");
                 }
-                Err(error) => assert!(!ends.contains(&cut), "cut at {cut}: {error}"),
+                Err(error) => assert!(!ends.contains(&file_len), "length {file_len}: {error}"),
             }
         }
     }
 
     #[test]
     fn a_byte_of_zeros_or_ones_is_never_taken_for_a_crash() {
-        // Frames at every place of a sector, so that first and last bytes stand alone, too.
+        // Shift the frames to every offset in a sector, so that their first and last bytes are
+        // sometimes alone in a sector.
         for shift in 0..SECTOR {
             let (mut bytes, ends) = file(&[&vec![7; shift], &[1; 700], b"last"]);
             bytes.resize(bytes.len() + SECTOR, 0);
-            for at in (0..HEADER).flat_map(|nth| [ends[1] + nth, ends[2] - 1 - nth]) {
-                for bad in [0, 0xff] {
+            for offset in
+                (0..HEADER).flat_map(|distance| [ends[1] + distance, ends[2] - 1 - distance])
+            {
+                for bad_byte in [0, 0xff] {
                     let mut bytes = bytes.clone();
-                    bytes[at] = bad;
-                    if let Ok(found) = scan("f", &bytes, Some(0)) {
-                        assert_eq!((found.bodies.len(), found.torn), (3, false), "{shift} {at}");
+                    bytes[offset] = bad_byte;
+                    if let Ok(frames) = scan("f", &bytes, Some(0)) {
+                        assert_eq!(
+                            (frames.bodies.len(), frames.torn),
+                            (3, false),
+                            "{shift} {offset}"
+                        );
                     }
                 }
             }
@@ -262,32 +292,34 @@ mod tests {
 
     #[test]
     fn a_frame_within_a_torn_frame_does_not_follow_it() {
-        let (inner, _) = file(&[b"inner"]);
+        let (inner_frame, _) = file(&[b"inner"]);
         let mut body = vec![9; 1_200];
-        body[1_000..1_000 + inner.len()].copy_from_slice(&inner);
+        body[1_000..1_000 + inner_frame.len()].copy_from_slice(&inner_frame);
         let (mut bytes, ends) = file(&[b"one", &body]);
         bytes.resize(bytes.len() + SECTOR, 0);
         bytes[SECTOR..2 * SECTOR].fill(0);
-        let found = good(&bytes);
-        assert_eq!((found.end, found.torn), (ends[0], true));
+        let frames = good(&bytes);
+        assert_eq!((frames.end, frames.torn), (ends[0], true));
     }
 
     #[test]
     fn a_lost_sector_of_the_last_frame_is_torn_and_of_another_damage() {
         let (bytes, ends) = file(&[&[1; 1_500], &[2; 1_500]]);
         for sector in 0..bytes.len().div_ceil(SECTOR) {
-            let mut lost = bytes.clone();
-            let end = lost.len().min((sector + 1) * SECTOR);
-            let from = (sector * SECTOR).max(ends[0]).min(end);
-            lost[from..end].fill(0);
-            if from < end {
-                assert_eq!(good(&lost).bodies.len(), 1, "sector {sector}");
+            // Lose the part of the sector that belongs to the last frame.
+            let mut corrupted_bytes = bytes.clone();
+            let end = corrupted_bytes.len().min((sector + 1) * SECTOR);
+            let start = (sector * SECTOR).max(ends[0]).min(end);
+            corrupted_bytes[start..end].fill(0);
+            if start < end {
+                assert_eq!(good(&corrupted_bytes).bodies.len(), 1, "sector {sector}");
             }
-            let mut lost = bytes.clone();
+            // Lose the part that belongs to the first frame.
+            let mut corrupted_bytes = bytes.clone();
             let end = ends[0].min((sector + 1) * SECTOR);
             if sector * SECTOR < end {
-                lost[sector * SECTOR..end].fill(0);
-                let error = scan("f", &lost, Some(0)).unwrap_err();
+                corrupted_bytes[sector * SECTOR..end].fill(0);
+                let error = scan("f", &corrupted_bytes, Some(0)).unwrap_err();
                 assert!(error.to_string().contains("valid frames follow"), "{error}");
             }
         }
@@ -296,12 +328,12 @@ mod tests {
     #[test]
     fn a_flipped_bit_anywhere_is_never_taken_for_a_crash() {
         let (mut bytes, _) = file(&[b"one", &[1; 700], b"three"]);
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             for bit in 0..8 {
-                bytes[at] ^= 1 << bit;
+                bytes[offset] ^= 1 << bit;
                 let result = scan("f", &bytes, Some(0));
-                assert!(matches!(result, Err(StorageError::Damaged { .. })), "{at} {bit}");
-                bytes[at] ^= 1 << bit;
+                assert!(matches!(result, Err(StorageError::Damaged { .. })), "{offset} {bit}");
+                bytes[offset] ^= 1 << bit;
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The index of the log, as whoever reads it sees it: entries that are on their way to the disk
-//! count as if they were there.
+//! The in-memory index and cache of the log. Entries that are still queued for the disk are already
+//! visible to readers.
 
 use super::StorageError;
 use super::record::{Entry, Position, Vote};
@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use yard_common::id::LogIndex;
 
-/// Where an entry is on the disk.
+/// The location of an entry's record in a segment file.
 #[derive(Clone)]
 pub(super) struct EntryLocation {
     pub(super) file: Arc<dyn File>,
@@ -18,129 +18,140 @@ pub(super) struct EntryLocation {
     pub(super) len: usize,
 }
 
-/// One entry.
+/// The index's information about one log entry.
 struct Slot {
     position: Position,
-    /// Tells it from an entry that stood here before it and was cut off.
+    /// Distinguishes this entry from a truncated one that had the same log index.
     ticket: u64,
-    /// In memory: until it is on the disk, and as long as there is room.
+    /// The cached entry. It is evicted only once it is on disk and the cache is full.
     entry: Option<Entry>,
-    /// On the disk.
+    /// `None` until the entry is on disk.
     place: Option<EntryLocation>,
     size: usize,
 }
 
-/// An entry, or where to read it.
+/// A cached entry, or the location from which to read it.
 pub(super) enum Found {
     Here(Entry),
     There(EntryLocation),
 }
 
-/// The log.
+/// The log's entries, its purge position and the vote, including changes that are not durable yet.
 #[derive(Default)]
 pub(super) struct Index {
     slots: VecDeque<Slot>,
     purged: Option<Position>,
     vote: Option<Vote>,
     next_ticket: u64,
-    /// Bytes of all entries that ever came.
+    /// The estimated total size of all entries pushed so far.
     written: u64,
     cached: usize,
-    /// Entries up to this index are on the disk only.
+    /// Entries up to this index have been evicted from the cache.
     evicted: u64,
-    /// Entries up to this index were in files that are gone.
+    /// Entries up to this index were in segment files that no longer exist.
     gone: u64,
 }
 
-/// What an entry takes in memory and on the disk, roughly.
+/// Estimates the bytes that an entry occupies, in memory or on disk.
 fn size_of(entry: &Entry) -> usize {
     use super::record::Payload;
-    64 + match &entry.payload {
-        Payload::Blank => 0,
-        Payload::Commands(bytes) => bytes.len(),
-        Payload::Members(members) => members.peers.len() * 128,
-    }
+    const FIXED_BYTES: usize = 64;
+    const BYTES_PER_PEER: usize = 128;
+    FIXED_BYTES
+        + match &entry.payload {
+            Payload::Blank => 0,
+            Payload::Commands(bytes) => bytes.len(),
+            Payload::Members(members) => members.peers.len() * BYTES_PER_PEER,
+        }
 }
 
 impl Index {
-    /// The vote.
+    /// The latest vote, which may not be durable yet.
     pub(super) fn vote(&self) -> Option<Vote> {
         self.vote
     }
 
-    /// Sets the vote.
     pub(super) fn set_vote(&mut self, vote: Option<Vote>) {
         self.vote = vote;
     }
 
-    /// The position before the first entry.
+    /// The position of the last purged entry, which precedes the first remaining one.
     pub(super) fn purged(&self) -> Option<Position> {
         self.purged
     }
 
-    /// The last entry, or the position before the first if there is none.
+    /// The position of the last entry, or of the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<Position> {
         self.slots.back().map(|slot| slot.position).or(self.purged)
     }
 
     /// The index of the last entry; 0 if there never was one.
     pub(super) fn last_index(&self) -> LogIndex {
-        let last = self.last().map_or(LogIndex(0), |last| last.index);
-        if self.slots.is_empty() { last.max(LogIndex(self.gone)) } else { last }
+        let last_index = self.last().map_or(LogIndex(0), |position| position.index);
+        if self.slots.is_empty() { last_index.max(LogIndex(self.gone)) } else { last_index }
     }
 
-    /// Entries up to this index were in files that are gone; they must turn out to be purged.
-    pub(super) fn set_gone(&mut self, upto: LogIndex) {
-        self.gone = upto.0;
+    /// Records that entries up to `index` were in segment files that no longer exist. The rest of
+    /// the replay must show that they were purged.
+    pub(super) fn set_gone(&mut self, index: LogIndex) {
+        self.gone = index.0;
     }
 
-    /// Whether an entry that nobody purged is gone.
+    /// Whether a deleted segment file held an entry that was never purged.
     pub(super) fn has_lost(&self) -> bool {
         self.purged.map_or(0, |purged| purged.index.0) < self.gone
     }
 
-    /// Bytes of all entries that ever came, roughly.
+    /// The estimated total size of all entries pushed so far.
     pub(super) fn written(&self) -> u64 {
         self.written
     }
 
-    /// Adds an entry at the end. Returns its ticket.
+    /// Appends an entry, and returns its append id for [`Index::set_location`].
     pub(super) fn push(
         &mut self,
         entry: Entry,
-        place: Option<EntryLocation>,
+        location: Option<EntryLocation>,
     ) -> Result<u64, StorageError> {
         let index = entry.position.index;
-        let last = self.last_index();
-        if last.0 != 0 && index.0 != last.0 + 1 {
-            return Err(StorageError::Hole { index, last });
+        let last_index = self.last_index();
+        if last_index.0 != 0 && index.0 != last_index.0 + 1 {
+            return Err(StorageError::Hole { index, last: last_index });
         }
         self.next_ticket += 1;
-        let ticket = self.next_ticket;
-        let size = size_of(&entry);
-        self.written += size as u64;
-        self.cached += size;
+        let append_id = self.next_ticket;
+        let size_bytes = size_of(&entry);
+        self.written += size_bytes as u64;
+        self.cached += size_bytes;
         let position = entry.position;
-        self.slots.push_back(Slot { position, ticket, entry: Some(entry), place, size });
+        self.slots.push_back(Slot {
+            position,
+            ticket: append_id,
+            entry: Some(entry),
+            place: location,
+            size: size_bytes,
+        });
         self.evict();
-        Ok(ticket)
+        Ok(append_id)
     }
 
-    /// Drops the entries after this index.
-    pub(super) fn truncate(&mut self, after: LogIndex) {
-        while let Some(slot) = self.slots.pop_back_if(|slot| slot.position.index > after) {
+    /// Drops the entries after `last_kept`.
+    pub(super) fn truncate(&mut self, last_kept: LogIndex) {
+        while let Some(slot) = self.slots.pop_back_if(|slot| slot.position.index > last_kept) {
             self.forget(&slot);
         }
-        self.evicted = self.evicted.min(after.0);
-        self.gone = self.gone.min(after.0);
+        self.evicted = self.evicted.min(last_kept.0);
+        self.gone = self.gone.min(last_kept.0);
     }
 
-    /// Drops the entries up to this position.
-    pub(super) fn purge(&mut self, upto: Position) {
-        while let Some(slot) = self.slots.pop_front_if(|slot| slot.position.index <= upto.index) {
+    /// Drops the entries up to and including `last_purged`.
+    pub(super) fn purge(&mut self, last_purged: Position) {
+        while let Some(slot) =
+            self.slots.pop_front_if(|slot| slot.position.index <= last_purged.index)
+        {
             self.forget(&slot);
         }
-        self.purged = self.purged.max(Some(upto));
+        self.purged = self.purged.max(Some(last_purged));
     }
 
     fn forget(&mut self, slot: &Slot) {
@@ -154,52 +165,54 @@ impl Index {
     }
 
     fn slot(&mut self, index: u64) -> Option<&mut Slot> {
-        let at = index.checked_sub(self.first())?;
-        self.slots.get_mut(usize::try_from(at).ok()?)
+        let offset = index.checked_sub(self.first())?;
+        self.slots.get_mut(usize::try_from(offset).ok()?)
     }
 
-    /// An entry is on the disk.
-    pub(super) fn placed(&mut self, index: LogIndex, ticket: u64, place: EntryLocation) {
+    /// Records that an entry is on disk. Does nothing if the entry has been truncated or purged
+    /// since.
+    pub(super) fn placed(&mut self, index: LogIndex, append_id: u64, location: EntryLocation) {
         if let Some(slot) = self.slot(index.0)
-            && slot.ticket == ticket
+            && slot.ticket == append_id
         {
-            slot.place = Some(place);
+            slot.place = Some(location);
         }
         self.evict();
     }
 
-    /// Frees memory of the oldest entries that are on the disk.
+    /// Evicts the oldest entries until the cache is within its limit, or until the next one is not
+    /// on disk yet.
     fn evict(&mut self) {
         while self.cached > LOG_CACHE_BYTES_MAX {
-            let next = (self.evicted + 1).max(self.first());
-            let Some(slot) = self.slot(next) else { return };
+            let oldest_cached = (self.evicted + 1).max(self.first());
+            let Some(slot) = self.slot(oldest_cached) else { return };
             if slot.place.is_none() {
                 return;
             }
-            let freed = slot.entry.take().map_or(0, |_| slot.size);
-            self.cached -= freed;
-            self.evicted = next;
+            let freed_bytes = slot.entry.take().map_or(0, |_| slot.size);
+            self.cached -= freed_bytes;
+            self.evicted = oldest_cached;
         }
     }
 
-    /// The entries from `from` up to and without `to`: as many as `bytes_max` allows, at least one
-    /// if there is one.
+    /// The entries in `from..to`, limited to `bytes_max`. The first entry is included even if it
+    /// exceeds the limit.
     pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<Found> {
-        let mut found = Vec::new();
-        let mut bytes = 0;
-        let skip = from.0.saturating_sub(self.first());
-        for slot in self.slots.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)) {
-            bytes += slot.size;
-            if slot.position.index >= to || (!found.is_empty() && bytes > bytes_max) {
+        let mut sources = Vec::new();
+        let mut total_bytes = 0;
+        let skip_count = from.0.saturating_sub(self.first());
+        for slot in self.slots.iter().skip(usize::try_from(skip_count).unwrap_or(usize::MAX)) {
+            total_bytes += slot.size;
+            if slot.position.index >= to || (!sources.is_empty() && total_bytes > bytes_max) {
                 break;
             }
-            found.push(match (&slot.entry, &slot.place) {
+            sources.push(match (&slot.entry, &slot.place) {
                 (Some(entry), _) => Found::Here(entry.clone()),
-                (None, Some(place)) => Found::There(place.clone()),
+                (None, Some(location)) => Found::There(location.clone()),
                 (None, None) => unreachable!("entries leave memory once they are on the disk"),
             });
         }
-        found
+        sources
     }
 }
 
@@ -227,37 +240,40 @@ mod tests {
         let disk = MemoryDisk::default();
         disk.write("f", b"");
         let mut index = Index::default();
-        let big = LOG_CACHE_BYTES_MAX / 2;
-        let tickets: Vec<u64> =
-            (1..=3).map(|nth| index.push(entry(1, nth, big), None).unwrap()).collect();
-        let here = |index: &Index| {
-            let all = index.range(LogIndex(1), LogIndex(9), usize::MAX);
-            all.iter().filter(|found| matches!(found, Found::Here(_))).count()
+        let large_entry_bytes = LOG_CACHE_BYTES_MAX / 2;
+        let append_ids: Vec<u64> = (1..=3)
+            .map(|log_index| index.push(entry(1, log_index, large_entry_bytes), None).unwrap())
+            .collect();
+        let cached_count = |index: &Index| {
+            let sources = index.range(LogIndex(1), LogIndex(9), usize::MAX);
+            sources.iter().filter(|source| matches!(source, Found::Here(_))).count()
         };
-        assert_eq!(here(&index), 3, "nothing is durable");
-        index.placed(LogIndex(1), tickets[1], place(&disk));
-        assert_eq!(here(&index), 3, "the ticket of another entry");
-        index.placed(LogIndex(1), tickets[0], place(&disk));
-        assert_eq!(here(&index), 2);
-        index.placed(LogIndex(2), tickets[1], place(&disk));
-        assert_eq!(here(&index), 1);
+        assert_eq!(cached_count(&index), 3, "nothing is durable");
+        index.placed(LogIndex(1), append_ids[1], place(&disk));
+        assert_eq!(cached_count(&index), 3, "the append id is another entry's");
+        index.placed(LogIndex(1), append_ids[0], place(&disk));
+        assert_eq!(cached_count(&index), 2);
+        index.placed(LogIndex(2), append_ids[1], place(&disk));
+        assert_eq!(cached_count(&index), 1);
         index.truncate(LogIndex(1));
         index.push(entry(2, 2, 10), None).unwrap();
-        assert_eq!(here(&index), 1, "what replaces an entry is in memory again");
+        assert_eq!(cached_count(&index), 1, "the replacement entry is cached");
     }
 
     #[test]
     fn holes_are_refused_and_ranges_are_bounded() {
         let mut index = Index::default();
-        for nth in 1..=5 {
-            index.push(entry(1, nth, 100), None).unwrap();
+        for log_index in 1..=5 {
+            index.push(entry(1, log_index, 100), None).unwrap();
         }
         assert!(index.push(entry(1, 7, 1), None).is_err());
         assert_eq!(index.range(LogIndex(2), LogIndex(9), 1).len(), 1);
         assert_eq!(index.range(LogIndex(2), LogIndex(4), usize::MAX).len(), 2);
         index.purge(entry(1, 3, 0).position);
         assert_eq!(index.range(LogIndex(0), LogIndex(9), usize::MAX).len(), 2);
-        assert_eq!((index.written(), index.cached), (5 * 164, 2 * 164));
+        let entry_bytes: usize = 164; // 100 bytes of commands, and the fixed size of an entry.
+        assert_eq!(index.written(), 5 * entry_bytes as u64);
+        assert_eq!(index.cached, 2 * entry_bytes);
         index.purge(entry(1, 30, 0).position);
         assert_eq!(index.cached, 0);
         assert!(index.push(entry(2, 6, 1), None).is_err());

@@ -1,18 +1,18 @@
-//! Durable storage of a member: its vote, its log, its snapshots, its promises.
+//! A coordinator's durable storage: its Raft vote, log and snapshots, and its lease promises.
 //!
-//! A folder holds
-//! - `lock`: held by the process that uses the folder;
-//! - `meta`: whose folder it is; written last when it is made, so a folder without it is empty;
-//! - `log-<number>`: segments of the log, in which votes and entries follow each other in the
-//!   order in which they became durable;
-//! - `snapshot-<index>-<term>-<member>`: a whole state; the log before it may be dropped;
-//! - `promises`: leases that this member promised away;
-//! - `reserve`: zeros, which become a file of the log when the disk is full.
+//! The directory contains:
+//! - `lock`: locked by the process that uses the directory;
+//! - `meta`: the owner's identity. It is created last, so a directory without it is uninitialized;
+//! - `log-<number>`: the log's segments, with votes and entries in the order in which they became
+//!   durable;
+//! - `snapshot-<index>-<term>-<member>`: the complete state, which allows purging the log up to it;
+//! - `promises`: the node leases that this coordinator has promised not to renew;
+//! - `reserve`: a file of zeros, which becomes a log segment when the disk is full.
 //!
-//! **Invariants.** Files only grow, in frames that are flushed one by one, and a file that is
-//! complete from the beginning gets its name after it was flushed. What was damaged is refused,
-//! never repaired by dropping it. After a failed write or flush nothing is written any more, and
-//! the process ends: the kernel may have dropped what it could not write.
+//! **Invariants.** Files are append-only, in frames that are flushed one at a time. A file that is
+//! written in one piece is flushed before it is renamed to its final name. Damaged data is
+//! rejected, never repaired by dropping it. After a failed write or flush, nothing more is written
+//! and the process exits, because the kernel may have dropped the data that it could not write.
 
 mod error;
 mod frame;

@@ -1,4 +1,5 @@
-//! Promises about leases, durable before they are made.
+//! The file of lease promises. A promise not to renew a node's lease must be durable before it is
+//! sent.
 
 use super::StorageError;
 use super::frame;
@@ -13,10 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::lease::PromiseRecord;
 
-/// The file.
 pub(super) const NAME: &str = "promises";
 
-/// The promises of a member. Clones are the same file.
+/// A coordinator's durable lease promises. Clones refer to the same file.
 #[derive(Clone)]
 pub struct Promises {
     env: Arc<dyn Env>,
@@ -27,82 +27,97 @@ struct Kept {
     folder: Arc<dyn Folder>,
     identity: Identity,
     file: Arc<dyn File>,
-    /// The length of the file; where the next frame goes, and what it continues.
+    /// The preallocated length of the file.
     length: u64,
+    /// The offset at which the next frame will be written.
     end: u64,
+    /// The CRC that the next frame chains from.
     crc: u32,
+    /// For each node, the highest lease id in any promise.
     latest: BTreeMap<NodeId, LeaseId>,
+    /// The error of a failed write. Once it is set, all further writes fail with it.
     failed: Option<StorageError>,
 }
 
-/// Writes the file anew.
+/// Atomically creates or replaces the file, with these records and free space for appends.
 pub(super) fn create(
-    folder: &dyn Folder,
+    directory: &dyn Folder,
     identity: &Identity,
     records: &[PromiseRecord],
 ) -> Result<(), StorageError> {
-    let records = to_bytes(&records);
-    // A file that ends early was cut, since it is as long as this from the beginning.
-    let length = records.len() as u64 + PROMISES_ROOM_BYTES;
-    let head = to_bytes(&PromisesHead { format: FORMAT, identity: *identity, length });
-    write_whole(folder, NAME, &[&head, &records], usize::try_from(length).unwrap_or_default())
+    let record_bytes = to_bytes(&records);
+    // The file is preallocated to this length, so a shorter file must have been truncated.
+    let length = record_bytes.len() as u64 + PROMISES_ROOM_BYTES;
+    let header = to_bytes(&PromisesHead { format: FORMAT, identity: *identity, length });
+    write_whole(
+        directory,
+        NAME,
+        &[&header, &record_bytes],
+        usize::try_from(length).unwrap_or_default(),
+    )
 }
 
 impl Kept {
-    fn load(folder: &Arc<dyn Folder>, identity: Identity) -> Result<Kept, StorageError> {
-        let file = folder.open(NAME).map_err(|error| match error.kind() {
+    fn load(directory: &Arc<dyn Folder>, identity: Identity) -> Result<Kept, StorageError> {
+        let file = directory.open(NAME).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StorageError::Missing { file: NAME.into() },
             _ => StorageError::io("open", NAME)(error),
         })?;
         let bytes = file.read_all().map_err(StorageError::io("read", NAME))?;
         let scan = frame::scan(NAME, &bytes, Some(0))?;
-        let damaged = |what| StorageError::Damaged { file: NAME.into(), offset: 0, what };
-        let unknown = |_| damaged("the file has an unknown format");
-        let (head, rest) =
-            scan.bodies.split_first().ok_or_else(|| damaged("the file is truncated"))?;
-        let head: PromisesHead = minicbor::decode(&bytes[head.clone()]).map_err(unknown)?;
-        check_head(NAME, head.format, &head.identity, &identity)?;
-        if rest.is_empty() {
-            return Err(damaged("the file is truncated"));
+        let damage_error =
+            |problem| StorageError::Damaged { file: NAME.into(), offset: 0, what: problem };
+        let format_error = |_| damage_error("the file has an unknown format");
+        let (header_range, record_ranges) =
+            scan.bodies.split_first().ok_or_else(|| damage_error("the file is truncated"))?;
+        let header: PromisesHead =
+            minicbor::decode(&bytes[header_range.clone()]).map_err(format_error)?;
+        check_head(NAME, header.format, &header.identity, &identity)?;
+        if record_ranges.is_empty() {
+            return Err(damage_error("the file is truncated"));
         }
-        if (bytes.len() as u64) < head.length {
-            return Err(damaged("the file is shorter than its recorded length"));
+        if (bytes.len() as u64) < header.length {
+            return Err(damage_error("the file is shorter than its recorded length"));
         }
-        let folder = Arc::clone(folder);
-        let length = head.length;
-        let end = scan.end as u64;
-        let crc = scan.crc;
-        let latest = BTreeMap::new();
-        let failed = None;
-        let mut kept = Kept { folder, identity, file, length, end, crc, latest, failed };
-        for body in rest {
+        let mut promises_file = Kept {
+            folder: Arc::clone(directory),
+            identity,
+            file,
+            length: header.length,
+            end: scan.end as u64,
+            crc: scan.crc,
+            latest: BTreeMap::new(),
+            failed: None,
+        };
+        for range in record_ranges {
             let records: Vec<PromiseRecord> =
-                minicbor::decode(&bytes[body.clone()]).map_err(unknown)?;
-            kept.note(&records);
+                minicbor::decode(&bytes[range.clone()]).map_err(format_error)?;
+            promises_file.note(&records);
         }
-        write_again(&*kept.file, NAME, bytes, &scan)?;
-        Ok(kept)
+        write_again(&*promises_file.file, NAME, bytes, &scan)?;
+        Ok(promises_file)
     }
 
     fn note(&mut self, records: &[PromiseRecord]) {
         for record in records {
-            let latest = self.latest.entry(record.node).or_insert(record.lease);
-            *latest = record.lease.max(*latest);
+            let highest_lease = self.latest.entry(record.node).or_insert(record.lease);
+            *highest_lease = record.lease.max(*highest_lease);
         }
     }
 
     fn records(&self) -> Vec<PromiseRecord> {
-        let record =
+        let to_record =
             |(node, lease): (&NodeId, &LeaseId)| PromiseRecord { node: *node, lease: *lease };
-        self.latest.iter().map(record).collect()
+        self.latest.iter().map(to_record).collect()
     }
 
     fn persist(&mut self, records: &[PromiseRecord]) -> Result<(), StorageError> {
         let mut buffer = Vec::new();
-        let at = frame::begin(&mut buffer);
+        let frame_start = frame::begin(&mut buffer);
         buffer.extend_from_slice(&to_bytes(&records));
-        let crc = frame::finish(&mut buffer, at, self.crc);
+        let crc = frame::finish(&mut buffer, frame_start, self.crc);
         if self.end + buffer.len() as u64 > self.length {
+            // The preallocated space is used up: rewrite the file with one record per node.
             self.note(records);
             create(&*self.folder, &self.identity, &self.records())?;
             *self = Kept::load(&self.folder, self.identity)?;
@@ -110,7 +125,8 @@ impl Kept {
         }
         self.file.write_at(self.end, &buffer).map_err(StorageError::io("write", NAME))?;
         self.file.sync().map_err(StorageError::io("sync", NAME))?;
-        (self.end, self.crc) = (self.end + buffer.len() as u64, crc);
+        self.end += buffer.len() as u64;
+        self.crc = crc;
         self.note(records);
         Ok(())
     }
@@ -119,36 +135,36 @@ impl Kept {
 impl Promises {
     pub(super) fn open(
         env: &Arc<dyn Env>,
-        folder: &Arc<dyn Folder>,
+        directory: &Arc<dyn Folder>,
         identity: Identity,
     ) -> Result<Promises, StorageError> {
-        let kept = Arc::new(Mutex::new(Kept::load(folder, identity)?));
-        Ok(Promises { env: Arc::clone(env), kept })
+        let file = Arc::new(Mutex::new(Kept::load(directory, identity)?));
+        Ok(Promises { env: Arc::clone(env), kept: file })
     }
 
-    /// All promises: what `LeaseGrantor::restore` wants.
+    /// The highest promise for each node, as input for `LeaseGrantor::restore`.
     #[must_use]
     pub fn all(&self) -> Vec<PromiseRecord> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner).records()
     }
 
-    /// Makes promises durable. They are when this returns; all of them share one flush.
+    /// Writes promises with a single flush. They are durable when this returns.
     ///
     /// # Errors
-    /// If they cannot be made durable. None of them may be made then, and the process must end,
-    /// unless it is only that the disk is full.
+    /// If the promises cannot be made durable. None of them may be sent in that case, and the
+    /// process must exit unless the error is a full disk.
     pub async fn persist(&self, records: Vec<PromiseRecord>) -> Result<(), StorageError> {
-        let kept = Arc::clone(&self.kept);
-        let write = move || {
-            let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(error) = &kept.failed {
+        let file = Arc::clone(&self.kept);
+        let append_records = move || {
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(error) = &file.failed {
                 return Err(error.clone());
             }
-            let outcome = kept.persist(&records);
-            // On a full disk nothing was begun; there may be room later.
-            kept.failed = outcome.as_ref().err().filter(|error| !error.is_full()).cloned();
-            outcome
+            let result = file.persist(&records);
+            // A full disk leaves the file unchanged, so a later write may succeed.
+            file.failed = result.as_ref().err().filter(|error| !error.is_full()).cloned();
+            result
         };
-        run_blocking(&*self.env, write).await
+        run_blocking(&*self.env, append_records).await
     }
 }

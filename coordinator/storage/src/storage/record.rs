@@ -1,5 +1,5 @@
-//! What the files of a member hold, with its encoding: CBOR with numbered fields, as everything
-//! that is stored (docs/adr/0002).
+//! The types in a coordinator's storage files. Like all stored data, they are encoded as CBOR with
+//! numbered fields (docs/adr/0002).
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use yard_common::id::{ClusterId, Incarnation, LeaderId, LogIndex, MemberId};
 
-/// Version of the files. A program that knows only others must not touch them.
+/// The version of the file format. A program must not modify files of another version.
 pub(super) const FORMAT: u32 = 2;
 
-/// Whose files these are. It stands in each of them, so that no file can be mistaken for one of
-/// another member, cluster or life.
+/// The owner of a set of storage files. Every file records it, so that a file of another
+/// coordinator, cluster or incarnation is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster's id.
     #[n(0)]
     pub cluster: ClusterId,
-    /// Which life of it.
+    /// The cluster's incarnation, which increases with each restore from a backup.
     #[n(1)]
     pub incarnation: Incarnation,
-    /// The member; an id is never used again.
+    /// The coordinator's id, which is never reused.
     #[n(2)]
     pub member: MemberId,
 }
@@ -31,46 +31,46 @@ impl fmt::Display for Identity {
     }
 }
 
-/// A place in the log and who wrote it. The first entry has index 1.
+/// Identifies a log entry by its leader and its index. The first entry has index 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Position {
-    /// Who wrote it.
+    /// The leader that created the entry.
     #[n(0)]
     pub leader: LeaderId,
-    /// Where.
+    /// The entry's index in the log.
     #[n(1)]
     pub index: LogIndex,
 }
 
-/// Whom a member voted for, or follows.
+/// A Raft vote: the candidate that a member voted for, or the leader that it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Vote {
     /// The candidate or leader.
     #[n(0)]
     pub leader: LeaderId,
-    /// Whether a majority granted it.
+    /// Whether a majority granted the vote.
     #[n(1)]
     pub committed: bool,
 }
 
-/// How the others reach a member.
+/// How other members reach a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Peer {
-    /// Address of its endpoint for members, as its operator wrote it.
+    /// The address of the member's Raft endpoint, as the operator configured it.
     #[n(0)]
     pub address: String,
 }
 
-/// The members as of one entry.
+/// A Raft membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Members {
-    /// The voters; during a change, the old ones.
+    /// The voters. During a joint-consensus change, these are the old voters.
     #[n(0)]
     pub voters: BTreeSet<MemberId>,
-    /// The new voters, during a change.
+    /// The new voters, during a joint-consensus change.
     #[n(1)]
     pub joint: Option<BTreeSet<MemberId>>,
-    /// Everyone who gets the log: voters, and those that only listen.
+    /// All members that receive the log: voters and learners.
     #[n(2)]
     pub peers: BTreeMap<MemberId, Peer>,
 }
@@ -78,79 +78,80 @@ pub struct Members {
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
-    /// Where it stands.
+    /// The entry's leader and index.
     #[n(0)]
     pub position: Position,
-    /// What it says.
+    /// The entry's contents.
     #[n(1)]
     pub payload: Payload,
 }
 
-/// What an entry says.
+/// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Payload {
-    /// Nothing: a new leader commits what came before.
+    /// A no-op, with which a new leader commits the entries of earlier terms.
     #[n(0)]
     Blank,
-    /// Commands with their envelopes, as the CBOR of a list of pairs. They stay bytes until they
-    /// are applied, so that they are encoded once and decoded once.
+    /// A CBOR list of (envelope, command) pairs. It stays in bytes until it is applied, so that it
+    /// is encoded and decoded only once.
     #[n(1)]
     Commands(#[cbor(n(0), with = "blob")] Bytes),
-    /// The members from here on.
+    /// A new membership configuration, in effect from this entry on.
     #[n(2)]
     Members(#[n(0)] Members),
 }
 
-/// What stands in a segment of the log.
+/// A record in a log segment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum Record {
     /// The first record of a segment.
     #[n(0)]
     Segment(#[n(0)] SegmentHead),
-    /// The vote is this now.
+    /// Replaces the vote.
     #[n(1)]
     Vote(#[n(0)] Vote),
-    /// The log goes on with this entry.
+    /// Appends an entry to the log.
     #[n(2)]
     Entry(#[n(0)] Entry),
-    /// The log ends with this index now; the entries after it were never committed.
+    /// Drops the entries after this index, which were never committed.
     #[n(3)]
     Truncate(#[n(0)] LogIndex),
-    /// The log begins after this position now; a snapshot holds what was before.
+    /// Drops the entries up to and including this position, which a snapshot covers.
     #[n(4)]
     Purge(#[n(0)] Position),
-    /// The file is as long as this, in bytes, and was so before this was written.
+    /// The file's length in bytes, which was durable before this record was written.
     #[n(5)]
     Length(#[n(0)] u64),
-    /// The last record of a segment: the next one is there.
+    /// The last record of a segment. It is written once the next segment exists.
     #[n(6)]
     Full,
 }
 
-/// What was so when a segment was begun.
+/// The header of a segment, with the log's state at the time when the segment was created.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SegmentHead {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
     pub(super) identity: Identity,
-    /// The number of this segment; they have no holes.
+    /// The segment's number. Numbers are consecutive.
     #[n(2)]
     pub(super) number: u64,
     #[n(3)]
     pub(super) vote: Option<Vote>,
-    /// Before the first entry that the log still had.
+    /// The position of the last purged entry.
     #[n(4)]
     pub(super) purged: Option<Position>,
-    /// The last entry before this segment; 0: there was none.
+    /// The index of the last entry before this segment, or 0 if there was none.
     #[n(5)]
     pub(super) last: LogIndex,
-    /// The length of the file when it got its name, in bytes.
+    /// The file's length when it was renamed to its final name.
     #[n(6)]
     pub(super) length: u64,
 }
 
-/// The file that says whose folder this is. It is written last when a member is made.
+/// The contents of the `meta` file, which identifies the directory's owner. It is written last
+/// during initialization.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Meta {
     #[n(0)]
@@ -159,16 +160,16 @@ pub(super) struct Meta {
     pub(super) identity: Identity,
 }
 
-/// What a snapshot stands for.
+/// The log position and the membership that a snapshot represents.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SnapshotMeta {
-    /// The last entry in it.
+    /// The last entry that the snapshot includes.
     #[n(0)]
     pub last: Position,
-    /// The members there.
+    /// The membership as of that entry.
     #[n(1)]
     pub members: Members,
-    /// The entry that made them so.
+    /// The position of the entry that set this membership.
     #[n(2)]
     pub members_at: Option<Position>,
 }
@@ -187,24 +188,24 @@ pub(super) struct SnapshotHead {
 /// The last frame of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SnapshotEnd {
-    /// Bytes of the state.
+    /// The size of the encoded state.
     #[n(0)]
     pub(super) bytes: u64,
 }
 
-/// The first frame of the file of promises.
+/// The first frame of the lease promises file.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct PromisesHead {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
     pub(super) identity: Identity,
-    /// The length of the file, in bytes; it never changes.
+    /// The file's preallocated length, which never changes.
     #[n(2)]
     pub(super) length: u64,
 }
 
-/// Bytes as CBOR bytes.
+/// Encodes `Bytes` as a CBOR byte string.
 mod blob {
     use bytes::Bytes;
     use minicbor::decode::{Decoder, Error as DecodeError};
@@ -212,18 +213,18 @@ mod blob {
 
     pub(super) fn encode<C, W: Write>(
         bytes: &Bytes,
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         _: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        e.bytes(bytes)?.ok()
+        encoder.bytes(bytes)?.ok()
     }
 
-    pub(super) fn decode<C>(d: &mut Decoder<'_>, _: &mut C) -> Result<Bytes, DecodeError> {
-        Ok(Bytes::copy_from_slice(d.bytes()?))
+    pub(super) fn decode<C>(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Bytes, DecodeError> {
+        Ok(Bytes::copy_from_slice(decoder.bytes()?))
     }
 }
 
-/// The bytes of a record.
-pub(super) fn to_bytes<T: Encode<()>>(record: &T) -> Vec<u8> {
-    minicbor::to_vec(record).expect("writing to memory does not fail")
+/// Encodes a value as CBOR.
+pub(super) fn to_bytes<T: Encode<()>>(value: &T) -> Vec<u8> {
+    minicbor::to_vec(value).expect("writing to memory does not fail")
 }

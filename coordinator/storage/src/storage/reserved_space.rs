@@ -1,7 +1,7 @@
-//! Disk space that is reserved for the log while the disk is full.
+//! Disk space that is reserved for the log in case the disk fills up.
 //!
-//! A file of zeros, made while there is room, which becomes the next file of the log when there is
-//! none. Nobody else can take it away meanwhile, as could happen with mere free space.
+//! The reserve is a file of zeros, created while space is available. When the disk is full, the
+//! file becomes the log's next segment. Unlike free space, it cannot be taken by another process.
 
 use super::StorageError;
 use super::open::TEMPORARY;
@@ -9,95 +9,100 @@ use crate::env::Folder;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The file.
 pub(super) const NAME: &str = "reserve";
-/// Bytes that are written at a time.
+/// The size of each write that fills the file with zeros.
 const STEP: u64 = 1 << 20;
 
-/// The room that is kept. Clones are the same one.
+/// The reserve file. Clones refer to the same file.
 #[derive(Clone)]
 pub struct Reserve {
     folder: Arc<dyn Folder>,
-    /// Bytes of the file; 0: there is none.
+    /// The file's size, or 0 if there is no file.
     bytes: Arc<AtomicU64>,
     turn: Arc<Mutex<()>>,
 }
 
 impl Reserve {
-    /// What is there, as of the opening of the folder.
+    /// Picks up an existing reserve file. `names` lists the directory's files.
     pub(super) fn open(
-        folder: &Arc<dyn Folder>,
+        directory: &Arc<dyn Folder>,
         names: &[String],
     ) -> Result<Reserve, StorageError> {
-        let mut bytes = 0;
+        let mut size_bytes = 0;
         if names.iter().any(|name| name == NAME) {
-            let file = folder.open(NAME).map_err(StorageError::io("open", NAME))?;
-            bytes = file.size().map_err(StorageError::io("read", NAME))?;
+            let file = directory.open(NAME).map_err(StorageError::io("open", NAME))?;
+            size_bytes = file.size().map_err(StorageError::io("read", NAME))?;
         }
-        let bytes = Arc::new(AtomicU64::new(bytes));
-        let turn = Arc::default();
-        Ok(Reserve { folder: Arc::clone(folder), bytes, turn })
+        let size_bytes = Arc::new(AtomicU64::new(size_bytes));
+        let mutex = Arc::default();
+        Ok(Reserve { folder: Arc::clone(directory), bytes: size_bytes, turn: mutex })
     }
 
-    /// Bytes that are kept; 0: nothing is, or it was used up.
+    /// The size of the reserve, or 0 if it has not been created or has been used up.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Bytes that are free on the disk. Blocks.
+    /// The free bytes on the disk, not counting the reserve. Blocks.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn free_bytes(&self) -> Result<u64, StorageError> {
         self.folder
             .free_bytes()
             .map_err(StorageError::io("check the free space of", "the data directory"))
     }
 
-    /// Makes it, unless it is there. Blocks.
+    /// Creates the reserve file with this size, unless it exists. Blocks.
     ///
     /// # Errors
-    /// Those of the file system. If the disk is full nothing was changed.
-    pub fn make(&self, bytes: u64) -> Result<(), StorageError> {
-        let _one = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+    /// File system errors. If the disk is full, nothing has changed.
+    pub fn make(&self, size_bytes: u64) -> Result<(), StorageError> {
+        let _guard = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         if self.bytes() > 0 {
             return Ok(());
         }
-        let temporary = format!("{NAME}{TEMPORARY}");
-        let made = self.write(&temporary, bytes);
-        if made.is_err() {
-            // Half of it is of no use, and takes room that somebody may need.
-            let _ = self.folder.remove(&temporary);
+        let temporary_name = format!("{NAME}{TEMPORARY}");
+        let result = self.write(&temporary_name, size_bytes);
+        if result.is_err() {
+            // A partial file is useless, and occupies space that may be needed.
+            let _ = self.folder.remove(&temporary_name);
         }
-        made?;
-        self.bytes.store(bytes, Ordering::Release);
+        result?;
+        self.bytes.store(size_bytes, Ordering::Release);
         Ok(())
     }
 
-    fn write(&self, temporary: &str, bytes: u64) -> Result<(), StorageError> {
-        let file = self.folder.create(temporary).map_err(StorageError::io("create", temporary))?;
-        let zeros = vec![0; usize::try_from(STEP.min(bytes)).unwrap_or_default()];
-        let mut at = 0;
-        while at < bytes {
-            let len = usize::try_from(STEP.min(bytes - at)).unwrap_or_default();
-            let written = file.write_at(at, &zeros[..len]);
-            written.map_err(StorageError::io("write", temporary))?;
-            at += len as u64;
+    fn write(&self, temporary_name: &str, size_bytes: u64) -> Result<(), StorageError> {
+        let file = self
+            .folder
+            .create(temporary_name)
+            .map_err(StorageError::io("create", temporary_name))?;
+        let zeros = vec![0; usize::try_from(STEP.min(size_bytes)).unwrap_or_default()];
+        let mut offset = 0;
+        while offset < size_bytes {
+            let len = usize::try_from(STEP.min(size_bytes - offset)).unwrap_or_default();
+            let write_result = file.write_at(offset, &zeros[..len]);
+            write_result.map_err(StorageError::io("write", temporary_name))?;
+            offset += len as u64;
         }
-        file.sync().map_err(StorageError::io("sync", temporary))?;
-        self.folder.rename(temporary, NAME).map_err(StorageError::io("rename", temporary))?;
+        file.sync().map_err(StorageError::io("sync", temporary_name))?;
+        self.folder
+            .rename(temporary_name, NAME)
+            .map_err(StorageError::io("rename", temporary_name))?;
         self.folder.sync().map_err(StorageError::io("sync the directory of", NAME))
     }
 
-    /// Held while the file is made, or made use of: a new one must not take the name of one that
-    /// is about to be renamed.
+    /// The mutex that is held while the file is created or consumed, so that a new reserve cannot
+    /// replace one that is about to be renamed to a segment.
     pub(super) fn turn(&self) -> Arc<Mutex<()>> {
         Arc::clone(&self.turn)
     }
 
-    /// Takes it, to be renamed, in one's turn. Its bytes; none if there is none.
+    /// Claims the file, which the caller must then rename, and returns its size. Returns `None` if
+    /// there is no reserve. The caller must hold [`Reserve::mutex`].
     pub(super) fn take(&self) -> Option<u64> {
-        Some(self.bytes.swap(0, Ordering::AcqRel)).filter(|bytes| *bytes > 0)
+        Some(self.bytes.swap(0, Ordering::AcqRel)).filter(|size_bytes| *size_bytes > 0)
     }
 }

@@ -1,4 +1,5 @@
-//! Makes the folder of a member that begins with a state instead of an empty log.
+//! Initializes a coordinator's storage from an existing state instead of an empty log, for a
+//! restore.
 
 use super::StorageError;
 use super::open::Store;
@@ -9,42 +10,47 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use yard_common::id::{LeaderId, LogIndex};
 
-/// Puts a state, and after it the entry that makes `members` the members, into a folder that has
-/// nothing yet. `last` is what the state stands for; the log goes on after it.
+/// Initializes an empty directory with a snapshot of `state`, followed by a log entry that sets the
+/// membership to `members`. `last_included` is the last entry that the state includes.
 ///
 /// # Errors
-/// Those of the file system, or if the folder has anything in it.
+/// File system errors, or if the directory already holds data that conflicts with the new log.
 pub async fn seed(
     env: &Arc<dyn Env>,
     path: &Path,
     identity: Identity,
-    (last, state): (Position, Vec<u8>),
+    (last_included, state): (Position, Vec<u8>),
     members: Members,
 ) -> Result<(), StorageError> {
-    let Store { log, snapshots, writer, guard, .. } = Store::open(env, path, identity).await?;
-    let meta = SnapshotMeta { last, members: members.clone(), members_at: Some(last) };
-    let written = run_blocking(&**env, move || {
+    let Store { log, snapshots, writer: writer_exit, guard: lock_guard, .. } =
+        Store::open(env, path, identity).await?;
+    let meta = SnapshotMeta {
+        last: last_included,
+        members: members.clone(),
+        members_at: Some(last_included),
+    };
+    let snapshot_write = run_blocking(&**env, move || {
         let mut writer = snapshots.create(meta)?;
         writer.write(&state)?;
         let snapshot = writer.finish()?;
         snapshots.keep(&snapshot)
     });
-    written.await?;
-    // The first leader of the new log; nobody votes in a term that is over.
-    let leader = LeaderId { term: last.leader.term + 1, member: identity.member };
+    snapshot_write.await?;
+    // Start a new term for the new log, because no member votes in a term that is over.
+    let leader = LeaderId { term: last_included.leader.term + 1, member: identity.member };
     log.save_vote(Vote { leader, committed: false }).await?;
-    log.purge(last).await?;
-    let position = Position { leader, index: LogIndex(last.index.0 + 1) };
+    log.purge(last_included).await?;
+    let position = Position { leader, index: LogIndex(last_included.index.0 + 1) };
     let entry = Entry { position, payload: Payload::Members(members) };
-    let (done, durable) = oneshot::channel();
-    let done = move |outcome| {
-        // Whoever waits is below.
-        let _ = done.send(outcome);
+    let (result_tx, result_rx) = oneshot::channel();
+    let on_flushed = move |result| {
+        // The receiver is awaited below, unless this future is dropped.
+        let _ = result_tx.send(result);
     };
-    log.append(vec![entry], Box::new(done)).await?;
-    let outcome = durable.await.unwrap_or(Err(StorageError::Closed));
+    log.append(vec![entry], Box::new(on_flushed)).await?;
+    let append_result = result_rx.await.unwrap_or(Err(StorageError::Closed));
     drop(log);
-    writer.await;
-    drop(guard);
-    outcome
+    writer_exit.await;
+    drop(lock_guard);
+    append_result
 }

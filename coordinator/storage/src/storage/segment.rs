@@ -1,4 +1,4 @@
-//! One file of the log, and the records in its frames.
+//! A segment, which is one file of the log, and the encoding of the records in its frames.
 
 use super::StorageError;
 use super::frame::{self, Scan};
@@ -8,20 +8,21 @@ use crate::env::{File, Folder};
 use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
-/// Bytes between the end of a frame and the end of its file: room for the last frame, and for the
-/// header of any other, which so can be read if the file was cut behind it.
+/// Bytes that stay free between a frame's end and the end of its file. They leave space for the
+/// segment's end frame. They also cover the header of any other next frame, which therefore stays
+/// readable if the file is truncated to an earlier length.
 const APART: u64 = 512;
-/// More than the first frame of a file has.
+/// An upper limit on the size of a segment's first frame.
 const HEAD_BYTES: usize = 512;
-/// Before each record: its length, and its CRC for whoever reads it alone.
+/// The prefix of each record: its length, and a CRC that lets it be verified without its frame.
 const PREFIX: usize = 8;
 
-/// How files of the log grow, in bytes.
+/// How segment files grow.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
-    /// A file that would be longer is full.
+    /// The log rolls over to a new segment before the current one would exceed this size.
     pub(super) segment: u64,
-    /// By so much at a time.
+    /// Bytes that are preallocated at a time.
     pub(super) grow: u64,
 }
 
@@ -29,188 +30,222 @@ impl Sizes {
     pub(super) const DEFAULT: Sizes = Sizes { segment: LOG_SEGMENT_BYTES, grow: LOG_GROW_BYTES };
 }
 
-/// The file that the log is written to.
+/// An open segment file.
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) name: Arc<str>,
     pub(super) file: Arc<dyn File>,
-    /// Where the next frame goes.
+    /// The offset at which the next frame will be written.
     pub(super) end: u64,
-    /// The file is durably as long as this; what is behind `end` is zeros.
+    /// The file's durable length. All bytes after `end_offset` are zero.
     allocated: u64,
-    /// Whether something in the file says so.
+    /// Whether the header or a `Record::FileLength` in the file records `allocated_bytes`.
     told: bool,
     grow: u64,
-    /// What the next frame continues.
+    /// The CRC that the next frame chains from.
     pub(super) crc: u32,
 }
 
-/// The name of a segment.
+/// The file name of the segment with this number.
 pub(super) fn name_of(number: u64) -> String {
     format!("log-{number:020}")
 }
 
-/// The number of the segment with this name.
+/// Parses the number from a segment's file name. Returns `None` for other files.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     name.strip_prefix("log-")?.parse().ok()
 }
 
 /// Appends a record to the body of a frame.
 pub(super) fn put(buffer: &mut Vec<u8>, record: &Record) {
-    let at = buffer.len();
-    buffer.resize(at + PREFIX, 0);
+    let start = buffer.len();
+    buffer.resize(start + PREFIX, 0);
     minicbor::encode(record, &mut *buffer).expect("writing to memory does not fail");
-    let len = u32::try_from(buffer.len() - at - PREFIX).expect("entries are bounded");
-    let crc = crc32fast::hash(&buffer[at + PREFIX..]);
-    buffer[at..at + 4].copy_from_slice(&len.to_le_bytes());
-    buffer[at + 4..at + PREFIX].copy_from_slice(&crc.to_le_bytes());
+    let len = u32::try_from(buffer.len() - start - PREFIX).expect("entries are bounded");
+    let crc = crc32fast::hash(&buffer[start + PREFIX..]);
+    buffer[start..start + 4].copy_from_slice(&len.to_le_bytes());
+    buffer[start + 4..start + PREFIX].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The first record of these bytes, and how many bytes it takes.
+/// Decodes the record at the start of `bytes`. Returns it with its encoded length.
 pub(super) fn take(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
     let prefix = bytes.get(..PREFIX).ok_or("a record is truncated")?;
-    let number = |at: usize| {
-        u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]])
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes([
+            prefix[offset],
+            prefix[offset + 1],
+            prefix[offset + 2],
+            prefix[offset + 3],
+        ])
     };
-    let end = PREFIX + number(0) as usize;
+    let end = PREFIX + read_u32(0) as usize;
     let body = bytes.get(PREFIX..end).ok_or("a record is truncated")?;
-    if crc32fast::hash(body) != number(4) {
+    let expected_crc = read_u32(4);
+    if crc32fast::hash(body) != expected_crc {
         return Err("a record does not match its CRC");
     }
     let record = minicbor::decode(body).map_err(|_| "a record has an unknown format")?;
     Ok((record, end))
 }
 
-/// The frame that ends a file after a frame with this CRC, and its own CRC, which the next file
-/// continues whether or not a crash came before this was written.
-fn last_frame(previous: u32) -> (Vec<u8>, u32) {
+/// Builds the frame that ends a segment, and returns it with its CRC. The next segment chains from
+/// that CRC, even if a crash prevented the frame from being written.
+fn last_frame(previous_crc: u32) -> (Vec<u8>, u32) {
     let mut buffer = Vec::new();
-    let at = frame::begin(&mut buffer);
+    let frame_start = frame::begin(&mut buffer);
     put(&mut buffer, &Record::Full);
-    let crc = frame::finish(&mut buffer, at, previous);
+    let crc = frame::finish(&mut buffer, frame_start, previous_crc);
     (buffer, crc)
 }
 
-/// The CRC that the file after this one continues.
-pub(super) fn next_crc(last: u32) -> u32 {
-    last_frame(last).1
+/// The CRC that the next segment chains from, given the CRC of the last frame before the end frame.
+pub(super) fn next_crc(last_crc: u32) -> u32 {
+    let (_, crc) = last_frame(last_crc);
+    crc
 }
 
 impl Segment {
-    /// Begins a file. It is durable, as long as its head says, and has its name when this returns.
+    /// Creates a segment file with the length in its header. It is durable under its final name
+    /// when this returns.
     pub(super) fn create(
-        folder: &dyn Folder,
-        head: SegmentHead,
-        previous: u32,
-        grow: u64,
+        directory: &dyn Folder,
+        header: SegmentHead,
+        previous_crc: u32,
+        grow_bytes: u64,
     ) -> Result<Segment, StorageError> {
-        let name = name_of(head.number);
-        let temporary = format!("{name}{TEMPORARY}");
-        let file = folder.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let number = head.number;
-        let length = head.length;
-        let (mut buffer, crc) = first_frame(head, previous);
-        let end = buffer.len() as u64;
+        let name = name_of(header.number);
+        let temporary_name = format!("{name}{TEMPORARY}");
+        let file = directory
+            .create(&temporary_name)
+            .map_err(StorageError::io("create", &temporary_name))?;
+        let number = header.number;
+        let length = header.length;
+        let (mut buffer, crc) = first_frame(header, previous_crc);
+        let end_offset = buffer.len() as u64;
         buffer.resize(usize::try_from(length).unwrap_or(buffer.len()), 0);
-        let written = file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary));
-        if let Err(error) = written {
-            // Whatever comes of it: what it holds is of no use, and the next try needs its name.
-            let _ = folder.remove(&temporary);
+        let write_result =
+            file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary_name));
+        if let Err(error) = write_result {
+            // Best effort: the partial file is useless, and a retry needs its name.
+            let _ = directory.remove(&temporary_name);
             return Err(error);
         }
-        let segment = Segment::new(number, file, end, length, crc, grow);
-        segment.name_it(folder, &temporary)?;
+        let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
+        segment.name_it(directory, &temporary_name)?;
         Ok(segment)
     }
 
-    /// Begins a file in one that was made before, of zeros and of the length in the head.
+    /// Turns the reserve file into a segment. The file must consist of zeros, and have the length
+    /// in the header.
     pub(super) fn begin_in(
-        folder: &dyn Folder,
-        reserve: &str,
-        head: SegmentHead,
-        previous: u32,
-        grow: u64,
+        directory: &dyn Folder,
+        reserve_name: &str,
+        header: SegmentHead,
+        previous_crc: u32,
+        grow_bytes: u64,
     ) -> Result<Segment, StorageError> {
-        let file = folder.open(reserve).map_err(StorageError::io("open", reserve))?;
-        let number = head.number;
-        let length = head.length;
-        let (mut buffer, crc) = first_frame(head, previous);
-        let end = buffer.len() as u64;
-        // An earlier try may have left a longer head.
+        let file = directory.open(reserve_name).map_err(StorageError::io("open", reserve_name))?;
+        let number = header.number;
+        let length = header.length;
+        let (mut buffer, crc) = first_frame(header, previous_crc);
+        let end_offset = buffer.len() as u64;
+        // Pad with zeros, because a failed earlier try may have left a longer header.
         buffer.resize(buffer.len() + HEAD_BYTES, 0);
-        file.write_at(0, &buffer).map_err(StorageError::io("overwrite", reserve))?;
-        let segment = Segment::new(number, file, end, length, crc, grow);
-        segment.name_it(folder, reserve)?;
+        file.write_at(0, &buffer).map_err(StorageError::io("overwrite", reserve_name))?;
+        let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
+        segment.name_it(directory, reserve_name)?;
         Ok(segment)
     }
 
     fn new(
         number: u64,
         file: Arc<dyn File>,
-        end: u64,
-        allocated: u64,
-        crc: u32,
-        grow: u64,
+        end_offset: u64,
+        allocated_bytes: u64,
+        last_crc: u32,
+        grow_bytes: u64,
     ) -> Segment {
         let name = name_of(number).as_str().into();
-        Segment { number, name, file, end, allocated, told: true, grow, crc }
+        Segment {
+            number,
+            name,
+            file,
+            end: end_offset,
+            allocated: allocated_bytes,
+            told: true,
+            grow: grow_bytes,
+            crc: last_crc,
+        }
     }
 
-    fn name_it(&self, folder: &dyn Folder, from: &str) -> Result<(), StorageError> {
-        self.file.sync().map_err(StorageError::io("sync", from))?;
-        folder.rename(from, &self.name).map_err(StorageError::io("rename", from))?;
-        folder.sync().map_err(StorageError::io("sync the directory of", &self.name))
+    /// Flushes the file, and durably renames it to its final name.
+    fn name_it(&self, directory: &dyn Folder, old_name: &str) -> Result<(), StorageError> {
+        self.file.sync().map_err(StorageError::io("sync", old_name))?;
+        directory.rename(old_name, &self.name).map_err(StorageError::io("rename", old_name))?;
+        directory.sync().map_err(StorageError::io("sync the directory of", &self.name))
     }
 
-    /// How many bytes it can take without more of the disk.
+    /// Bytes that can be appended without allocating disk space.
     pub(super) fn left(&self) -> u64 {
         self.allocated.saturating_sub(self.end + APART)
     }
 
-    /// Makes the file longer, by zeros. Not durable yet.
-    fn extend(&self, to: u64) -> Result<(), StorageError> {
-        let zeros = vec![0; usize::try_from(to - self.allocated).unwrap_or_default()];
-        let written = self.file.write_at(self.allocated, &zeros);
-        written.map_err(StorageError::io("write", &self.name))
+    /// Extends the file with zeros, without flushing it.
+    fn extend(&self, new_length: u64) -> Result<(), StorageError> {
+        let zeros = vec![0; usize::try_from(new_length - self.allocated).unwrap_or_default()];
+        let write_result = self.file.write_at(self.allocated, &zeros);
+        write_result.map_err(StorageError::io("write", &self.name))
     }
 
-    /// Completes the frame that was begun at `at` (the start of the buffer), writes and flushes it.
-    /// Returns where it went. If the disk is full, nothing was done.
-    pub(super) fn write(&mut self, buffer: &mut Vec<u8>, at: usize) -> Result<u64, StorageError> {
-        let need = self.end + buffer.len() as u64 + APART;
-        if need > self.allocated {
-            // A frame never goes beyond the end of its file: a file that ends within one was cut.
-            self.extend(need + self.grow)?;
+    /// Finishes the frame at `frame_start`, which must be the start of the buffer, then writes and
+    /// flushes it. Returns its offset in the file. If the disk is full, the frame has not been
+    /// written.
+    pub(super) fn write(
+        &mut self,
+        buffer: &mut Vec<u8>,
+        frame_start: usize,
+    ) -> Result<u64, StorageError> {
+        let needed_length = self.end + buffer.len() as u64 + APART;
+        if needed_length > self.allocated {
+            // Extend the file durably first, so that a crash cannot leave a file that ends inside a
+            // frame. Such a file must have been truncated.
+            self.extend(needed_length + self.grow)?;
             self.file.sync().map_err(StorageError::io("sync", &self.name))?;
-            (self.allocated, self.told) = (need + self.grow, false);
+            self.allocated = needed_length + self.grow;
+            self.told = false;
         }
         if !self.told {
             put(buffer, &Record::Length(self.allocated));
         }
-        let crc = frame::finish(buffer, at, self.crc);
-        let from = self.end;
-        let end = self.end + buffer.len() as u64;
-        self.file.write_at(from, buffer).map_err(StorageError::io("overwrite", &self.name))?;
-        // Growing ahead: a flush that need not change the length of the file is quicker. On a full
-        // disk what is there must do.
-        let ahead = self.allocated + self.grow;
-        let grown = if end + self.grow / 2 > self.allocated {
-            match self.extend(ahead) {
+        let crc = frame::finish(buffer, frame_start, self.crc);
+        let frame_offset = self.end;
+        let new_end_offset = self.end + buffer.len() as u64;
+        self.file
+            .write_at(frame_offset, buffer)
+            .map_err(StorageError::io("overwrite", &self.name))?;
+        // Preallocate now, because later flushes are faster if they do not change the file's
+        // length. On a full disk, the existing space has to suffice.
+        let grown_length = self.allocated + self.grow;
+        let has_grown = if new_end_offset + self.grow / 2 > self.allocated {
+            match self.extend(grown_length) {
                 Err(error) if error.is_full() => false,
-                extended => extended.map(|()| true)?,
+                result => result.map(|()| true)?,
             }
         } else {
             false
         };
         self.file.sync().map_err(StorageError::io("sync", &self.name))?;
-        (self.end, self.crc, self.told) = (end, crc, !grown);
-        if grown {
-            self.allocated = ahead;
+        self.end = new_end_offset;
+        self.crc = crc;
+        self.told = !has_grown;
+        if has_grown {
+            self.allocated = grown_length;
         }
-        Ok(from)
+        Ok(frame_offset)
     }
 
-    /// Says that the next file is there. If it is gone later, it was lost.
+    /// Writes the end frame, and returns the file's name. The frame records that the next segment
+    /// exists, so that its loss can be detected.
     pub(super) fn close(self) -> Result<Arc<str>, StorageError> {
         let (buffer, _) = last_frame(self.crc);
         self.file.write_at(self.end, &buffer).map_err(StorageError::io("overwrite", &self.name))?;
@@ -218,46 +253,48 @@ impl Segment {
         Ok(self.name)
     }
 
-    /// Reads a file that was written before. `previous`: what its first frame continues, if known.
-    /// Its end may be torn; `mend` makes it writable again.
+    /// Reads an existing segment. `previous_crc` is the CRC that its first frame chains from, if
+    /// known. The last frame may be torn: call [`Segment::rewrite`] before appending.
     pub(super) fn open(
-        folder: &dyn Folder,
+        directory: &dyn Folder,
         number: u64,
-        previous: Option<u32>,
-        grow: u64,
+        previous_crc: Option<u32>,
+        grow_bytes: u64,
     ) -> Result<(Segment, Vec<u8>, Scan), StorageError> {
         let name = name_of(number);
-        let file = folder.open(&name).map_err(StorageError::io("open", &name))?;
+        let file = directory.open(&name).map_err(StorageError::io("open", &name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", &name))?;
-        let scan = frame::scan(&name, &bytes, previous)?;
-        let allocated = bytes.len() as u64;
-        let segment = Segment::new(number, file, scan.end as u64, allocated, scan.crc, grow);
+        let scan = frame::scan(&name, &bytes, previous_crc)?;
+        let allocated_bytes = bytes.len() as u64;
+        let segment =
+            Segment::new(number, file, scan.end as u64, allocated_bytes, scan.crc, grow_bytes);
         Ok((segment, bytes, scan))
     }
 
-    /// A length that the file has said of itself.
-    pub(super) fn is_as_long_as(&self, length: u64) -> Result<(), &'static str> {
-        if self.allocated < length {
+    /// Fails if the file is shorter than a length that is recorded in it.
+    pub(super) fn is_as_long_as(&self, recorded_length: u64) -> Result<(), &'static str> {
+        if self.allocated < recorded_length {
             Err("the file is shorter than its recorded length")
         } else {
             Ok(())
         }
     }
 
-    /// Makes the last file one to rely on and to go on with: see [`write_again`]. Its length is
-    /// told with what is written next.
+    /// Makes the last segment durable and ready for appends: see [`rewrite_file`]. The next frame
+    /// will record the file's length.
     pub(super) fn write_again(&mut self, bytes: Vec<u8>, scan: &Scan) -> Result<(), StorageError> {
         self.told = false;
         write_again(&*self.file, &self.name, bytes, scan)
     }
 }
 
-/// Writes what was read of a file once more, with zeros in the place of a torn end, and flushes it:
-/// only then may anybody rely on it.
+/// Writes a file's contents back, with zeros in place of a torn last frame, and flushes them. The
+/// contents must not be relied on before this.
 ///
-/// A flush alone is not enough. After one that failed, Linux takes the pages for written: they can
-/// be read until the machine stops, and no later flush writes them. All goes to where it was, so
-/// that this works on a full disk, and a crash in between leaves either what was there or this.
+/// A flush alone is not enough. After a failed flush, Linux marks the pages as clean: they stay
+/// readable until the machine stops, but no later flush writes them. The bytes are overwritten in
+/// place, so this works on a full disk, and a crash in between leaves either the old or the new
+/// contents.
 pub(super) fn write_again(
     file: &dyn File,
     name: &str,
@@ -269,30 +306,34 @@ pub(super) fn write_again(
     file.sync().map_err(StorageError::io("sync", name))
 }
 
-/// The frame that a file begins with.
-fn first_frame(head: SegmentHead, previous: u32) -> (Vec<u8>, u32) {
+/// Builds a segment's first frame, and returns it with its CRC.
+fn first_frame(header: SegmentHead, previous_crc: u32) -> (Vec<u8>, u32) {
     let mut buffer = Vec::new();
-    let at = frame::begin(&mut buffer);
-    put(&mut buffer, &Record::Segment(head));
-    let crc = frame::finish(&mut buffer, at, previous);
+    let frame_start = frame::begin(&mut buffer);
+    put(&mut buffer, &Record::Segment(header));
+    let crc = frame::finish(&mut buffer, frame_start, previous_crc);
     (buffer, crc)
 }
 
-/// Checks that a file is ours.
+/// Checks that a file has the supported format version and belongs to this coordinator.
 pub(super) fn check_head(
     file: &str,
     format: u32,
-    found: &Identity,
-    wanted: &Identity,
+    actual: &Identity,
+    expected: &Identity,
 ) -> Result<(), StorageError> {
     if format != FORMAT {
         let file = file.into();
         return Err(StorageError::OtherFormat { file, found: format, known: FORMAT });
     }
-    if found != wanted {
-        let found = Box::new(*found);
-        let wanted = Box::new(*wanted);
-        return Err(StorageError::OtherIdentity { file: file.into(), found, wanted });
+    if actual != expected {
+        let actual = Box::new(*actual);
+        let expected = Box::new(*expected);
+        return Err(StorageError::OtherIdentity {
+            file: file.into(),
+            found: actual,
+            wanted: expected,
+        });
     }
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! Snapshots: a whole state in one file, in chunks that are checked one by one.
+//! Snapshots: the complete state in one file, in chunks that can be verified individually.
 //!
-//! The first frame says what it stands for, the last one that it is complete. A file gets its name
-//! when it is durable and taken for the state, so one that has its name is whole, or damaged. A
-//! file that never gets there is removed when nobody holds it any more.
+//! The first frame is a header with the snapshot's metadata, and the last is a trailer that marks
+//! the file as complete. A file is renamed to its final name only when it is durable and has been
+//! accepted as the latest snapshot, so an incomplete file with a final name is damaged. A file that
+//! is never renamed is removed when its last handle is dropped.
 
 use super::StorageError;
 use super::frame::{self, OVERHEAD};
@@ -17,36 +18,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 
-/// Bytes of a snapshot that are written before they are flushed.
+/// A snapshot is flushed each time this many bytes have been written.
 const FLUSH_BYTES: u64 = 8 << 20;
 
-/// The snapshots of a member.
+/// A coordinator's snapshot files.
 #[derive(Clone)]
 pub struct Snapshots {
     env: Arc<dyn Env>,
     folder: Arc<dyn Folder>,
     identity: Identity,
     found: Option<Snapshot>,
-    /// The last entry of the latest snapshot that has its name. Locked while that changes.
+    /// The last log index in the latest committed snapshot. [`SnapshotStore::commit`] holds the
+    /// lock throughout.
     latest: Arc<Mutex<LogIndex>>,
-    /// Numbers temporary files.
     next: Arc<AtomicU64>,
 }
 
-/// A snapshot that is complete. Clones are the same file.
+/// A complete snapshot. Clones refer to the same file.
 #[derive(Clone)]
 pub struct Snapshot {
     file: Arc<dyn File>,
+    /// The final file name, which the file gets when the snapshot is committed.
     name: Arc<str>,
     meta: Arc<SnapshotMeta>,
-    /// Where the first chunk begins.
     begin: u64,
     bytes: u64,
-    /// The name that it was written under.
+    /// The temporary file that the snapshot was written to. `None` if it was found at startup.
     written: Option<Arc<Temporary>>,
 }
 
-/// A file that has no name of its own yet.
+/// A snapshot file under its temporary name. Dropping this removes the file unless it was renamed.
 struct Temporary {
     folder: Arc<dyn Folder>,
     name: String,
@@ -56,7 +57,7 @@ struct Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         if !self.adopted.load(Ordering::Acquire) {
-            // What stays behind is removed when the folder is opened.
+            // If this fails, the file is removed when the directory is next opened.
             let _ = self.folder.remove(&self.name);
         }
     }
@@ -70,38 +71,42 @@ pub struct SnapshotWriter {
     crc: u32,
     begin: u64,
     at: u64,
-    /// How much of the file is known to be on the disk.
+    /// The file has been flushed up to this offset.
     flushed: u64,
     bytes: u64,
+    /// The body of the next frame.
     chunk: Vec<u8>,
 }
 
-/// Writes a file as a whole: frames with these bodies and zeros up to the length, flushed before
-/// it gets its name.
+/// Atomically creates or replaces a file, with one frame for each body, padded with zeros to
+/// `length`.
 pub(super) fn write_whole(
-    folder: &dyn Folder,
+    directory: &dyn Folder,
     name: &str,
     bodies: &[&[u8]],
     length: usize,
 ) -> Result<(), StorageError> {
-    let temporary = format!("{name}{TEMPORARY}");
-    let file = folder.create(&temporary).map_err(StorageError::io("create", &temporary))?;
+    let temporary_name = format!("{name}{TEMPORARY}");
+    let file =
+        directory.create(&temporary_name).map_err(StorageError::io("create", &temporary_name))?;
     let mut buffer = Vec::new();
     let mut crc = 0;
     for body in bodies {
-        let at = frame::begin(&mut buffer);
+        let frame_start = frame::begin(&mut buffer);
         buffer.extend_from_slice(body);
-        crc = frame::finish(&mut buffer, at, crc);
+        crc = frame::finish(&mut buffer, frame_start, crc);
     }
     buffer.resize(buffer.len().max(length), 0);
-    if let Err(error) = file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary)) {
-        // Whatever comes of it: half a file is of no use, and the next try needs its name.
-        let _ = folder.remove(&temporary);
+    if let Err(error) =
+        file.write_at(0, &buffer).map_err(StorageError::io("write", &temporary_name))
+    {
+        // Best effort: the partial file is useless, and a retry needs its name.
+        let _ = directory.remove(&temporary_name);
         return Err(error);
     }
-    file.sync().map_err(StorageError::io("sync", &temporary))?;
-    folder.rename(&temporary, name).map_err(StorageError::io("rename", &temporary))?;
-    folder.sync().map_err(StorageError::io("sync the directory of", name))
+    file.sync().map_err(StorageError::io("sync", &temporary_name))?;
+    directory.rename(&temporary_name, name).map_err(StorageError::io("rename", &temporary_name))?;
+    directory.sync().map_err(StorageError::io("sync the directory of", name))
 }
 
 fn name_of(position: Position) -> String {
@@ -111,111 +116,129 @@ fn name_of(position: Position) -> String {
 
 fn position_of(name: &str) -> Option<Position> {
     let mut parts = name.strip_prefix("snapshot-")?.splitn(3, '-');
-    let mut number = || parts.next()?.parse().ok();
-    let index = LogIndex(number()?);
-    let term = number()?;
-    let member = MemberId(number()?);
+    let mut next_number = || parts.next()?.parse().ok();
+    let index = LogIndex(next_number()?);
+    let term = next_number()?;
+    let member = MemberId(next_number()?);
     Some(Position { leader: LeaderId { term, member }, index })
 }
 
 impl Snapshots {
     pub(super) fn open(
         env: &Arc<dyn Env>,
-        folder: &Arc<dyn Folder>,
+        directory: &Arc<dyn Folder>,
         identity: Identity,
         names: &[String],
     ) -> Result<Snapshots, StorageError> {
-        let env = Arc::clone(env);
-        let folder = Arc::clone(folder);
-        let latest = Arc::new(Mutex::new(LogIndex(0)));
-        let next = Arc::default();
-        let mut snapshots = Snapshots { env, folder, identity, found: None, latest, next };
-        let latest = names.iter().max_by_key(|name| position_of(name).map(|p| p.index));
-        if let Some(name) = latest.filter(|name| position_of(name).is_some()) {
-            let found = snapshots.read_head(name)?;
-            let mut latest = snapshots.latest.lock().unwrap_or_else(PoisonError::into_inner);
-            *latest = found.meta.last.index;
-            drop(latest);
-            snapshots.found = Some(found);
+        let mut snapshots = Snapshots {
+            env: Arc::clone(env),
+            folder: Arc::clone(directory),
+            identity,
+            found: None,
+            latest: Arc::new(Mutex::new(LogIndex(0))),
+            next: Arc::default(),
+        };
+        let latest_name =
+            names.iter().max_by_key(|name| position_of(name).map(|position| position.index));
+        if let Some(name) = latest_name.filter(|name| position_of(name).is_some()) {
+            let snapshot = snapshots.read_head(name)?;
+            let mut latest_index = snapshots.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            *latest_index = snapshot.meta.last.index;
+            drop(latest_index);
+            snapshots.found = Some(snapshot);
         }
         Ok(snapshots)
     }
 
-    /// The environment that blocking calls belong into.
+    /// The environment through which callers must run the blocking methods.
     #[must_use]
     pub fn env(&self) -> &Arc<dyn Env> {
         &self.env
     }
 
-    /// The latest snapshot as of the opening of the folder.
+    /// The snapshot that was the latest when the directory was opened.
     #[must_use]
     pub fn found(&self) -> Option<&Snapshot> {
         self.found.as_ref()
     }
 
+    /// Opens an existing snapshot, and verifies the whole file.
     fn read_head(&self, name: &str) -> Result<Snapshot, StorageError> {
-        let damaged = |what| StorageError::Damaged { file: name.into(), offset: 0, what };
+        let damage_error =
+            |problem| StorageError::Damaged { file: name.into(), offset: 0, what: problem };
         let file = self.folder.open(name).map_err(StorageError::io("open", name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", name))?;
         let scan = frame::scan(name, &bytes, Some(0))?;
-        let [head, .., end] = &scan.bodies[..] else {
-            return Err(damaged("the file is truncated"));
+        let [header_range, chunk_ranges @ .., trailer_range] = &scan.bodies[..] else {
+            return Err(damage_error("the file is truncated"));
         };
-        let begin = head.end as u64 + 1;
-        let chunks = &scan.bodies[1..scan.bodies.len() - 1];
-        let unknown = |_| damaged("the file has an unknown format");
-        let head: SnapshotHead = minicbor::decode(&bytes[head.clone()]).map_err(unknown)?;
-        check_head(name, head.format, &head.identity, &self.identity)?;
-        let end: SnapshotEnd =
-            minicbor::decode(&bytes[end.clone()]).map_err(|_| damaged("the file is truncated"))?;
-        let len: usize = chunks.iter().map(ExactSizeIterator::len).sum();
-        if scan.torn || len as u64 != end.bytes || name_of(head.meta.last) != name {
-            return Err(damaged("the contents do not match the file's name or trailer"));
+        // The header's body is followed by its one-byte end mark.
+        let first_chunk_offset = header_range.end as u64 + 1;
+        let header: SnapshotHead = minicbor::decode(&bytes[header_range.clone()])
+            .map_err(|_| damage_error("the file has an unknown format"))?;
+        check_head(name, header.format, &header.identity, &self.identity)?;
+        let trailer: SnapshotEnd = minicbor::decode(&bytes[trailer_range.clone()])
+            .map_err(|_| damage_error("the file is truncated"))?;
+        let chunk_bytes: usize = chunk_ranges.iter().map(ExactSizeIterator::len).sum();
+        if scan.torn || chunk_bytes as u64 != trailer.bytes || name_of(header.meta.last) != name {
+            return Err(damage_error("the contents do not match the file's name or trailer"));
         }
         let name = name.into();
-        let meta = Arc::new(head.meta);
-        Ok(Snapshot { file, name, meta, begin, bytes: end.bytes, written: None })
+        let meta = Arc::new(header.meta);
+        Ok(Snapshot {
+            file,
+            name,
+            meta,
+            begin: first_chunk_offset,
+            bytes: trailer.bytes,
+            written: None,
+        })
     }
 
-    /// Begins a snapshot. Blocks.
+    /// Starts writing a snapshot to a temporary file. Blocks.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn create(&self, meta: SnapshotMeta) -> Result<SnapshotWriter, StorageError> {
-        let nth = self.next.fetch_add(1, Ordering::Relaxed);
-        let name = format!("snapshot-{nth}{TEMPORARY}");
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let name = format!("snapshot-{number}{TEMPORARY}");
         let file = self.folder.create(&name).map_err(StorageError::io("create", &name))?;
-        let folder = Arc::clone(&self.folder);
-        let adopted = AtomicBool::new(false);
-        let temporary = Arc::new(Temporary { folder, name, adopted });
-        let head = SnapshotHead { format: FORMAT, identity: self.identity, meta: meta.clone() };
-        let crc = 0;
-        let begin = 0;
-        let at = 0;
-        let flushed = 0;
-        let bytes = 0;
-        let chunk = to_bytes(&head);
-        let mut writer =
-            SnapshotWriter { file, temporary, meta, crc, begin, at, flushed, bytes, chunk };
+        let temporary_file = Arc::new(Temporary {
+            folder: Arc::clone(&self.folder),
+            name,
+            adopted: AtomicBool::new(false),
+        });
+        let header = SnapshotHead { format: FORMAT, identity: self.identity, meta: meta.clone() };
+        let mut writer = SnapshotWriter {
+            file,
+            temporary: temporary_file,
+            meta,
+            crc: 0,
+            begin: 0,
+            at: 0,
+            flushed: 0,
+            bytes: 0,
+            chunk: to_bytes(&header),
+        };
         writer.write_frame()?;
         writer.begin = writer.at;
         Ok(writer)
     }
 
-    /// Makes a snapshot that was written the latest one: it is found again from here on, and those
-    /// before it go. Nothing happens if a newer one came first: a member may write one while that
-    /// of its leader comes in. Blocks.
+    /// Makes a finished snapshot the one that a restart loads, and removes the older ones. Does
+    /// nothing if a newer snapshot was committed first, which can happen when a follower builds a
+    /// snapshot while it receives one from the leader. Blocks.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn keep(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest_index = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let index = snapshot.meta.last.index;
-        if *latest > index {
+        if *latest_index > index {
             return Ok(());
         }
         self.adopt(snapshot)?;
-        *latest = index;
+        *latest_index = index;
         let names = self.folder.list().map_err(StorageError::io("list", "the directory"))?;
         for name in names.iter().filter(|name| position_of(name).is_some()) {
             if **name != *snapshot.name {
@@ -225,15 +248,15 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Gives a snapshot its name.
+    /// Durably renames a snapshot's temporary file, unless it already has its final name.
     fn adopt(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let Some(temporary) = &snapshot.written else { return Ok(()) };
-        if temporary.adopted.load(Ordering::Acquire) {
+        let Some(temporary_file) = &snapshot.written else { return Ok(()) };
+        if temporary_file.adopted.load(Ordering::Acquire) {
             return Ok(());
         }
-        let renamed = self.folder.rename(&temporary.name, &snapshot.name);
-        renamed.map_err(StorageError::io("rename", &temporary.name))?;
-        temporary.adopted.store(true, Ordering::Release);
+        let rename_result = self.folder.rename(&temporary_file.name, &snapshot.name);
+        rename_result.map_err(StorageError::io("rename", &temporary_file.name))?;
+        temporary_file.adopted.store(true, Ordering::Release);
         self.folder.sync().map_err(StorageError::io("sync the directory of", &snapshot.name))
     }
 }
@@ -241,13 +264,14 @@ impl Snapshots {
 impl SnapshotWriter {
     fn write_frame(&mut self) -> Result<(), StorageError> {
         let mut buffer = Vec::with_capacity(self.chunk.len() + OVERHEAD);
-        let at = frame::begin(&mut buffer);
+        let frame_start = frame::begin(&mut buffer);
         buffer.append(&mut self.chunk);
-        self.crc = frame::finish(&mut buffer, at, self.crc);
-        let written = self.file.write_at(self.at, &buffer);
-        written.map_err(StorageError::io("write", &self.temporary.name))?;
+        self.crc = frame::finish(&mut buffer, frame_start, self.crc);
+        let write_result = self.file.write_at(self.at, &buffer);
+        write_result.map_err(StorageError::io("write", &self.temporary.name))?;
         self.at += buffer.len() as u64;
-        // A flush of the log waits for whatever is on its way to the same disk.
+        // Flush regularly, because a flush of the log has to wait for other pending writes to the
+        // same disk.
         if self.at - self.flushed >= FLUSH_BYTES {
             self.file.sync().map_err(StorageError::io("sync", &self.temporary.name))?;
             self.flushed = self.at;
@@ -255,17 +279,17 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Adds bytes of the state. Blocks.
+    /// Appends bytes of the encoded state. Blocks.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
         self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let room = SNAPSHOT_CHUNK_BYTES - self.chunk.len();
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
-            self.chunk.extend_from_slice(now);
-            bytes = later;
+            let free_len = SNAPSHOT_CHUNK_BYTES - self.chunk.len();
+            let (fitting_bytes, remaining_bytes) = bytes.split_at(free_len.min(bytes.len()));
+            self.chunk.extend_from_slice(fitting_bytes);
+            bytes = remaining_bytes;
             if self.chunk.len() == SNAPSHOT_CHUNK_BYTES {
                 self.write_frame()?;
             }
@@ -273,10 +297,11 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Completes the snapshot. Its bytes are durable when this returns; it has no name yet. Blocks.
+    /// Writes the trailer and flushes the file. It keeps its temporary name until
+    /// [`SnapshotStore::commit`]. Blocks.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn finish(mut self) -> Result<Snapshot, StorageError> {
         if !self.chunk.is_empty() {
             self.write_frame()?;
@@ -287,8 +312,15 @@ impl SnapshotWriter {
         let name = name_of(self.meta.last).as_str().into();
         let file = self.file;
         let meta = Arc::new(self.meta);
-        let written = Some(self.temporary);
-        Ok(Snapshot { file, name, meta, begin: self.begin, bytes: self.bytes, written })
+        let temporary_file = Some(self.temporary);
+        Ok(Snapshot {
+            file,
+            name,
+            meta,
+            begin: self.begin,
+            bytes: self.bytes,
+            written: temporary_file,
+        })
     }
 }
 
@@ -301,51 +333,55 @@ impl minicbor::encode::Write for SnapshotWriter {
 }
 
 impl Snapshot {
-    /// What it stands for.
+    /// The log position and the membership that the snapshot represents.
     #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
-    /// Bytes of the state.
+    /// The size of the encoded state.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many chunks it has.
+    /// The number of chunks.
     #[must_use]
     pub fn chunks(&self) -> u64 {
         self.bytes.div_ceil(SNAPSHOT_CHUNK_BYTES as u64)
     }
 
-    /// The bytes of one chunk, checked. Blocks.
+    /// Reads and verifies one chunk. Blocks.
     ///
     /// # Errors
-    /// If the disk cannot be read or holds something else.
-    pub fn chunk(&self, nth: u64) -> Result<Vec<u8>, StorageError> {
-        let whole = SNAPSHOT_CHUNK_BYTES as u64;
-        let len = whole.min(self.bytes - (nth * whole).min(self.bytes));
-        let offset = self.begin + nth * (whole + OVERHEAD as u64);
-        let damaged = |what| StorageError::Damaged { file: self.name.to_string(), offset, what };
-        let mut bytes = vec![0; usize::try_from(len).unwrap_or(0) + OVERHEAD];
-        let read = self.file.read_at(offset, &mut bytes);
-        read.map_err(StorageError::io("read", &self.name))?;
+    /// If the disk cannot be read, or the chunk is damaged.
+    pub fn chunk(&self, chunk_index: u64) -> Result<Vec<u8>, StorageError> {
+        let full_chunk_len = SNAPSHOT_CHUNK_BYTES as u64;
+        let chunk_len =
+            full_chunk_len.min(self.bytes - (chunk_index * full_chunk_len).min(self.bytes));
+        let offset = self.begin + chunk_index * (full_chunk_len + OVERHEAD as u64);
+        let damage_error =
+            |problem| StorageError::Damaged { file: self.name.to_string(), offset, what: problem };
+        let mut bytes = vec![0; usize::try_from(chunk_len).unwrap_or(0) + OVERHEAD];
+        let read_result = self.file.read_at(offset, &mut bytes);
+        read_result.map_err(StorageError::io("read", &self.name))?;
         let scan = frame::scan(&self.name, &bytes, None)?;
         match &scan.bodies[..] {
-            [body] if body.len() as u64 == len => Ok(bytes[body.clone()].to_vec()),
-            _ => Err(damaged("a chunk is corrupt")),
+            [body_range] if body_range.len() as u64 == chunk_len => {
+                Ok(bytes[body_range.clone()].to_vec())
+            }
+            _ => Err(damage_error("a chunk is corrupt")),
         }
     }
 
-    /// All bytes of the state, checked. Blocks.
+    /// Reads and verifies the whole encoded state. Blocks.
     ///
     /// # Errors
-    /// If the disk cannot be read or holds something else.
+    /// If the disk cannot be read, or a chunk is damaged.
     pub fn read(&self) -> Result<Vec<u8>, StorageError> {
         let mut bytes = Vec::new();
-        for nth in 0..self.chunks() {
-            bytes.extend_from_slice(&self.chunk(nth)?);
+        for chunk_index in 0..self.chunks() {
+            bytes.extend_from_slice(&self.chunk(chunk_index)?);
         }
         Ok(bytes)
     }

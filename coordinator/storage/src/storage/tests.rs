@@ -1,3 +1,5 @@
+//! Tests of the log, snapshots and promises, and the helpers that the submodules share.
+
 mod crash;
 mod damage;
 
@@ -18,23 +20,25 @@ fn identity() -> Identity {
     Identity { cluster, incarnation, member: MemberId(1) }
 }
 
-/// So that a few entries fill a file.
+/// Small enough that a few entries fill a segment.
 const SIZES: Sizes = Sizes { segment: 1_000, grow: 700 };
 
 fn env(disk: &MemoryDisk) -> Arc<dyn Env> {
-    Arc::new(TestEnv::new(disk.clone(), 1, 1_000))
+    let seed = 1;
+    let start_wall_ms = 1_000;
+    Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms))
 }
 
 async fn open(disk: &MemoryDisk) -> Result<Store, StorageError> {
     Store::open_with(&env(disk), Path::new("data"), identity(), SIZES).await
 }
 
-/// Closes a store as a process that ends well does.
+/// Closes a store as a clean shutdown does.
 async fn close(store: Store) {
-    let Store { log, writer, guard, .. } = store;
+    let Store { log, writer: writer_exit, guard: lock_guard, .. } = store;
     drop(log);
-    writer.await;
-    drop(guard);
+    writer_exit.await;
+    drop(lock_guard);
 }
 
 fn leader(term: u64) -> LeaderId {
@@ -45,6 +49,7 @@ fn position(term: u64, index: u64) -> Position {
     Position { leader: leader(term), index: LogIndex(index) }
 }
 
+/// An entry whose payload depends only on its index.
 fn entry(term: u64, index: u64) -> Entry {
     let payload = match index % 4 {
         0 => Payload::Blank,
@@ -58,14 +63,15 @@ fn entry(term: u64, index: u64) -> Entry {
     Entry { position: position(term, index), payload }
 }
 
+/// Appends entries, and waits until they are durable.
 async fn append(log: &Log, entries: Vec<Entry>) -> Result<(), StorageError> {
-    let (done, durable) = oneshot::channel();
-    let done = move |outcome| done.send(outcome).unwrap();
-    log.append(entries, Box::new(done)).await?;
-    durable.await.unwrap()
+    let (result_tx, result_rx) = oneshot::channel();
+    let on_flushed = move |result| result_tx.send(result).unwrap();
+    log.append(entries, Box::new(on_flushed)).await?;
+    result_rx.await.unwrap()
 }
 
-/// What can be seen of a log.
+/// The observable contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Seen {
     vote: Option<Vote>,
@@ -75,69 +81,74 @@ struct Seen {
 
 async fn seen(log: &Log) -> Seen {
     let entries = log.read(LogIndex(0), LogIndex(u64::MAX), usize::MAX).await.unwrap();
-    Seen { vote: log.vote(), purged: log.ends().0, entries }
+    let (last_purged, _) = log.ends();
+    Seen { vote: log.vote(), purged: last_purged, entries }
 }
 
-/// One thing that is asked of a log.
+/// One operation on a log.
 #[derive(Clone, Debug)]
 enum Step {
-    Vote(u64),
-    Append(u64, std::ops::Range<u64>),
-    Truncate(u64),
-    Purge(u64, u64),
+    Vote { term: u64 },
+    Append { term: u64, indexes: std::ops::Range<u64> },
+    Truncate { last_kept: u64 },
+    Purge { term: u64, index: u64 },
 }
 
-/// A life of a log: overwritten entries, files that fill up, a log that a snapshot overtakes.
+/// Operations that overwrite entries, fill several segments, and purge beyond the end of the log,
+/// as the installation of a snapshot does.
 fn life() -> Vec<Step> {
     vec![
-        Step::Vote(1),
-        Step::Append(1, 1..6),
-        Step::Append(1, 6..14),
-        Step::Truncate(9),
-        Step::Vote(2),
-        Step::Append(2, 10..30),
-        Step::Purge(1, 8),
-        Step::Append(2, 30..34),
-        Step::Purge(2, 29),
-        Step::Vote(3),
-        Step::Truncate(32),
-        Step::Append(3, 33..36),
-        Step::Purge(4, 90),
-        Step::Append(4, 91..95),
+        Step::Vote { term: 1 },
+        Step::Append { term: 1, indexes: 1..6 },
+        Step::Append { term: 1, indexes: 6..14 },
+        Step::Truncate { last_kept: 9 },
+        Step::Vote { term: 2 },
+        Step::Append { term: 2, indexes: 10..30 },
+        Step::Purge { term: 1, index: 8 },
+        Step::Append { term: 2, indexes: 30..34 },
+        Step::Purge { term: 2, index: 29 },
+        Step::Vote { term: 3 },
+        Step::Truncate { last_kept: 32 },
+        Step::Append { term: 3, indexes: 33..36 },
+        Step::Purge { term: 4, index: 90 },
+        Step::Append { term: 4, indexes: 91..95 },
     ]
 }
 
 impl Step {
-    /// Does it, and waits until it is durable.
+    /// Runs the operation on a real log, and waits until it is durable.
     async fn run(&self, log: &Log) -> Result<(), StorageError> {
         match self {
-            Step::Vote(term) => {
+            Step::Vote { term } => {
                 log.save_vote(Vote { leader: leader(*term), committed: true }).await
             }
-            Step::Append(term, range) => {
-                append(log, range.clone().map(|index| entry(*term, index)).collect()).await
+            Step::Append { term, indexes } => {
+                append(log, indexes.clone().map(|index| entry(*term, index)).collect()).await
             }
-            Step::Truncate(after) => log.truncate_after(LogIndex(*after)).await,
-            Step::Purge(term, index) => {
+            Step::Truncate { last_kept } => log.truncate_after(LogIndex(*last_kept)).await,
+            Step::Purge { term, index } => {
                 log.purge(position(*term, *index)).await?;
+                // A purge does not wait for the disk, but an empty append queued after it does.
                 append(log, Vec::new()).await
             }
         }
     }
 
-    /// What it does, in the slow and obvious way.
-    fn model(&self, seen: &mut Seen) {
+    /// Applies the operation to a simple reference model of the log.
+    fn model(&self, contents: &mut Seen) {
         match self {
-            Step::Vote(term) => {
-                seen.vote = Some(Vote { leader: leader(*term), committed: true });
+            Step::Vote { term } => {
+                contents.vote = Some(Vote { leader: leader(*term), committed: true });
             }
-            Step::Append(term, range) => {
-                seen.entries.extend(range.clone().map(|index| entry(*term, index)));
+            Step::Append { term, indexes } => {
+                contents.entries.extend(indexes.clone().map(|index| entry(*term, index)));
             }
-            Step::Truncate(after) => seen.entries.retain(|e| e.position.index.0 <= *after),
-            Step::Purge(term, upto) => {
-                seen.entries.retain(|e| e.position.index.0 > *upto);
-                seen.purged = Some(position(*term, *upto));
+            Step::Truncate { last_kept } => {
+                contents.entries.retain(|entry| entry.position.index.0 <= *last_kept);
+            }
+            Step::Purge { term, index } => {
+                contents.entries.retain(|entry| entry.position.index.0 > *index);
+                contents.purged = Some(position(*term, *index));
             }
         }
     }
@@ -147,60 +158,76 @@ impl Step {
 async fn a_log_is_the_same_after_every_step_and_every_opening() {
     let disk = MemoryDisk::default();
     let mut expected = Seen::default();
-    for step in life() {
+    for operation in life() {
         let store = open(&disk).await.unwrap();
-        step.run(&store.log).await.unwrap();
-        step.model(&mut expected);
-        assert_eq!(seen(&store.log).await, expected, "{step:?}");
+        operation.run(&store.log).await.unwrap();
+        operation.model(&mut expected);
+        assert_eq!(seen(&store.log).await, expected, "{operation:?}");
         close(store).await;
-        let again = open(&disk).await.unwrap();
-        assert_eq!(seen(&again.log).await, expected, "{step:?}, opened again");
-        close(again).await;
+        let reopened_store = open(&disk).await.unwrap();
+        assert_eq!(seen(&reopened_store.log).await, expected, "{operation:?}, opened again");
+        close(reopened_store).await;
     }
-    let logs: Vec<_> = disk.names().into_iter().filter(|n| n.starts_with("log-")).collect();
-    assert!(!logs[0].ends_with("01"), "files of purged entries go: {logs:?}");
+    let segment_names: Vec<_> =
+        disk.names().into_iter().filter(|name| name.starts_with("log-")).collect();
+    assert!(!segment_names[0].ends_with("01"), "purged segments are removed: {segment_names:?}");
 }
 
 #[tokio::test]
 async fn a_crash_at_any_step_loses_nothing_that_was_acked() {
-    let whole = MemoryDisk::default();
-    let store = open(&whole).await.unwrap();
-    let mut states = vec![Seen::default()];
-    for step in life() {
-        step.run(&store.log).await.unwrap();
-        let mut next = states.last().unwrap().clone();
-        step.model(&mut next);
-        states.push(next);
+    let healthy_disk = MemoryDisk::default();
+    let store = open(&healthy_disk).await.unwrap();
+    let mut expected_states = vec![Seen::default()];
+    for operation in life() {
+        operation.run(&store.log).await.unwrap();
+        let mut next_state = expected_states.last().unwrap().clone();
+        operation.model(&mut next_state);
+        expected_states.push(next_state);
     }
-    let steps = whole.steps();
-    assert!(steps > 40, "{steps}");
-    for at in 1..=steps {
-        let crashes = [Crash::Process, Crash::Nothing, Crash::Some(at), Crash::Some(at + 1_000)];
+    let step_count = healthy_disk.steps();
+    assert!(step_count > 40, "{step_count}");
+    for failing_step in 1..=step_count {
+        let crashes = [
+            Crash::Process,
+            Crash::Nothing,
+            Crash::Some(failing_step),
+            Crash::Some(failing_step + 1_000),
+        ];
         for crash in crashes {
             let disk = MemoryDisk::default();
-            disk.fail_at(at);
-            let mut acked = 0;
+            disk.fail_at(failing_step);
+            let mut acked_count = 0;
             if let Ok(store) = open(&disk).await {
-                for step in life() {
-                    if step.run(&store.log).await.is_err() {
+                for operation in life() {
+                    if operation.run(&store.log).await.is_err() {
                         break;
                     }
-                    acked += 1;
+                    acked_count += 1;
                 }
                 assert!(step_fails(&store.log).await, "nothing is written after a failure");
             }
             disk.crash(crash);
-            let case = format!("step {at}, {crash:?}, {acked} acked");
+            let case = format!("step {failing_step}, {crash:?}, {acked_count} acked");
             let store = open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
-            let found = seen(&store.log).await;
-            let possible = &states[acked..states.len().min(acked + 2)];
-            assert!(possible.contains(&found), "{case}: {found:?}");
-            let next = found.entries.last().map(|e| e.position).max(found.purged);
-            let next = entry(9, next.map_or(1, |last| last.index.0 + 1));
-            append(&store.log, vec![next.clone()]).await.unwrap();
+            let recovered_contents = seen(&store.log).await;
+            // The operation that failed may or may not have become durable.
+            let possible_states =
+                &expected_states[acked_count..expected_states.len().min(acked_count + 2)];
+            assert!(
+                possible_states.contains(&recovered_contents),
+                "{case}: {recovered_contents:?}"
+            );
+            let last_position = recovered_contents
+                .entries
+                .last()
+                .map(|entry| entry.position)
+                .max(recovered_contents.purged);
+            let next_entry = entry(9, last_position.map_or(1, |position| position.index.0 + 1));
+            append(&store.log, vec![next_entry.clone()]).await.unwrap();
             close(store).await;
-            let again = open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
-            assert_eq!(seen(&again.log).await.entries.last(), Some(&next), "{case}");
+            let reopened_store =
+                open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            assert_eq!(seen(&reopened_store.log).await.entries.last(), Some(&next_entry), "{case}");
         }
     }
 }
@@ -214,67 +241,74 @@ async fn a_failed_flush_is_never_tried_again() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await.unwrap();
     append(&store.log, vec![entry(1, 1)]).await.unwrap();
-    // A write, and the flush of it.
+    // The next step is the write, and the one after it is the flush.
     disk.fail_once_at(disk.steps() + 2);
-    let failed = append(&store.log, vec![entry(1, 2)]).await;
-    assert!(matches!(failed, Err(StorageError::Io { step: "sync", .. })), "{failed:?}");
-    let steps = disk.steps();
+    let result = append(&store.log, vec![entry(1, 2)]).await;
+    assert!(matches!(result, Err(StorageError::Io { step: "sync", .. })), "{result:?}");
+    let step_count = disk.steps();
     assert!(append(&store.log, vec![entry(1, 3)]).await.is_err());
     let vote = Vote { leader: leader(5), committed: false };
     assert!(store.log.save_vote(vote).await.is_err());
-    assert_eq!(disk.steps(), steps, "the disk is left alone");
+    assert_eq!(disk.steps(), step_count, "nothing more is written");
 }
 
 fn write_snapshot(snapshots: &Snapshots, index: u64, bytes: &[u8]) -> Snapshot {
     let meta =
         SnapshotMeta { last: position(1, index), members: Members::default(), members_at: None };
     let mut writer = snapshots.create(meta).unwrap();
+    // Write in parts that are not aligned with the snapshot's chunks.
     for part in bytes.chunks(1_000_003) {
         writer.write(part).unwrap();
     }
-    let written = writer.finish().unwrap();
-    assert!(snapshots.keep(&written).is_ok(), "it gets its name");
-    written
+    let snapshot = writer.finish().unwrap();
+    assert!(snapshots.keep(&snapshot).is_ok(), "the snapshot is committed");
+    snapshot
 }
 
 #[tokio::test]
 async fn a_snapshot_comes_back_chunk_by_chunk() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await.unwrap();
-    let bytes: Vec<u8> = (0..2_600_000u32).map(|nth| (nth / 7) as u8).collect();
+    let bytes: Vec<u8> = (0..2_600_000u32).map(|offset| (offset / 7) as u8).collect();
     write_snapshot(&store.snapshots, 3, b"old");
-    let empty = write_snapshot(&store.snapshots, 8, b"");
-    assert_eq!((empty.chunks(), empty.read().unwrap().len()), (0, 0));
-    let made = write_snapshot(&store.snapshots, 9, &bytes);
-    assert_eq!((made.chunks(), made.bytes()), (3, 2_600_000));
-    assert!(made.read().unwrap() == bytes);
-    let temporary = || disk.names().iter().filter(|name| name.ends_with(".tmp")).count();
-    let begun = store.snapshots.create(made.meta().clone()).unwrap();
-    let unwanted = store.snapshots.create(made.meta().clone()).unwrap().finish().unwrap();
-    assert_eq!(temporary(), 2);
-    drop((begun, unwanted));
-    assert_eq!(temporary(), 0);
-    std::mem::forget(store.snapshots.create(made.meta().clone()).unwrap());
+    let empty_snapshot = write_snapshot(&store.snapshots, 8, b"");
+    assert_eq!((empty_snapshot.chunks(), empty_snapshot.read().unwrap().len()), (0, 0));
+    let snapshot = write_snapshot(&store.snapshots, 9, &bytes);
+    assert_eq!((snapshot.chunks(), snapshot.bytes()), (3, 2_600_000));
+    assert!(snapshot.read().unwrap() == bytes);
+    let temporary_file_count = || disk.names().iter().filter(|name| name.ends_with(".tmp")).count();
+    let unfinished_writer = store.snapshots.create(snapshot.meta().clone()).unwrap();
+    let uncommitted_snapshot =
+        store.snapshots.create(snapshot.meta().clone()).unwrap().finish().unwrap();
+    assert_eq!(temporary_file_count(), 2);
+    drop((unfinished_writer, uncommitted_snapshot));
+    assert_eq!(temporary_file_count(), 0);
+    // Leak a temporary file, as a crash would.
+    std::mem::forget(store.snapshots.create(snapshot.meta().clone()).unwrap());
     close(store).await;
-    let again = open(&disk).await.unwrap();
-    let found = again.snapshots.found().unwrap();
-    assert_eq!(found.meta(), made.meta());
-    assert!(found.read().unwrap() == bytes);
-    let left: Vec<_> = disk.names().into_iter().filter(|n| n.starts_with("snapshot")).collect();
-    assert_eq!(left.len(), 1, "{left:?}");
+    let reopened_store = open(&disk).await.unwrap();
+    let loaded_snapshot = reopened_store.snapshots.found().unwrap();
+    assert_eq!(loaded_snapshot.meta(), snapshot.meta());
+    assert!(loaded_snapshot.read().unwrap() == bytes);
+    let snapshot_names: Vec<_> =
+        disk.names().into_iter().filter(|name| name.starts_with("snapshot")).collect();
+    assert_eq!(snapshot_names.len(), 1, "{snapshot_names:?}");
 }
 
 #[tokio::test]
 async fn an_older_snapshot_removes_no_newer_one() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await.unwrap();
-    let newer = write_snapshot(&store.snapshots, 9, b"newer");
-    let older = write_snapshot(&store.snapshots, 3, b"older");
-    assert_eq!(older.read().unwrap(), b"older", "whoever has it can read it");
-    drop(older);
+    let newer_snapshot = write_snapshot(&store.snapshots, 9, b"newer");
+    let older_snapshot = write_snapshot(&store.snapshots, 3, b"older");
+    assert_eq!(older_snapshot.read().unwrap(), b"older", "an existing handle stays readable");
+    drop(older_snapshot);
     close(store).await;
-    let again = open(&disk).await.unwrap();
-    assert_eq!(again.snapshots.found().map(|found| found.meta().last), Some(newer.meta().last));
+    let reopened_store = open(&disk).await.unwrap();
+    assert_eq!(
+        reopened_store.snapshots.found().map(|snapshot| snapshot.meta().last),
+        Some(newer_snapshot.meta().last)
+    );
 }
 
 #[tokio::test]
@@ -284,27 +318,27 @@ async fn promises_outlive_a_crash_and_only_rise() {
     let record = |node, lease| PromiseRecord { node: NodeId(node), lease: LeaseId(lease) };
     store.promises.persist(vec![record(1, 5), record(2, 1)]).await.unwrap();
     store.promises.persist(vec![record(1, 3)]).await.unwrap();
-    let acked = disk.steps();
-    disk.fail_at(acked + 2);
+    // The next step is the write, and the one after it is the flush.
+    disk.fail_at(disk.steps() + 2);
     assert!(store.promises.persist(vec![record(9, 9)]).await.is_err());
-    assert!(store.promises.persist(vec![]).await.is_err(), "no second try");
+    assert!(store.promises.persist(vec![]).await.is_err(), "a failed flush is not retried");
     disk.crash(Crash::Nothing);
-    let again = open(&disk).await.unwrap();
-    assert_eq!(again.promises.all(), [record(1, 5), record(2, 1)]);
+    let reopened_store = open(&disk).await.unwrap();
+    assert_eq!(reopened_store.promises.all(), [record(1, 5), record(2, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_real_disk_keeps_what_was_written() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let path = folder.path().join("data");
+    let path = temp_dir.path().join("data");
     let mut expected = Seen::default();
-    for step in life() {
+    for operation in life() {
         let store = Store::open_with(&env, &path, identity(), SIZES).await.unwrap();
-        let second = Store::open_with(&env, &path, identity(), SIZES).await;
-        assert!(matches!(second.err(), Some(StorageError::Locked)));
-        step.run(&store.log).await.unwrap();
-        step.model(&mut expected);
+        let second_open = Store::open_with(&env, &path, identity(), SIZES).await;
+        assert!(matches!(second_open.err(), Some(StorageError::Locked)));
+        operation.run(&store.log).await.unwrap();
+        operation.model(&mut expected);
         close(store).await;
     }
     let store = Store::open_with(&env, &path, identity(), SIZES).await.unwrap();

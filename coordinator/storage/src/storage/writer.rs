@@ -1,4 +1,5 @@
-//! The log writer: it takes what is queued, writes it as one frame, and flushes once.
+//! The log writer. It writes all queued operations as one frame, with a single flush (group
+//! commit).
 
 use super::frame;
 use super::index::{EntryLocation, Index};
@@ -15,60 +16,61 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc;
 use yard_common::id::LogIndex;
 
-/// Something to be made durable, in order.
+/// A queued write. Writes become durable in queue order.
 pub(super) struct Job {
     pub(super) what: What,
-    /// Called when it is durable, or when it never will be.
+    /// Called when the operation is durable, or has failed.
     pub(super) done: Done,
 }
 
-/// What is to be made durable.
+/// A change to the log or to the vote.
 pub(super) enum What {
-    /// Entries with their tickets.
+    /// Entries to append, each with the append id that [`Index::push`] returned.
     Append(Vec<(u64, Entry)>),
     Vote(Vote),
     Truncate(LogIndex),
     Purge(Position),
 }
 
-/// A file that is full.
+/// A segment that takes no more writes.
 pub(super) struct Full {
     pub(super) name: Arc<str>,
-    /// The highest index that was ever written there.
+    /// The highest entry index that was ever written to the segment, even if truncated since.
     pub(super) highest: u64,
 }
 
-/// What is on the disk.
+/// The log's state on disk, which lags behind the [`Index`].
 pub(super) struct Durable {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<Position>,
     pub(super) last: LogIndex,
 }
 
-/// Writes the log.
+/// Owns the segment files, and performs all writes to the log.
 pub(super) struct Writer {
     pub(super) env: Arc<dyn Env>,
     pub(super) folder: Arc<dyn Folder>,
     pub(super) identity: Identity,
     pub(super) sizes: Sizes,
     pub(super) index: Arc<Mutex<Index>>,
-    /// Since when a flush is on its way, by the boot clock; 0: none is.
+    /// When the running flush started, on the boot clock. 0 if no flush is running.
     pub(super) busy_since_ms: Arc<AtomicU64>,
-    /// What is kept for a full disk.
+    /// Disk space that is reserved for the log in case the disk fills up.
     pub(super) reserve: Reserve,
-    /// Bytes that the current file can take without more of the disk.
+    /// Bytes that can be appended to the current segment without allocating disk space.
     pub(super) left: Arc<AtomicU64>,
-    /// Bytes of entries that wait.
+    /// The estimated size of the entries in the queue.
     pub(super) queued: Arc<AtomicU64>,
     pub(super) full: VecDeque<Full>,
     pub(super) current: Segment,
-    /// The highest index that was written to the current file.
+    /// The highest entry index that was written to the current segment.
     pub(super) highest: u64,
     pub(super) durable: Durable,
+    /// The error of a failed write. Once it is set, all further writes fail with it.
     pub(super) failed: Option<StorageError>,
 }
 
-/// Where an entry went, relative to its frame.
+/// The location of an encoded entry, relative to the start of its frame.
 struct Put {
     index: LogIndex,
     ticket: u64,
@@ -77,94 +79,96 @@ struct Put {
 }
 
 impl Writer {
-    /// Writes what comes, until nobody can send any more.
-    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
-        while let Some(job) = jobs.recv().await {
-            let mut bytes = job.what.bytes();
-            let mut batch = vec![job];
-            while bytes < LOG_FLUSH_BYTES_MAX
-                && let Ok(job) = jobs.try_recv()
+    /// Writes batches of requests until all senders have been dropped.
+    pub(super) async fn run(mut self, mut write_rx: mpsc::Receiver<Job>) {
+        while let Some(request) = write_rx.recv().await {
+            let mut batch_bytes = request.what.bytes();
+            let mut batch = vec![request];
+            while batch_bytes < LOG_FLUSH_BYTES_MAX
+                && let Ok(request) = write_rx.try_recv()
             {
-                bytes += job.what.bytes();
-                batch.push(job);
+                batch_bytes += request.what.bytes();
+                batch.push(request);
             }
             self.write(batch);
         }
     }
 
-    /// Makes a batch durable, and tells whoever waits.
+    /// Makes a batch durable, and calls each request's callback with the result.
     fn write(&mut self, batch: Vec<Job>) {
-        let outcome = match &self.failed {
+        let result = match &self.failed {
             Some(error) => Err(error.clone()),
             None => {
                 self.busy_since_ms.store(self.env.boot_ms().max(1), Ordering::Release);
-                let outcome = self.flush(&batch);
+                let result = self.flush(&batch);
                 self.busy_since_ms.store(0, Ordering::Release);
-                outcome
+                result
             }
         };
-        if let Err(error) = &outcome {
-            // What the kernel could not write, it may have dropped: no second try.
+        if let Err(error) = &result {
+            // Never retry: the kernel may have dropped the data that it could not write.
             self.failed = Some(error.clone());
         }
-        for job in batch {
-            if let What::Append(_) = &job.what {
-                self.queued.fetch_sub(job.what.bytes() as u64, Ordering::AcqRel);
+        for request in batch {
+            if let What::Append(_) = &request.what {
+                self.queued.fetch_sub(request.what.bytes() as u64, Ordering::AcqRel);
             }
-            (job.done)(outcome.clone());
+            (request.done)(result.clone());
         }
     }
 
     fn flush(&mut self, batch: &[Job]) -> Result<(), StorageError> {
         let mut buffer = Vec::new();
-        let at = frame::begin(&mut buffer);
-        let mut puts = Vec::new();
-        for job in batch {
-            encode(&job.what, &mut buffer, &mut puts);
+        let frame_start = frame::begin(&mut buffer);
+        let mut encoded_entries = Vec::new();
+        for request in batch {
+            encode(&request.what, &mut buffer, &mut encoded_entries);
         }
-        let size = (buffer.len() + OVERHEAD) as u64;
-        if self.current.end + size > self.sizes.segment {
-            // On a full disk, the file goes on as far as it is long.
+        let frame_bytes = (buffer.len() + OVERHEAD) as u64;
+        if self.current.end + frame_bytes > self.sizes.segment {
+            // If the disk is too full for a new segment, keep using the current one's preallocated
+            // space.
             match self.roll(None) {
                 Err(error) if error.is_full() => {}
-                rolled => rolled?,
+                result => result?,
             }
         }
-        let from = match self.current.write(&mut buffer, at) {
+        let frame_offset = match self.current.write(&mut buffer, frame_start) {
             Err(error) if error.is_full() => {
-                let turn = self.reserve.turn();
-                let _one = turn.lock().unwrap_or_else(PoisonError::into_inner);
-                let kept = self.reserve.take();
-                if kept.is_none() {
+                let reserve_mutex = self.reserve.turn();
+                let _guard = reserve_mutex.lock().unwrap_or_else(PoisonError::into_inner);
+                let reserve_bytes = self.reserve.take();
+                if reserve_bytes.is_none() {
                     return Err(error);
                 }
-                self.roll(kept)?;
-                self.current.write(&mut buffer, at)?
+                self.roll(reserve_bytes)?;
+                self.current.write(&mut buffer, frame_start)?
             }
-            written => written?,
+            result => result?,
         };
         self.left.store(self.current.left(), Ordering::Release);
-        for job in batch {
-            self.durable.note(&job.what);
+        for request in batch {
+            self.durable.note(&request.what);
         }
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        for put in puts {
-            self.highest = self.highest.max(put.index.0);
-            let place = EntryLocation {
+        for entry in encoded_entries {
+            self.highest = self.highest.max(entry.index.0);
+            let location = EntryLocation {
                 file: Arc::clone(&self.current.file),
                 name: Arc::clone(&self.current.name),
-                offset: from + put.offset as u64,
-                len: put.len,
+                offset: frame_offset + entry.offset as u64,
+                len: entry.len,
             };
-            index.placed(put.index, put.ticket, place);
+            index.placed(entry.index, entry.ticket, location);
         }
         drop(index);
         self.drop_purged()
     }
 
-    /// Goes on in a new file, or in one of so many bytes that was kept for a full disk.
-    fn roll(&mut self, kept: Option<u64>) -> Result<(), StorageError> {
-        let head = |length| SegmentHead {
+    /// Rolls over to a new segment. With `reserve_bytes`, the segment is made from the reserve
+    /// file, which has that size.
+    fn roll(&mut self, reserve_bytes: Option<u64>) -> Result<(), StorageError> {
+        let build_header = |length| SegmentHead {
             format: FORMAT,
             identity: self.identity,
             number: self.current.number + 1,
@@ -173,81 +177,98 @@ impl Writer {
             last: self.durable.last,
             length,
         };
-        let previous = next_crc(self.current.crc);
-        let grow = self.sizes.grow;
-        let next = match kept {
-            None => Segment::create(&*self.folder, head(grow), previous, grow)?,
-            Some(bytes) => {
-                Segment::begin_in(&*self.folder, reserved_space::NAME, head(bytes), previous, grow)?
+        let previous_crc = next_crc(self.current.crc);
+        let grow_bytes = self.sizes.grow;
+        let next_segment = match reserve_bytes {
+            None => {
+                Segment::create(&*self.folder, build_header(grow_bytes), previous_crc, grow_bytes)?
             }
+            Some(length_bytes) => Segment::begin_in(
+                &*self.folder,
+                reserved_space::NAME,
+                build_header(length_bytes),
+                previous_crc,
+                grow_bytes,
+            )?,
         };
-        let old = std::mem::replace(&mut self.current, next);
-        self.full.push_back(Full { name: old.close()?, highest: self.highest });
+        let old_segment = std::mem::replace(&mut self.current, next_segment);
+        self.full.push_back(Full { name: old_segment.close()?, highest: self.highest });
         self.highest = 0;
         Ok(())
     }
 
-    /// Removes the files at the beginning that hold nothing of the log any more. What says so is
-    /// durable already.
+    /// Removes the oldest segments whose entries have all been purged. The purge record is already
+    /// durable.
     fn drop_purged(&mut self) -> Result<(), StorageError> {
-        let purged = self.durable.purged.map_or(0, |position| position.index.0);
-        while let Some(full) = self.full.pop_front_if(|full| full.highest <= purged) {
-            self.folder.remove(&full.name).map_err(StorageError::io("remove", &full.name))?;
-            // One by one, so that a crash never leaves a hole between files.
-            self.folder.sync().map_err(StorageError::io("sync the directory of", &full.name))?;
+        let last_purged_index = self.durable.purged.map_or(0, |position| position.index.0);
+        while let Some(segment) =
+            self.full.pop_front_if(|segment| segment.highest <= last_purged_index)
+        {
+            self.folder.remove(&segment.name).map_err(StorageError::io("remove", &segment.name))?;
+            // Flush after each removal, so that a crash never leaves a gap in the segment numbers.
+            self.folder.sync().map_err(StorageError::io("sync the directory of", &segment.name))?;
         }
         Ok(())
     }
 }
 
 impl What {
+    /// The estimated size of the operation's records.
     pub(super) fn bytes(&self) -> usize {
+        use super::record::Payload;
+        const RECORD_OVERHEAD_BYTES: usize = 64;
         match self {
             What::Append(entries) => {
-                use super::record::Payload;
-                let size = |entry: &Entry| match &entry.payload {
+                let payload_bytes = |entry: &Entry| match &entry.payload {
                     Payload::Commands(bytes) => bytes.len(),
                     Payload::Blank | Payload::Members(_) => 0,
                 };
-                entries.iter().map(|(_, entry)| 64 + size(entry)).sum()
+                entries.iter().map(|(_, entry)| RECORD_OVERHEAD_BYTES + payload_bytes(entry)).sum()
             }
-            What::Vote(_) | What::Truncate(_) | What::Purge(_) => 64,
+            What::Vote(_) | What::Truncate(_) | What::Purge(_) => RECORD_OVERHEAD_BYTES,
         }
     }
 }
 
 impl Durable {
-    /// This is on the disk now.
-    pub(super) fn note(&mut self, what: &What) {
-        match what {
+    /// Applies an operation that has just become durable.
+    pub(super) fn note(&mut self, operation: &What) {
+        match operation {
             What::Append(entries) => {
                 if let Some((_, entry)) = entries.last() {
                     self.last = entry.position.index;
                 }
             }
             What::Vote(vote) => self.vote = Some(*vote),
-            What::Truncate(after) => self.last = self.last.min(*after),
-            What::Purge(upto) => {
-                self.purged = self.purged.max(Some(*upto));
-                self.last = self.last.max(upto.index);
+            What::Truncate(last_kept) => self.last = self.last.min(*last_kept),
+            What::Purge(last_purged) => {
+                self.purged = self.purged.max(Some(*last_purged));
+                self.last = self.last.max(last_purged.index);
             }
         }
     }
 }
 
-fn encode(what: &What, buffer: &mut Vec<u8>, puts: &mut Vec<Put>) {
-    match what {
+/// Appends an operation's records to `buffer`, and the locations of its entries to
+/// `encoded_entries`.
+fn encode(operation: &What, buffer: &mut Vec<u8>, encoded_entries: &mut Vec<Put>) {
+    match operation {
         What::Append(entries) => {
-            for (ticket, entry) in entries {
+            for (append_id, entry) in entries {
                 let offset = buffer.len();
                 put(buffer, &Record::Entry(entry.clone()));
                 let index = entry.position.index;
-                let ticket = *ticket;
-                puts.push(Put { index, ticket, offset, len: buffer.len() - offset });
+                let append_id = *append_id;
+                encoded_entries.push(Put {
+                    index,
+                    ticket: append_id,
+                    offset,
+                    len: buffer.len() - offset,
+                });
             }
         }
         What::Vote(vote) => put(buffer, &Record::Vote(*vote)),
-        What::Truncate(after) => put(buffer, &Record::Truncate(*after)),
-        What::Purge(upto) => put(buffer, &Record::Purge(*upto)),
+        What::Truncate(last_kept) => put(buffer, &Record::Truncate(*last_kept)),
+        What::Purge(last_purged) => put(buffer, &Record::Purge(*last_purged)),
     }
 }

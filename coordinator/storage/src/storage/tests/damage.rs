@@ -1,23 +1,24 @@
-//! Damage of every kind to every byte of a small data set: it is refused, or it does no harm.
+//! Damages every byte of a small data set in several ways. The store must either reject the damage
+//! or be unaffected by it.
 
 use super::*;
 use std::fmt;
 
-/// A small folder with something in every file, all of it acked.
+/// A small storage directory with acknowledged data in every file.
 struct Small {
     disk: MemoryDisk,
     seen: Seen,
     promises: Vec<PromiseRecord>,
 }
 
-/// Bytes of its snapshot.
+/// The state in the fixture's snapshot.
 const SNAPSHOT: [u8; 300] = [5; 300];
 
 impl Small {
     async fn new() -> Small {
         let disk = MemoryDisk::default();
         let store = open(&disk).await.unwrap();
-        Step::Vote(1).run(&store.log).await.unwrap();
+        Step::Vote { term: 1 }.run(&store.log).await.unwrap();
         for index in 1..20 {
             append(&store.log, vec![entry(1, index)]).await.unwrap();
         }
@@ -27,20 +28,20 @@ impl Small {
         }
         write_snapshot(&store.snapshots, 2, &SNAPSHOT);
         store.reserve.make(3_000).unwrap();
-        let seen = seen(&store.log).await;
+        let log_contents = seen(&store.log).await;
         let promises = store.promises.all();
         close(store).await;
-        let logs = disk.names().iter().filter(|name| name.starts_with("log-")).count();
-        assert!(logs >= 3, "{:?}", disk.names());
-        Small { disk, seen, promises }
+        let segment_count = disk.names().iter().filter(|name| name.starts_with("log-")).count();
+        assert!(segment_count >= 3, "{:?}", disk.names());
+        Small { disk, seen: log_contents, promises }
     }
 
     fn last_log(&self) -> String {
         self.disk.names().into_iter().rfind(|name| name.starts_with("log-")).unwrap()
     }
 
-    /// Opens the folder with other bytes in one file. True: it was refused. Whatever is believed
-    /// must be all that was acked.
+    /// Opens a copy of the directory in which one file has these bytes, and returns whether the
+    /// store rejects it. If the store opens, asserts that all acknowledged data is intact.
     async fn is_refused(&self, name: &str, bytes: &[u8], case: impl fmt::Display) -> bool {
         let disk = self.disk.copy();
         disk.write(name, bytes);
@@ -55,106 +56,124 @@ impl Small {
         assert_eq!(seen(&store.log).await, self.seen, "{name}: {case}");
         assert_eq!(store.promises.all(), self.promises, "{name}: {case}");
         assert_eq!(store.snapshots.found().unwrap().read().unwrap(), SNAPSHOT, "{name}: {case}");
-        // What was repaired can be written to, and is read again.
-        let next = entry(2, 20);
-        append(&store.log, vec![next.clone()]).await.unwrap();
+        // The recovered store accepts a write, which survives reopening.
+        let next_entry = entry(2, 20);
+        append(&store.log, vec![next_entry.clone()]).await.unwrap();
         close(store).await;
-        let again = open(&disk).await.unwrap();
-        assert_eq!(seen(&again.log).await.entries.last(), Some(&next), "{name}: {case}");
+        let reopened_store = open(&disk).await.unwrap();
+        assert_eq!(
+            seen(&reopened_store.log).await.entries.last(),
+            Some(&next_entry),
+            "{name}: {case}"
+        );
         false
     }
 }
 
-/// Bytes of a file up to the last that is not zero.
+/// The length of a file without its trailing zeros.
 fn used(bytes: &[u8]) -> usize {
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last_offset| last_offset + 1)
 }
 
 #[tokio::test]
 async fn a_byte_that_is_flipped_zeroed_or_set_is_refused_or_harmless() {
-    let small = Small::new().await;
-    let mut refused = 0;
-    let mut harmless = 0;
-    for name in small.disk.names() {
-        let bytes = small.disk.read(&name).unwrap();
-        let used = used(&bytes);
-        // What is behind the last frame is all alike: a part of it will do.
-        for at in 0..bytes.len().min(used + 64) {
-            let old = bytes[at];
-            for new in [old ^ 1 << (at % 8), 0, 0xff] {
-                let mut bad = bytes.clone();
-                bad[at] = new;
-                let case = format!("{old:#x} at {at} is {new:#x}");
-                let known = small.is_refused(&name, &bad, case).await;
-                let counts = if known { &mut refused } else { &mut harmless };
-                *counts += u64::from(new != old);
-                let flipped = new == old ^ 1 << (at % 8) && at < used;
-                assert!(known || !flipped, "{name}: a flipped bit at {at} was believed");
+    let fixture = Small::new().await;
+    let mut rejected_count = 0;
+    let mut harmless_count = 0;
+    for name in fixture.disk.names() {
+        let bytes = fixture.disk.read(&name).unwrap();
+        let used_len = used(&bytes);
+        // The zeros after the last frame all behave alike, so a sample of them is enough.
+        for offset in 0..bytes.len().min(used_len + 64) {
+            let old_byte = bytes[offset];
+            let flipped_byte = old_byte ^ (1 << (offset % 8));
+            for new_byte in [flipped_byte, 0, 0xff] {
+                let mut damaged_bytes = bytes.clone();
+                damaged_bytes[offset] = new_byte;
+                let case = format!("{old_byte:#x} at {offset} is {new_byte:#x}");
+                let is_rejected = fixture.is_refused(&name, &damaged_bytes, case).await;
+                let count = if is_rejected { &mut rejected_count } else { &mut harmless_count };
+                *count += u64::from(new_byte != old_byte);
+                let is_flip_in_frame = new_byte == flipped_byte && offset < used_len;
+                assert!(
+                    is_rejected || !is_flip_in_frame,
+                    "{name}: a flip at {offset} was accepted"
+                );
             }
         }
     }
-    eprintln!("{refused} damaged bytes refused, {harmless} harmless");
-    assert!(refused > 8_000, "{refused}");
+    eprintln!("{rejected_count} damaged bytes refused, {harmless_count} harmless");
+    assert!(rejected_count > 8_000, "{rejected_count}");
 }
 
 #[tokio::test]
 async fn a_file_that_is_cut_anywhere_is_refused_or_harmless() {
-    let small = Small::new().await;
-    let mut refused = 0;
-    for name in small.disk.names() {
-        let bytes = small.disk.read(&name).unwrap();
-        let used = used(&bytes);
-        for cut in (0..bytes.len()).filter(|cut| *cut < used + 600) {
-            let known = small.is_refused(&name, &bytes[..cut], format!("cut at {cut}")).await;
-            assert!(known || cut >= used || name == "reserve", "{name}: cut at {cut}");
-            refused += u64::from(known);
+    let fixture = Small::new().await;
+    let mut rejected_count = 0;
+    for name in fixture.disk.names() {
+        let bytes = fixture.disk.read(&name).unwrap();
+        let used_len = used(&bytes);
+        for len in (0..bytes.len()).filter(|len| *len < used_len + 600) {
+            let is_rejected =
+                fixture.is_refused(&name, &bytes[..len], format!("cut at {len}")).await;
+            assert!(is_rejected || len >= used_len || name == "reserve", "{name}: cut at {len}");
+            rejected_count += u64::from(is_rejected);
         }
     }
-    assert!(refused > 3_000, "{refused}");
+    assert!(rejected_count > 3_000, "{rejected_count}");
 }
 
 #[tokio::test]
 async fn a_sector_that_was_never_written_is_dropped_only_at_the_end() {
-    let small = Small::new().await;
-    let last = small.last_log();
-    let mut torn = 0;
-    for name in small.disk.names() {
-        let bytes = small.disk.read(&name).unwrap();
-        // From every byte on: a frame begins anywhere in a sector.
-        for from in 0..used(&bytes) {
-            let mut bad = bytes.clone();
-            let end = bad.len().min((from / 512 + 1) * 512);
-            bad[from..end].fill(0);
-            let disk = small.disk.copy();
-            disk.write(&name, &bad);
+    let fixture = Small::new().await;
+    let last_segment_name = fixture.last_log();
+    let mut total_lost_count = 0;
+    for name in fixture.disk.names() {
+        let bytes = fixture.disk.read(&name).unwrap();
+        // Zero from every offset to the end of its sector, because a frame can start anywhere in a
+        // sector.
+        for offset in 0..used(&bytes) {
+            let mut damaged_bytes = bytes.clone();
+            let sector_end = damaged_bytes.len().min((offset / 512 + 1) * 512);
+            damaged_bytes[offset..sector_end].fill(0);
+            let disk = fixture.disk.copy();
+            disk.write(&name, &damaged_bytes);
             let Ok(store) = open(&disk).await else { continue };
-            // A crash leaves the same behind, if it comes before the sector is written: nobody can
-            // tell, but at the end of the log only.
-            let found = seen(&store.log).await;
-            let whole = &small.seen.entries;
-            let lost = whole.len() - found.entries.len();
-            assert_eq!(found.entries[..], whole[..found.entries.len()], "{name} at {from}");
-            assert!(lost == 0 || name == last, "{name} at {from}: {lost}");
-            torn += lost;
+            // A crash before the sector was written looks the same, so the store cannot detect this
+            // damage. That is acceptable only at the end of the log.
+            let recovered_contents = seen(&store.log).await;
+            let acked_entries = &fixture.seen.entries;
+            let lost_count = acked_entries.len() - recovered_contents.entries.len();
+            assert_eq!(
+                recovered_contents.entries[..],
+                acked_entries[..recovered_contents.entries.len()],
+                "{name} at {offset}"
+            );
+            assert!(
+                lost_count == 0 || name == last_segment_name,
+                "{name} at {offset}: {lost_count}"
+            );
+            total_lost_count += lost_count;
         }
     }
-    assert!(torn > 0, "the last frame can be torn");
+    assert!(total_lost_count > 0, "the last frame can be torn");
 }
 
 #[tokio::test]
 async fn a_missing_file_is_refused() {
-    let small = Small::new().await;
-    for name in small.disk.names() {
-        let less = small.disk.copy();
-        less.remove(&name);
-        let names = less.names();
-        // They can be made anew.
+    let fixture = Small::new().await;
+    for name in fixture.disk.names() {
+        let damaged_disk = fixture.disk.copy();
+        damaged_disk.remove(&name);
+        let remaining_names = damaged_disk.names();
+        // These can be re-created: the log has not been purged, so it does not need the snapshot.
         if name == "reserve" || name.starts_with("snapshot") {
             continue;
         }
-        let error = open(&less).await.err().unwrap_or_else(|| panic!("nobody missed {name}"));
+        let error =
+            open(&damaged_disk).await.err().unwrap_or_else(|| panic!("opened without {name}"));
         assert!(error.is_of_content(), "{name}: {error}");
-        assert_eq!(less.names(), names, "nothing was changed");
+        assert_eq!(damaged_disk.names(), remaining_names, "nothing was changed");
     }
 }
 
@@ -177,25 +196,26 @@ async fn a_snapshot_that_the_log_relies_on_is_missed() {
 
 #[tokio::test]
 async fn files_of_others_are_refused() {
-    let small = Small::new().await;
-    let store = open(&small.disk).await.unwrap();
-    assert!(matches!(open(&small.disk).await.err(), Some(StorageError::Locked)));
+    let fixture = Small::new().await;
+    let store = open(&fixture.disk).await.unwrap();
+    assert!(matches!(open(&fixture.disk).await.err(), Some(StorageError::Locked)));
     close(store).await;
-    let others = [
+    let other_identities = [
         Identity { member: MemberId(2), ..identity() },
         Identity { incarnation: Incarnation(2), ..identity() },
         Identity { cluster: ClusterId::from_u128(8), ..identity() },
     ];
-    for other in others {
-        let foreign = MemoryDisk::default();
+    for other_identity in other_identities {
+        let foreign_disk = MemoryDisk::default();
         let path = Path::new("data");
-        let made = Store::open_with(&env(&foreign), path, other, SIZES).await.unwrap();
-        write_snapshot(&made.snapshots, 2, &SNAPSHOT);
-        close(made).await;
-        for name in foreign.names() {
-            let mixed = small.disk.copy();
-            mixed.write(&name, &foreign.read(&name).unwrap());
-            let error = open(&mixed).await.err().unwrap();
+        let foreign_store =
+            Store::open_with(&env(&foreign_disk), path, other_identity, SIZES).await.unwrap();
+        write_snapshot(&foreign_store.snapshots, 2, &SNAPSHOT);
+        close(foreign_store).await;
+        for name in foreign_disk.names() {
+            let mixed_disk = fixture.disk.copy();
+            mixed_disk.write(&name, &foreign_disk.read(&name).unwrap());
+            let error = open(&mixed_disk).await.err().unwrap();
             assert!(matches!(error, StorageError::OtherIdentity { .. }), "{name}: {error}");
             assert!(error.is_of_content());
         }
@@ -204,20 +224,20 @@ async fn files_of_others_are_refused() {
 
 #[tokio::test]
 async fn an_old_file_among_new_ones_is_refused() {
-    let small = Small::new().await;
-    let old = small.disk.copy();
-    let store = open(&small.disk).await.unwrap();
+    let fixture = Small::new().await;
+    let stale_disk = fixture.disk.copy();
+    let store = open(&fixture.disk).await.unwrap();
     for index in 20..40 {
         append(&store.log, vec![entry(1, index)]).await.unwrap();
     }
     close(store).await;
-    for name in old.names().into_iter().filter(|name| name.starts_with("log-")) {
-        let before = old.read(&name).unwrap();
-        if small.disk.read(&name).unwrap() == before {
+    for name in stale_disk.names().into_iter().filter(|name| name.starts_with("log-")) {
+        let stale_bytes = stale_disk.read(&name).unwrap();
+        if fixture.disk.read(&name).unwrap() == stale_bytes {
             continue;
         }
-        let mixed = small.disk.copy();
-        mixed.write(&name, &before);
-        assert!(open(&mixed).await.is_err(), "{name} of before was believed");
+        let mixed_disk = fixture.disk.copy();
+        mixed_disk.write(&name, &stale_bytes);
+        assert!(open(&mixed_disk).await.is_err(), "a stale {name} was accepted");
     }
 }
