@@ -21,8 +21,8 @@ pub struct Principal {
     /// Whether the user is disabled, which suspends all roles.
     #[n(3)]
     pub disabled: bool,
-    /// Certificates issued before this time are invalid. In milliseconds UTC since 1970, and a
-    /// whole second, like the times in certificates. `None` if all certificates are valid.
+    /// Certificates issued before this time are invalid; `None` if all certificates are valid. In
+    /// milliseconds since 1970 (UTC), and always a whole second, like the times in certificates.
     #[n(4)]
     pub valid_from_wall_ms: Option<u64>,
     /// The single sign-on settings; `None` if the user cannot use single sign-on.
@@ -31,16 +31,16 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// The issuer and the subject to which the user is linked.
+    /// The single sign-on issuer and subject to which the user is linked, as one string.
     #[must_use]
     pub fn sso_subject(&self) -> Option<&str> {
         self.sso.as_ref()?.subject.as_deref()
     }
 
-    /// Whether a certificate that was issued at this time is still accepted.
+    /// Whether a certificate of this user with this issue time is still valid.
     #[must_use]
     pub fn counts(&self, issued_wall_ms: u64) -> bool {
-        self.valid_from_wall_ms.is_none_or(|from_ms| issued_wall_ms >= from_ms)
+        self.valid_from_wall_ms.is_none_or(|valid_from| issued_wall_ms >= valid_from)
     }
 
     /// Whether the user has at least `role` in a workspace or, for `None`, in the whole cluster.
@@ -53,19 +53,19 @@ impl Principal {
     }
 }
 
-/// An unused token.
+/// A single-use token for a join, a login or a renewal. It is removed when it is used.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Token {
-    /// SHA-256 of its secret.
+    /// The SHA-256 of the token's secret.
     #[n(0)]
     pub secret_sha256: [u8; 32],
     /// The purpose of the token.
     #[n(1)]
     pub scope: Scope,
-    /// When the token expires, in `cluster_ms`.
+    /// When the token expires, in cluster time.
     #[n(2)]
     pub ends_ms: u64,
-    /// Who created the token.
+    /// The actor that created the token.
     #[n(3)]
     pub by: Actor,
 }
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// Whether this is the hash of the token's secret.
+    /// Whether `secret_sha256` is the hash of the token's secret.
     #[must_use]
     pub fn matches(&self, secret_sha256: &[u8; 32]) -> bool {
         same_hash(&self.secret_sha256, secret_sha256)
@@ -85,8 +85,8 @@ impl Token {
 }
 
 /// Compares two hashes in constant time.
-pub(super) fn same_hash(a: &[u8; 32], b: &[u8; 32]) -> bool {
-    a.iter().zip(b).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
+pub(super) fn same_hash(left: &[u8; 32], right: &[u8; 32]) -> bool {
+    left.iter().zip(right).fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
 }
 
 /// A revoked certificate.
@@ -95,10 +95,10 @@ pub struct Revocation {
     /// A human-readable reason.
     #[n(0)]
     pub reason: Box<str>,
-    /// When the certificate expires, in milliseconds UTC since 1970.
+    /// When the certificate expires, in milliseconds since 1970 (UTC).
     #[n(1)]
     pub expires_wall_ms: u64,
-    /// Who revoked the certificate.
+    /// The actor that revoked the certificate.
     #[n(2)]
     pub by: Actor,
 }
@@ -106,25 +106,25 @@ pub struct Revocation {
 /// Identifies a secret.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SecretName {
-    /// Its workspace.
+    /// The workspace that owns the secret.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name within the workspace.
+    /// The secret's name within the workspace.
     #[n(1)]
     pub name: Box<str>,
 }
 
-/// An encrypted secret. The key is not in the state.
+/// An encrypted secret. The sealing key, which decrypts it, is not in the state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Secret {
-    /// Incremented by each new value. It is part of the associated data, so that an old value
-    /// cannot be replayed.
+    /// Incremented by each new value. The version is part of the cipher's associated data, so that
+    /// an old value cannot be replayed.
     #[n(0)]
     pub version: u32,
     /// Nonce, ciphertext and tag.
     #[n(1)]
     pub ciphertext: Shared<Vec<u8>>,
-    /// Who set it.
+    /// The user who stored the current value.
     #[n(2)]
     pub by: PrincipalId,
 }

@@ -1,4 +1,7 @@
 //! Allocations: the resources that attempts hold, and the progress of those attempts.
+//!
+//! Every allocation has a chain, which usually consists of a single task. A task is *recalled* if
+//! its node returns it without having started it.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
 use super::{Repaired, Spare};
@@ -9,14 +12,14 @@ use yard_common::id::{AllocationId, JobId, NodeId, ShapeId, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
-/// The resources held by one attempt, or by the attempts of a chain in turn. An allocation exists
-/// exactly as long as it holds all of them.
+/// The resources held by one attempt, or by the attempts of a chain one after another. An
+/// allocation exists exactly as long as it holds all of these resources.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Allocation {
     /// The job.
     #[n(0)]
     pub job: JobId,
-    /// The shape that was placed.
+    /// The id of the resource request that was placed.
     #[n(1)]
     pub shape: ShapeId,
     /// The attempts in the order in which they run.
@@ -31,53 +34,58 @@ pub struct Allocation {
     /// How many tasks of the chain are known to have ended.
     #[n(4)]
     pub ended: u32,
-    /// How many tasks of the chain the node may start, or has started. The rest are being recalled.
+    /// How many tasks of the chain the node may start, including those that it has started. The
+    /// rest are being recalled.
     #[n(5)]
     pub keep: u32,
-    /// One share per node and group, in the order of the gang.
+    /// One assignment for each node of each group (role) of the job, in the order of the gang.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
     pub shares: Vec<Share>,
     /// The state of the attempt.
     #[n(7)]
     pub state: AttemptState,
-    /// Why the attempt is stopping; `None` until it is.
+    /// Why the attempt is being stopped; `None` if no stop has begun.
     #[n(8)]
     pub cause: Option<ExitCause>,
     /// The tasks of the chain that end as cancelled, regardless of how they exit.
     #[n(11)]
     pub cancelled: Vec<TaskRange>,
-    /// Whether the exit of the first share alone decides the outcome.
+    /// Whether the exit of the first assignment alone decides the outcome of the attempt.
     #[n(12)]
     pub first_rank_decides: bool,
-    /// Whether the attempt ends only once it is reaped, and not when its ranks exit. Set if none of
-    /// its processes may overlap with the next attempt, or if its results are saved first.
+    /// Whether the attempt ends only once its processes are reaped, and not when its ranks exit.
+    /// Set if none of its processes may overlap with the next attempt, or if its results must be
+    /// saved first.
     #[n(15)]
     pub strict: bool,
-    /// When the resources were granted, in `cluster_ms`.
+    /// When the resources were granted, in cluster time.
     #[n(9)]
     pub granted_ms: u64,
-    /// The deadline for becoming ready, or later the time limit, in `cluster_ms`.
+    /// When the attempt times out, in cluster time: first the deadline for becoming ready, and
+    /// after the start the end of its time limit.
     #[n(10)]
     pub deadline_ms: Option<u64>,
-    /// When the attempt will be stopped for being stalled, in `cluster_ms`.
+    /// When the attempt will be stopped for being stalled, in cluster time.
     #[n(16)]
     pub stall_ms: Option<u64>,
-    /// When the first unfinished task reached the front of the chain, in `cluster_ms`. Only for
+    /// When the first unfinished task reached the front of the chain, in cluster time. Only for
     /// arrays.
     #[n(17)]
     pub turn_ms: Option<u64>,
-    /// When the current task started, in `cluster_ms`. Its time limit counts from here.
+    /// When the current task started, in cluster time. Its time limit counts from this time.
     #[n(18)]
     pub limit_from_ms: Option<u64>,
-    /// Whether results are saved before the exit is reported; `None` leaves that to the job. Needed
-    /// because a job can write to its pool's volumes without requesting them.
+    /// Whether results are saved before the attempt ends; `None` if the job's own spec decides. A
+    /// job can write to its pool's volumes without requesting them, so its spec is not always
+    /// enough.
     #[n(19)]
     pub saves: Option<bool>,
     /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[n(20)]
     pub stop: Option<Box<StopTimes>>,
-    /// Present once the job has reported a checkpoint, or progress on one.
+    /// `Some(true)` once the attempt has reported a checkpoint, or progress on one; otherwise
+    /// `None`.
     #[n(21)]
     pub reports: Option<bool>,
     /// The resources held on spare nodes; `None` if there are no spares.
@@ -86,34 +94,37 @@ pub struct Allocation {
     /// The nodes of the gang that have failed; `None` if none has.
     #[n(23)]
     pub lost: Option<Vec<NodeId>>,
-    /// Until when the last checkpoint is recent enough to stop the attempt for growth, in
-    /// `cluster_ms`.
+    /// Until when an elastic attempt may be stopped to restart on more nodes, in cluster time.
+    /// After that, its last checkpoint is too old.
     #[n(24)]
     pub grow_until_ms: Option<u64>,
-    /// When the attempt last reported a checkpoint, in `cluster_ms`; `None` below feature level 16.
+    /// When the attempt last reported a checkpoint, in cluster time. Always `None` below
+    /// `feature::SHARING`.
     #[n(25)]
     pub checkpoint_ms: Option<u64>,
-    /// Since when the GPUs have been idle, in `cluster_ms`. Set once the queue warns about that.
+    /// Since when the GPUs have been idle, in cluster time. Set once they have been idle for long
+    /// enough that the queue's policy warns about it.
     #[n(26)]
     pub idle_since_ms: Option<u64>,
-    /// Present if the attempt follows a repair; `None` below feature level 16.
+    /// The outcome of the repair that preceded the attempt, if there was one. Always `None` below
+    /// `feature::SHARING`.
     #[n(27)]
     pub repaired: Option<Box<Repaired>>,
 }
 
-/// The part of an allocation for one group on one node.
+/// The part of an allocation for one group (role) of the job on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Share {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// Position of the group in the shape.
+    /// The index of the group in the job's resource request.
     #[n(1)]
     pub group: u8,
-    /// CPU, memory and disk held.
+    /// The CPU, memory and disk that the assignment holds.
     #[n(2)]
     pub amounts: Amounts,
-    /// GPUs held.
+    /// The GPUs that the assignment holds.
     #[n(3)]
     pub gpus: GpuGrant,
     /// The state of the assignment, as the node reported it.
@@ -122,7 +133,7 @@ pub struct Share {
     /// How the ranks exited, as the node reported it.
     #[n(5)]
     pub exit: Option<ExitCause>,
-    /// Since when the ranks have been stalled, in `cluster_ms`, if the node has reported a stall.
+    /// Since when the ranks have been stalled, in cluster time, if the node has reported a stall.
     #[n(6)]
     pub silent_ms: Option<u64>,
 }
@@ -139,27 +150,31 @@ impl Share {
 }
 
 impl Allocation {
-    /// Whether all shares are over. In a strict allocation, an exited share must also be reaped.
+    /// Whether the ranks of all assignments have exited or were lost with their node. With
+    /// `ends_when_reaped`, ranks that have exited must also have been reaped.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        let reaped =
-            |share: &Share| matches!(share.state, AssignmentState::Gone | AssignmentState::Reaped);
-        self.shares.iter().all(|share| if self.strict { reaped(share) } else { share.is_over() })
+        let is_reaped_or_gone = |assignment: &Share| {
+            matches!(assignment.state, AssignmentState::Gone | AssignmentState::Reaped)
+        };
+        self.shares.iter().all(|assignment| {
+            if self.strict { is_reaped_or_gone(assignment) } else { assignment.is_over() }
+        })
     }
 
-    /// Since when all ranks have been stalled, in `cluster_ms`. `None` while any rank is active,
+    /// Since when all ranks have been stalled, in cluster time. `None` while any rank is active,
     /// preparing or stopping.
     #[must_use]
     pub fn silent_since_ms(&self) -> Option<u64> {
-        let running = self.shares.iter().filter(|share| !share.is_over());
-        let mut last_ms = None;
-        for share in running {
-            last_ms = last_ms.max(Some(share.silent_ms?));
+        let unfinished = self.shares.iter().filter(|assignment| !assignment.is_over());
+        let mut latest_since_ms = None;
+        for assignment in unfinished {
+            latest_since_ms = latest_since_ms.max(Some(assignment.silent_ms?));
         }
-        last_ms
+        latest_since_ms
     }
 
-    /// The timing of the stop, if more than the job's grace period applies.
+    /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[must_use]
     pub fn stop_times(&self) -> Option<StopTimes> {
         self.stop.as_deref().copied()
@@ -171,23 +186,25 @@ impl Allocation {
         self.stop_times()?.wait
     }
 
-    /// Whether tasks end one by one, as the node reports them. Otherwise the exit of each share is
-    /// stored until all shares are over.
+    /// Whether tasks end one by one, as the node reports their exits. Otherwise the exit of each
+    /// assignment is stored until the whole allocation is over.
     #[must_use]
     pub fn ends_in_turn(&self) -> bool {
         self.shares.len() == 1 && !self.strict
     }
 
-    /// The position in `shares` of a group's share on a node.
+    /// The index in `assignments` of a group's assignment on a node.
     #[must_use]
-    pub fn share_of(&self, node: NodeId, group: u8) -> Option<usize> {
-        self.shares.iter().position(|share| share.node == node && share.group == group)
+    pub fn share_of(&self, node: NodeId, group_index: u8) -> Option<usize> {
+        self.shares
+            .iter()
+            .position(|assignment| assignment.node == node && assignment.group == group_index)
     }
 
-    /// The id under which the node knows a share.
+    /// The id of an assignment of allocation `id`, as its node's agent knows it.
     #[must_use]
-    pub fn assignment(id: AllocationId, share: &Share) -> AssignmentId {
-        AssignmentId { allocation: id, group: share.group }
+    pub fn assignment(id: AllocationId, assignment: &Share) -> AssignmentId {
+        AssignmentId { allocation: id, group: assignment.group }
     }
 
     /// Whether further tasks wait behind the current one, and may still start.
@@ -196,15 +213,16 @@ impl Allocation {
         self.keep > self.started.max(self.ended + 1)
     }
 
-    /// Whether `links` match the chain from position `from` on, and none of their tasks was
-    /// recalled. A recalled task may already run elsewhere, so the node must not report on it.
+    /// Whether `links`, which are task ranges with their attempt numbers, match the chain from
+    /// position `start` on, and none of their tasks was recalled. A recalled task may already run
+    /// elsewhere, so the node must not report on it.
     #[must_use]
-    pub fn has(&self, from: u32, links: &[ChainLink]) -> bool {
-        let links_end = links.iter().fold(from, |end, link| end.saturating_add(link.tasks.len));
-        links_end <= self.len && self.chain.has(from, links)
+    pub fn has(&self, start: u32, links: &[ChainLink]) -> bool {
+        let links_end = links.iter().fold(start, |end, link| end.saturating_add(link.tasks.len));
+        links_end <= self.len && self.chain.has(start, links)
     }
 
-    /// The attempts that have neither ended nor been recalled.
+    /// The part of the chain that has neither ended nor been recalled.
     #[must_use]
     pub fn left(&self) -> Chain {
         self.chain.slice(self.ended, self.len)

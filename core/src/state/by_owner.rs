@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 /// Weighted entries of type `T`, ordered by owner `O` and age.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
-    /// The weight of each entry, by owner, time and entry.
+    /// The weight of each entry, keyed by owner, creation time and entry.
     #[n(0)]
     entries: Ordered<(O, u64, T), u64>,
     /// The total weight of each owner.
@@ -53,27 +53,29 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
         self.weight
     }
 
-    /// All entries with their weights.
+    /// All entries as (owner, creation time, entry), each with its weight.
     pub fn iter(&self) -> impl Iterator<Item = (&(O, u64, T), &u64)> {
         self.entries.iter()
     }
 
-    /// The next entry to evict: the oldest entry of the heaviest owner.
+    /// The next entry to evict, as (owner, creation time, entry): the oldest entry of the heaviest
+    /// owner.
     #[must_use]
     pub fn first_to_go(&self) -> Option<&(O, u64, T)> {
-        let ((_, owner), ()) = self.order.last()?;
-        self.entries.first_from(|(other, _, _)| other < owner).map(|(key, _)| key)
+        let ((_, heaviest_owner), ()) = self.order.last()?;
+        self.entries.first_from(|(owner, _, _)| owner < heaviest_owner).map(|(key, _)| key)
     }
 
-    /// Adds an entry that was created at `at_ms`, or updates its weight.
-    pub fn insert(&mut self, owner: O, at_ms: u64, entry: T, weight: u64) {
-        let old_weight = self.entries.insert((owner.clone(), at_ms, entry), weight).unwrap_or(0);
+    /// Adds an entry that was created at `created_at_ms`, or updates its weight.
+    pub fn insert(&mut self, owner: O, created_at_ms: u64, entry: T, weight: u64) {
+        let old_weight =
+            self.entries.insert((owner.clone(), created_at_ms, entry), weight).unwrap_or(0);
         self.update_totals(owner, old_weight, weight);
     }
 
     /// Removes an entry, if it exists.
-    pub fn remove(&mut self, owner: O, at_ms: u64, entry: T) {
-        if let Some(old_weight) = self.entries.remove(&(owner.clone(), at_ms, entry)) {
+    pub fn remove(&mut self, owner: O, created_at_ms: u64, entry: T) {
+        if let Some(old_weight) = self.entries.remove(&(owner.clone(), created_at_ms, entry)) {
             self.update_totals(owner, old_weight, 0);
         }
     }
@@ -95,8 +97,8 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
     /// Whether the totals match the entries. Used by the audit of the state.
     pub(super) fn adds_up(&self) -> bool {
         let mut rebuilt = Self::default();
-        for ((owner, at_ms, entry), weight) in self.iter() {
-            rebuilt.insert(owner.clone(), *at_ms, entry.clone(), *weight);
+        for ((owner, created_at_ms, entry), weight) in self.iter() {
+            rebuilt.insert(owner.clone(), *created_at_ms, entry.clone(), *weight);
         }
         rebuilt == *self
     }
@@ -106,12 +108,12 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
 mod tests {
     use super::*;
 
-    /// Evicts entries until the total weight is at most `weight`, and returns them.
-    fn shrink(index: &mut ByOwner<char, u32>, weight: u64) -> Vec<(char, u32)> {
+    /// Evicts entries until the total weight is at most `weight_max`, and returns them.
+    fn shrink(index: &mut ByOwner<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
         let mut evicted = Vec::new();
-        while index.weight() > weight {
-            let (owner, at_ms, entry) = *index.first_to_go().unwrap();
-            index.remove(owner, at_ms, entry);
+        while index.weight() > weight_max {
+            let (owner, created_at_ms, entry) = *index.first_to_go().unwrap();
+            index.remove(owner, created_at_ms, entry);
             assert!(index.adds_up());
             evicted.push((owner, entry));
         }

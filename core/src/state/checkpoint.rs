@@ -8,37 +8,40 @@ use yard_common::id::{AttemptNumber, NodeId, TaskIndex};
 /// The last checkpoint of a task, from which its next attempt resumes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Checkpoint {
-    /// The location of the checkpoint. Only the job interprets it.
+    /// The location of the checkpoint. Only the job interprets this text.
     #[n(0)]
     pub uri: Box<str>,
-    /// The job's progress, in its own steps.
+    /// The job's progress at the checkpoint, such as a training step.
     #[n(1)]
     pub step: u64,
-    /// The attempt that reported it.
+    /// The attempt that reported the checkpoint.
     #[n(2)]
     pub attempt: AttemptNumber,
-    /// When it was committed.
+    /// When the report was committed.
     #[n(3)]
     pub at: Stamp,
-    /// The node that reported it; `None` below feature level 10.
+    /// The node that reported the checkpoint; `None` below `feature::RESULTS`.
     #[n(4)]
     pub node: Option<NodeId>,
-    /// The checkpoint to fall back to, and its step; `None` below feature level 10.
+    /// The location and step of the checkpoint to fall back to. Always `None` below
+    /// `feature::RESULTS`.
     #[n(5)]
     pub previous: Option<(Box<str>, u64)>,
 }
 
-/// The timing of a stop that waits for a checkpoint or has a deadline. All times are in
-/// `cluster_ms`.
+/// The timing of a stop that waits for a checkpoint or has a deadline. All instants are in cluster
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StopTimes {
-    /// Present while the stop signal is held back.
+    /// The wait for a checkpoint, during which the stop signal is delayed; `None` if there is no
+    /// such wait, or it is over.
     #[n(0)]
     pub wait: Option<CheckpointWait>,
     /// The latest time at which the attempt is killed; `None` for the end of its grace period.
     #[n(1)]
     pub kill_by_ms: Option<u64>,
-    /// When these times were last sent to the nodes, which count from then by their own clocks.
+    /// When these times were last sent to the nodes. Nodes receive durations relative to this
+    /// instant, and measure them with their own clocks.
     #[n(2)]
     pub told_ms: u64,
 }
@@ -55,15 +58,15 @@ pub struct CheckpointWait {
 }
 
 impl Checkpoint {
-    /// The checkpoint to fall back to once a new one, at `uri` and `step`, replaces this one. It
-    /// must have an earlier step: a job that went back to before a checkpoint could not use it.
+    /// The location and step of the checkpoint to fall back to once a new one, at `uri` and `step`,
+    /// replaces this one. The fallback must have an earlier step: if the job went back to an
+    /// earlier step, it was unable to use the later checkpoint.
     #[must_use]
     pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {
-        let known = [Some((self.uri.clone(), self.step)), self.previous.clone()];
-        known
-            .into_iter()
-            .flatten()
-            .find(|(known_uri, known_step)| **known_uri != *uri && *known_step < step)
+        let candidates = [Some((self.uri.clone(), self.step)), self.previous.clone()];
+        candidates.into_iter().flatten().find(|(candidate_uri, candidate_step)| {
+            **candidate_uri != *uri && *candidate_step < step
+        })
     }
 }
 
@@ -75,11 +78,13 @@ impl StopTimes {
         self.wait.map(|wait| wait.until_max_ms.saturating_sub(self.told_ms))
     }
 
-    /// The job's grace period, shortened so that it ends by `kill_by_ms`.
+    /// The job's grace period, shortened so that it ends by `kill_at_ms`.
     #[must_use]
-    pub fn grace_ms(&self, wanted_ms: u64) -> u64 {
-        let signal_ms = self.wait.map_or(self.told_ms, |wait| wait.until_max_ms);
-        self.kill_by_ms.map_or(wanted_ms, |by_ms| wanted_ms.min(by_ms.saturating_sub(signal_ms)))
+    pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
+        let signal_at_ms = self.wait.map_or(self.told_ms, |wait| wait.until_max_ms);
+        self.kill_by_ms.map_or(job_grace_ms, |kill_at_ms| {
+            job_grace_ms.min(kill_at_ms.saturating_sub(signal_at_ms))
+        })
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A request that created a job is kept as long as the job. Other requests are kept for
 //! `DEDUP_LIFE_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with the
-//! most requests loses its oldest, so it cannot make another actor's retry take effect twice.
+//! most requests loses its oldest one. So a flood of requests from one actor cannot make another
+//! actor's retry take effect twice.
 
 use super::by_owner::ByOwner;
 use crate::command::{Actor, Reply};
@@ -11,7 +12,10 @@ use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, RequestId};
 
-/// Answered requests.
+/// Limits the work that eviction adds to one command.
+const EVICTIONS_PER_CALL: usize = 8;
+
+/// The deduplication table: the outcomes of earlier requests.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Dedup {
     /// Keyed by actor and request id, so equal ids of two actors do not collide.
@@ -20,53 +24,53 @@ pub struct Dedup {
     /// The requests that created no job, by age.
     #[n(1)]
     by_age: Ordered<(u64, Actor, RequestId), ()>,
-    /// The same requests by actor; `None` below feature level 3.
+    /// The same requests by actor; `None` below `feature::USER_QUOTAS`.
     #[n(2)]
     by_owner: Option<ByOwner<Actor, RequestId>>,
 }
 
-/// The answer to a request.
+/// The record of a request that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Answer {
     /// The hash of the command, to detect the reuse of an id for another command.
     #[n(0)]
     pub body: u64,
-    /// The result of the request.
+    /// The outcome of the request.
     #[n(1)]
     pub made: Made,
 }
 
-/// The result of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Made {
     /// The request created this job.
     #[n(0)]
     Job(#[n(0)] JobId),
-    /// Any other reply, with its time in `cluster_ms`.
+    /// The request created no job. Holds the cluster time at which it was applied, and its reply.
     #[n(1)]
     Other(#[n(0)] u64, #[n(1)] Reply),
 }
 
 impl Dedup {
-    /// The answer to a request.
+    /// The record of an actor's request.
     #[must_use]
     pub fn get(&self, actor: Actor, request: RequestId) -> Option<&Answer> {
         self.answers.get(&(actor, request))
     }
 
-    /// Number of remembered requests.
+    /// The number of stored requests.
     #[must_use]
     pub fn len(&self) -> usize {
         self.answers.len()
     }
 
-    /// Whether no request is remembered.
+    /// Whether no request is stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.answers.is_empty()
     }
 
-    /// All answers.
+    /// All records, by actor and request id.
     pub fn iter(&self) -> impl Iterator<Item = (&(Actor, RequestId), &Answer)> {
         self.answers.iter()
     }
@@ -83,52 +87,53 @@ impl Dedup {
 
     /// Builds the index by actor, and maintains it from now on.
     pub(crate) fn begin_owners(&mut self) {
-        let mut by_owner = ByOwner::default();
+        let mut by_actor = ByOwner::default();
         for (at_ms, actor, request) in self.by_age() {
-            by_owner.insert(*actor, *at_ms, *request, 1);
+            by_actor.insert(*actor, *at_ms, *request, 1);
         }
-        self.by_owner = Some(by_owner);
+        self.by_owner = Some(by_actor);
     }
 
-    /// Remembers an answer.
-    pub(crate) fn remember(&mut self, actor: Actor, request: RequestId, answer: Answer) {
-        if let Made::Other(at_ms, _) = answer.made {
+    /// Stores the record of a request.
+    pub(crate) fn remember(&mut self, actor: Actor, request: RequestId, record: Answer) {
+        if let Made::Other(at_ms, _) = record.made {
             self.by_age.insert((at_ms, actor, request), ());
-            if let Some(by_owner) = &mut self.by_owner {
-                by_owner.insert(actor, at_ms, request, 1);
+            if let Some(by_actor) = &mut self.by_owner {
+                by_actor.insert(actor, at_ms, request, 1);
             }
         }
-        self.answers.insert((actor, request), answer);
+        self.answers.insert((actor, request), record);
     }
 
-    /// Forgets the request that created a job.
+    /// Removes the request that created a job.
     pub(crate) fn forget_job(&mut self, actor: Actor, request: RequestId) {
         self.answers.remove(&(actor, request));
     }
 
-    /// Evicts requests that have expired or exceed the limit, a few per call.
+    /// Evicts requests that have expired or exceed the limit, at most `EVICTIONS_PER_CALL` of them.
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        for _ in 0..8 {
+        for _ in 0..EVICTIONS_PER_CALL {
             let Some((at_ms, actor, request)) = self.next_to_evict(now_ms) else { return };
             self.by_age.remove(&(at_ms, actor, request));
             self.answers.remove(&(actor, request));
-            if let Some(by_owner) = &mut self.by_owner {
-                by_owner.remove(actor, at_ms, request);
+            if let Some(by_actor) = &mut self.by_owner {
+                by_actor.remove(actor, at_ms, request);
             }
         }
     }
 
-    /// The next request to evict, if any is due.
+    /// The time, actor and id of the next request to evict, if one is due.
     fn next_to_evict(&self, now_ms: u64) -> Option<(u64, Actor, RequestId)> {
         let (oldest, ()) = self.by_age.first()?;
-        if oldest.0.saturating_add(DEDUP_LIFE_MS) <= now_ms {
+        let (oldest_at_ms, _, _) = *oldest;
+        if oldest_at_ms.saturating_add(DEDUP_LIFE_MS) <= now_ms {
             return Some(*oldest);
         }
         if self.by_age.len() <= DEDUP_ENTRIES_MAX {
             return None;
         }
-        let oldest_of_top_actor = self.by_owner.as_ref().and_then(ByOwner::first_to_go);
-        oldest_of_top_actor
+        let oldest_of_busiest_actor = self.by_owner.as_ref().and_then(ByOwner::first_to_go);
+        oldest_of_busiest_actor
             .map_or(Some(*oldest), |(actor, at_ms, request)| Some((*at_ms, *actor, *request)))
     }
 }
@@ -142,21 +147,22 @@ mod tests {
     fn the_actor_with_the_most_requests_loses_its_own_answers() {
         let ann = Actor::User(PrincipalId(1));
         let bob = Actor::User(PrincipalId(2));
-        for is_per_actor in [true, false] {
+        for has_actor_index in [true, false] {
             let mut dedup = Dedup::default();
-            if is_per_actor {
+            if has_actor_index {
                 dedup.begin_owners();
             }
-            let mut send = |actor, nth: usize| {
-                let made = Made::Other(nth as u64, Reply::Done);
-                let request = RequestId::from_u128(nth as u128);
-                dedup.remember(actor, request, Answer { body: 0, made });
-                dedup.expire(nth as u64);
+            let mut send = |actor, number: usize| {
+                let outcome = Made::Other(number as u64, Reply::Done);
+                let request = RequestId::from_u128(number as u128);
+                dedup.remember(actor, request, Answer { body: 0, made: outcome });
+                dedup.expire(number as u64);
             };
             send(bob, 0);
-            (1..=DEDUP_ENTRIES_MAX).for_each(|nth| send(ann, nth));
-            let known = |actor, nth| dedup.get(actor, RequestId::from_u128(nth)).is_some();
-            assert_eq!((known(bob, 0), known(ann, 1)), (is_per_actor, !is_per_actor));
+            (1..=DEDUP_ENTRIES_MAX).for_each(|number| send(ann, number));
+            let is_stored =
+                |actor, number| dedup.get(actor, RequestId::from_u128(number)).is_some();
+            assert_eq!((is_stored(bob, 0), is_stored(ann, 1)), (has_actor_index, !has_actor_index));
             assert_eq!(dedup.len(), DEDUP_ENTRIES_MAX);
         }
     }

@@ -19,10 +19,11 @@ impl State {
         let mut assignments = Vec::new();
         for (allocation_id, ()) in node.allocations.iter() {
             let allocation = &self.allocations[*allocation_id];
-            let shares = allocation.shares.iter().filter(|share| share.node == id);
-            assignments.extend(
-                shares.filter_map(|share| self.desired_share(*allocation_id, allocation, share)),
-            );
+            let node_assignments =
+                allocation.shares.iter().filter(|assignment| assignment.node == id);
+            assignments.extend(node_assignments.filter_map(|assignment| {
+                self.desired_share(*allocation_id, allocation, assignment)
+            }));
         }
         assignments.extend(
             node.leftovers.iter().map(|(id, leftover)| self.desired_leftover(*id, leftover)),
@@ -30,7 +31,8 @@ impl State {
         Some(Desired { fence, lease: node.lease, assignments, check: node.check })
     }
 
-    /// The lease of a pool's nodes in milliseconds.
+    /// The lease duration of a pool's nodes in milliseconds: the pool's setting, or the default if
+    /// that is 0.
     #[must_use]
     pub fn lease_ms(&self, pool: PoolId) -> u64 {
         match self.pools[pool].set.lease_ms {
@@ -39,14 +41,14 @@ impl State {
         }
     }
 
-    /// The desired assignment for a share; `None` once the share is reaped.
+    /// The entry of an assignment in its node's desired set; `None` once the assignment is reaped.
     fn desired_share(
         &self,
         id: AllocationId,
         allocation: &Allocation,
-        share: &Share,
+        assignment: &Share,
     ) -> Option<DesiredAssignment> {
-        match share.state {
+        match assignment.state {
             AssignmentState::Reaped => return None,
             AssignmentState::Preparing
             | AssignmentState::Ready
@@ -54,54 +56,58 @@ impl State {
             | AssignmentState::Exited
             | AssignmentState::Gone => (),
         }
-        let plan = &self.jobs[allocation.job].plan;
-        let lease_ms = self.lease_ms(self.nodes[share.node].pool);
-        let times = allocation.stop_times();
-        let grace_ms = allocation.grace_ms(plan.grace_ms);
+        let compiled = &self.jobs[allocation.job].plan;
+        let lease_ms = self.lease_ms(self.nodes[assignment.node].pool);
+        let stop_times = allocation.stop_times();
+        let grace_ms = allocation.grace_ms(compiled.grace_ms);
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
             AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
                 cause: allocation.cause.unwrap_or(ExitCause::StoppedWithGang),
-                grace_ms: times.map_or(grace_ms, |times| times.grace_ms(grace_ms)),
+                grace_ms: stop_times.map_or(grace_ms, |stop_times| stop_times.grace_ms(grace_ms)),
             },
         };
         Some(DesiredAssignment {
-            id: Allocation::assignment(id, share),
+            id: Allocation::assignment(id, assignment),
             job: allocation.job,
             chain: allocation.chain.clone(),
             keep: allocation.keep,
             phase,
-            isolation: plan.isolation.class,
-            // At feature level 0, changing the limit produces no new desired set, so a node would
-            // enforce an outdated limit.
-            time_limit_ms: plan.time_limit_ms.filter(|_| {
+            isolation: compiled.isolation.class,
+            // Below `feature::NODE_FAULTS`, a change of the time limit produces no new desired set.
+            // So the limit is not sent there: a node would enforce an outdated one.
+            time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
             }),
-            lease_extra_ms: Some(plan.isolation.extra_ms(lease_ms)).filter(|ms| *ms > 0),
-            checkpoint_ms: times.and_then(|times| times.wait_ms()),
+            lease_extra_ms: Some(compiled.isolation.extra_ms(lease_ms))
+                .filter(|extra_ms| *extra_ms > 0),
+            checkpoint_ms: stop_times.and_then(|stop_times| stop_times.wait_ms()),
             permit: self.permit(allocation).map(Box::new),
         })
     }
 
+    /// The permit of an allocation's task: the rungs that a trial has passed, or the batch that a
+    /// worker was granted. `None` for other jobs.
     fn permit(&self, allocation: &Allocation) -> Option<Permit> {
         let job = &self.jobs[allocation.job];
         let (task, _) = allocation.chain.tasks().next()?;
-        let rungs = job.trial(task).map(|trial| Permit::Rungs(trial.passed));
-        rungs.or_else(|| job.batch.as_ref()?.grant(task).map(Permit::Work))
+        let trial_permit = job.trial(task).map(|trial| Permit::Rungs(trial.passed));
+        trial_permit.or_else(|| job.batch.as_ref()?.grant(task).map(Permit::Work))
     }
 
-    /// The desired assignment for the leftover of an ended attempt: kill it immediately.
+    /// The entry in the desired set for the leftover of an ended attempt. It makes the agent kill
+    /// any remaining processes immediately.
     fn desired_leftover(&self, id: AssignmentId, leftover: &Leftover) -> DesiredAssignment {
-        let class = self.jobs.get(leftover.job).map(|job| job.plan.isolation.class);
+        let isolation = self.jobs.get(leftover.job).map(|job| job.plan.isolation.class);
         DesiredAssignment {
             id,
             job: leftover.job,
             chain: leftover.chain.clone(),
             keep: leftover.chain.len(),
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
-            isolation: class.unwrap_or(IsolationClass::Strict),
+            isolation: isolation.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,
             lease_extra_ms: None,
             checkpoint_ms: None,

@@ -1,9 +1,9 @@
 //! A rolling digest of the records.
 //!
-//! The running hash over replies and events detects when two coordinators decide differently. It
-//! misses a record that was corrupted in memory and not read since. So each command also hashes the
-//! next few records, cycling through the main tables. Coordinators that applied the same commands
-//! have hashed the same records, and must have the same value.
+//! `State::history_hash`, which covers replies and events, detects when two coordinators decide
+//! differently. It misses a record that was corrupted in memory and not read since. So each command
+//! also hashes the next few records, cycling through the main tables. Coordinators that applied the
+//! same commands have hashed the same records, and must have the same digest.
 
 use super::State;
 use crate::encoding::hash_on;
@@ -12,19 +12,19 @@ use crate::table::Table;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Dense, TaskRange};
 
-/// How many runs of one job are hashed per step. An array may have a million.
+/// How many task ranges of one job are hashed per step. An array may have a million ranges.
 const RUNS_PER_STEP: usize = 16;
 
 /// The position of the scan, and the hash so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Digest {
-    /// Hash of all that was scanned so far, in order.
+    /// The hash of all records that were scanned so far, in order.
     #[n(0)]
     pub value: u64,
     /// The number of complete scans.
     #[n(1)]
     pub laps: u64,
-    /// The table that is being scanned.
+    /// The index of the table that is being scanned; see `hash_next_records`.
     #[n(2)]
     table: u8,
     /// The index of the next record in that table.
@@ -55,37 +55,38 @@ impl Digest {
 
     /// Hashes a part of the next job. Returns false at the end of the table.
     fn step_job(&mut self, state: &State) -> bool {
-        let from = Dense::from_index(self.record as usize);
-        let Some((id, job)) = state.jobs.iter_from(from).next() else { return false };
-        let range = job.tasks.range();
-        // A job that has not started may have been replaced by one with fewer tasks.
-        if self.record != id.0 || self.task >= range.end() {
+        let first_id = Dense::from_index(self.record as usize);
+        let Some((id, job)) = state.jobs.iter_from(first_id).next() else { return false };
+        let all_tasks = job.tasks.range();
+        // Start again at the first task if this is another job, or if the job was replaced by one
+        // with fewer tasks, which is possible until it starts.
+        if self.record != id.0 || self.task >= all_tasks.end() {
             self.record = id.0;
             self.task = 0;
         }
-        if self.task <= range.first {
+        if self.task <= all_tasks.first {
             self.mix(&(id, &job.plan, &*job.spec, job.owner, job.workspace));
             self.mix(&(job.queue, &job.waits, job.tasks.counts(), job.state, job.revision));
-            self.task = range.first;
+            self.task = all_tasks.first;
         }
-        let rest = TaskRange::between(self.task, range.end());
-        for (run, status) in job.tasks.within(rest).take(RUNS_PER_STEP) {
-            self.mix(&(run, status));
-            self.task = run.end();
+        let unhashed_tasks = TaskRange::between(self.task, all_tasks.end());
+        for (task_range, status) in job.tasks.within(unhashed_tasks).take(RUNS_PER_STEP) {
+            self.mix(&(task_range, status));
+            self.task = task_range.end();
         }
-        if self.task >= range.end() {
+        if self.task >= all_tasks.end() {
             self.record = id.0 + 1;
             self.task = 0;
         }
         true
     }
 
-    /// Skips the rest of the table that is being scanned.
+    /// Returns a digest that skips the rest of the table that is being scanned.
     pub(crate) fn at_next_table(self) -> Digest {
         Digest { table: (self.table + 1) % TABLES, record: 0, task: 0, ..self }
     }
 
-    /// Hashes the next few records.
+    /// Hashes the next few records, and returns the updated digest.
     #[must_use]
     pub(crate) fn advanced(mut self, state: &State) -> Digest {
         for _ in 0..DIGEST_RECORDS_PER_APPLY {

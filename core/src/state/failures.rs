@@ -1,7 +1,8 @@
 //! The nodes on which a job's attempts have failed.
 //!
-//! Later attempts go to other nodes, as long as any are free. A job records a few nodes, and not
-//! each task, so that a million failed tasks take no more memory than one.
+//! Later attempts are placed on other nodes, as long as any are free. A job has one record for each
+//! of a few nodes, and not one for each task, so that a million failed tasks take no more memory
+//! than one.
 //!
 //! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
 //! time, the job is blamed.
@@ -11,7 +12,7 @@ use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, NodeId, TaskIndex, TaskRange};
 
-/// The nodes on which attempts of a job failed, the latest last.
+/// The nodes on which attempts of a job failed, ordered by their last failure, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Failures(#[n(0)] Vec<Failure>);
@@ -31,7 +32,7 @@ pub struct Failure {
     /// The cause of the failure.
     #[n(3)]
     pub cause: ExitCause,
-    /// The time of the failure, in `cluster_ms`.
+    /// The time of the last failure, in cluster time.
     #[n(4)]
     pub at_ms: u64,
     /// The number of consecutive tasks that failed on the node.
@@ -40,7 +41,7 @@ pub struct Failure {
     /// Whether tasks of the job have succeeded elsewhere since the first of these failures.
     #[n(6)]
     pub elsewhere: bool,
-    /// Whether the failure has been counted against the node.
+    /// Whether the failure has been blamed on the node, which happens at most once.
     #[n(7)]
     pub counted: bool,
 }
@@ -53,7 +54,7 @@ impl Failure {
 }
 
 impl Failures {
-    /// One record per node, the latest last.
+    /// One record per node, ordered by its last failure, oldest first.
     #[must_use]
     pub fn all(&self) -> &[Failure] {
         &self.0
@@ -62,15 +63,15 @@ impl Failures {
     /// The only node on which the job's tasks fail repeatedly. `None` if there are several, because
     /// then the job is at fault.
     fn sole_failing_node(&self, now_ms: u64) -> Option<&Failure> {
-        let fails =
+        let fails_repeatedly =
             |record: &&Failure| record.in_a_row >= FAILURES_IN_A_ROW && record.is_fresh(now_ms);
-        let mut failing = self.0.iter().filter(fails);
+        let mut failing = self.0.iter().filter(fails_repeatedly);
         failing.next().filter(|_| failing.next().is_none())
     }
 
-    /// The node that the job must avoid, because its tasks fail only there. The job must have
-    /// succeeded elsewhere, or have running tasks, which are either doing better or will show that
-    /// the job is at fault.
+    /// The node that the job should avoid, because its tasks fail repeatedly on that node only.
+    /// This requires that the job has succeeded elsewhere, or has running tasks: those will either
+    /// succeed, or fail and so show that the job is at fault.
     #[must_use]
     pub fn bad_node(&self, now_ms: u64, has_running_tasks: bool) -> Option<NodeId> {
         self.sole_failing_node(now_ms)
@@ -94,8 +95,8 @@ impl Failures {
         });
     }
 
-    /// Blames an attempt's failure on `culprit`. Removes and returns that attempt's failures on
-    /// other nodes.
+    /// Removes and returns an attempt's failures on all nodes except `culprit`, the node that
+    /// caused them.
     pub(crate) fn acquit(
         &mut self,
         task: TaskIndex,
@@ -108,8 +109,8 @@ impl Failures {
         self.0.extract_if(.., is_secondary).collect()
     }
 
-    /// Records that tasks succeeded on a node. This clears the node's record, unless it is about
-    /// another task that still `waits` for its next attempt. Returns the failures on other nodes
+    /// Records that tasks succeeded on a node. This removes the node's record, unless the record is
+    /// about another task for which `awaits_retry` is true. Returns the failures on other nodes
     /// that can now be blamed on those nodes: failures of the same task, or repeated failures on a
     /// single node.
     pub(crate) fn settle(
@@ -117,10 +118,10 @@ impl Failures {
         now_ms: u64,
         node: NodeId,
         tasks: TaskRange,
-        waits: impl Fn(TaskIndex) -> bool,
+        awaits_retry: impl Fn(TaskIndex) -> bool,
     ) -> Vec<Failure> {
         self.0.retain(|record| {
-            record.node != node || !tasks.contains(record.task) && waits(record.task)
+            record.node != node || !tasks.contains(record.task) && awaits_retry(record.task)
         });
         let sole_failing_node = self.sole_failing_node(now_ms).map(|record| record.node);
         let mut blamed = Vec::new();

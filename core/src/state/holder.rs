@@ -1,4 +1,4 @@
-//! Workspaces, experiments, pools, queues and mounts.
+//! The objects that organize a cluster: workspaces, experiments, pools, queues and volumes.
 
 use crate::command::{
     Incapacity, Inventory, PathCheck, PathResult, PoolChange, QueueChange, Setup, SetupId,
@@ -9,13 +9,13 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::WorkspaceId;
 
-/// A tenancy boundary.
+/// A workspace: the tenant that owns jobs, experiments, volumes and secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Workspace {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// The number of jobs in the state, including finished ones.
+    /// The number of the workspace's jobs in the state, including finished ones.
     #[n(1)]
     pub jobs: u64,
     /// The number of experiments, volumes and secrets in the workspace.
@@ -26,14 +26,14 @@ pub struct Workspace {
 /// A named group of jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Experiment {
-    /// Its workspace.
+    /// The workspace that owns the experiment.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name within the workspace.
+    /// The experiment's name within the workspace.
     #[n(1)]
     pub name: Box<str>,
-    /// The number of jobs in the state, including finished ones. The experiment is removed with its
-    /// last job.
+    /// The number of the experiment's jobs in the state, including finished ones. The experiment is
+    /// removed with its last job.
     #[n(2)]
     pub jobs: u64,
 }
@@ -50,8 +50,8 @@ pub struct Pool {
     /// The number of nodes.
     #[n(2)]
     pub nodes: u32,
-    /// The smallest of the pool's nodes and, if it is managed, of its shapes; `None` if it has
-    /// neither.
+    /// The size of the smallest of the pool's nodes and, if it is managed, of its shapes; `None` if
+    /// it has neither.
     #[n(3)]
     pub floor: Option<Floor>,
     /// The setup that the pool's nodes run before they accept jobs.
@@ -62,7 +62,7 @@ pub struct Pool {
     #[n(5)]
     #[cbor(default)]
     pub setup_id: SetupId,
-    /// The sizes of the pool's nodes and shapes, sorted; `None` below feature level 1.
+    /// The sizes of the pool's nodes and shapes, sorted; `None` below `feature::NODE_FAULTS`.
     #[n(6)]
     pub sizes: Option<Vec<Size>>,
     /// The capabilities that nodes need for the pool's volumes, sorted; `None` if the pool has no
@@ -72,7 +72,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The resources that a group holds per node in this pool, unless the job takes whole nodes.
+    /// The resources that a group (role) of a job holds per node in this pool, unless the job takes
+    /// whole nodes.
     #[must_use]
     pub fn amounts_of(&self, group: &Group) -> Amounts {
         match &self.sizes {
@@ -81,21 +82,22 @@ impl Pool {
         }
     }
 
-    /// Whether a node with this inventory has not completed its setup. For a node of a managed
-    /// pool, that includes the start of its agent: a job that was placed earlier might never start.
+    /// Whether a node with this inventory has yet to complete its setup. For a node of a managed
+    /// pool (`is_managed`), setup includes the start of its agent: a job that was placed earlier
+    /// might never start.
     #[must_use]
-    pub fn is_setup_due(&self, inventory: &Inventory, is_machine: bool) -> bool {
-        let done = |stage| stage == SetupStage::Done;
-        let report =
-            inventory.setup.filter(|report| report.id == self.setup_id && done(report.stage));
-        (self.setup.is_some() && report.is_none())
-            || (is_machine && inventory.capabilities.is_none())
+    pub fn is_setup_due(&self, inventory: &Inventory, is_managed: bool) -> bool {
+        let completion_report = inventory
+            .setup
+            .filter(|report| report.id == self.setup_id && report.stage == SetupStage::Done);
+        (self.setup.is_some() && completion_report.is_none())
+            || (is_managed && inventory.capabilities.is_none())
     }
 
-    /// The checks for the mounts that the pool requires on its nodes.
+    /// The path checks for the file systems that the pool requires to be mounted on its nodes.
     pub fn looks(&self) -> impl Iterator<Item = PathCheck> {
-        let needs = self.set.needs.iter().flatten();
-        needs.map(|path| PathCheck {
+        let required_mounts = self.set.needs.iter().flatten();
+        required_mounts.map(|path| PathCheck {
             path: path.as_str().into(),
             login: None,
             mounted: true,
@@ -103,7 +105,8 @@ impl Pool {
         })
     }
 
-    /// The required mounts that a node with this inventory lacks, or has not checked yet.
+    /// The required mounts that a node with this inventory lacks, each with the result of its
+    /// check; the result is `None` if the node has not run the check yet.
     pub fn unmet(
         &self,
         inventory: &Inventory,
@@ -132,7 +135,8 @@ impl Pool {
         self.able.iter().flatten().any(|name| **name == *capability::SAVE)
     }
 
-    /// Whether a node with this inventory must get no new work, for a reason other than its setup.
+    /// Whether a node with this inventory must get no new work, because it has a blocking health
+    /// condition, or lacks a mount or capability that the pool requires. Setup is not considered.
     #[must_use]
     pub fn is_unwell(&self, inventory: &Inventory) -> bool {
         inventory.is_unwell()
@@ -150,21 +154,21 @@ pub struct Queue {
     /// The settings that operators have chosen.
     #[n(1)]
     pub set: QueueChange,
-    /// The number of jobs in the state, including finished ones.
+    /// The number of the queue's jobs in the state, including finished ones.
     #[n(2)]
     pub jobs: u64,
 }
 
-/// A volume definition.
+/// A named volume of a workspace.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Mount {
-    /// Its workspace.
+    /// The workspace that owns the volume.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its name within the workspace.
+    /// The volume's name within the workspace.
     #[n(1)]
     pub name: Box<str>,
-    /// The definition, as canonical text. It contains no secret.
+    /// The volume's definition, as canonical text. It contains no secret value.
     #[n(2)]
     pub definition: Box<str>,
 }

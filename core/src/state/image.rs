@@ -11,7 +11,7 @@ use yard_common::image::Digest;
 /// digest for the same attempt number.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImagePins {
-    /// Each digest with the first attempt that used it, in order; never empty.
+    /// Each digest with the first attempt that used it, in the order of the attempts; never empty.
     #[n(0)]
     pub runs: Vec<(AttemptNumber, Digest)>,
     /// The last attempt whose digest is pinned.
@@ -20,13 +20,13 @@ pub struct ImagePins {
 }
 
 impl Job {
-    /// The digest of an attempt; `None` if no node has resolved it yet. Once pinned, it does not
-    /// change.
+    /// The image digest of an attempt; `None` if no node has resolved it yet. A pinned digest does
+    /// not change.
     #[must_use]
     pub fn image_of(&self, attempt: AttemptNumber) -> Option<Digest> {
         let pins = self.image.as_deref().filter(|pins| attempt <= pins.last)?;
-        let run = pins.runs.iter().rev().find(|(from, _)| *from <= attempt);
-        run.or(pins.runs.first()).map(|(_, digest)| *digest)
+        let pin = pins.runs.iter().rev().find(|(first_attempt, _)| *first_attempt <= attempt);
+        pin.or(pins.runs.first()).map(|(_, digest)| *digest)
     }
 
     /// Pins the digest that a node resolved for an attempt. The first report wins.
@@ -34,17 +34,18 @@ impl Job {
         if self.image_of(attempt).is_some() {
             return;
         }
-        let mut runs = self.image.take().map_or(Vec::new(), |pins| pins.runs);
-        if runs.last().is_none_or(|(_, last)| *last != digest) {
-            runs.push((attempt, digest));
+        let mut digests = self.image.take().map_or(Vec::new(), |pins| pins.runs);
+        if digests.last().is_none_or(|(_, last_digest)| *last_digest != digest) {
+            digests.push((attempt, digest));
         }
-        runs.drain(..runs.len().saturating_sub(IMAGE_PINS_MAX));
-        self.image = Some(Box::new(ImagePins { runs, last: attempt }));
+        digests.drain(..digests.len().saturating_sub(IMAGE_PINS_MAX));
+        self.image = Some(Box::new(ImagePins { runs: digests, last: attempt }));
     }
 }
 
 impl Allocation {
-    /// The allocation's attempt. Tasks with an image are never chained, so there is only one.
+    /// The number of the allocation's first attempt. Tasks with an image are never chained, so
+    /// their allocations have only that attempt.
     #[must_use]
     pub fn attempt(&self) -> Option<AttemptNumber> {
         self.chain.tasks().next().map(|(_, attempt)| attempt)
@@ -76,41 +77,49 @@ impl State {
     pub fn earlier_image_of(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
         let job = self.jobs.get(allocation.job)?;
-        let before = allocation.attempt()?.0.checked_sub(1).filter(|before| *before > 0)?;
-        job.image_of(AttemptNumber(before).min(job.image.as_ref()?.last))
+        let previous_attempt = allocation
+            .attempt()?
+            .0
+            .checked_sub(1)
+            .filter(|previous_attempt| *previous_attempt > 0)?;
+        job.image_of(AttemptNumber(previous_attempt).min(job.image.as_ref()?.last))
     }
 
-    /// The node that resolves the image reference for all allocations with the same job and attempt
-    /// number as this one: the first node of the first task that is preparing.
+    /// The node, with its allocation, that resolves the image reference on behalf of all
+    /// allocations with the same job and attempt number as `id`. It is the first node of the first
+    /// such task that is preparing.
     #[must_use]
     pub fn image_resolver(&self, id: AllocationId) -> Option<(AllocationId, NodeId)> {
-        let own = self.allocations.get(id)?;
-        let mut tasks = self.jobs.get(own.job)?.tasks.iter();
+        let allocation = self.allocations.get(id)?;
+        let mut tasks = self.jobs.get(allocation.job)?.tasks.iter();
         tasks.find_map(|(_, status)| {
-            let Phase::Preparing(id) = status.phase else { return None };
-            let first =
-                self.allocations.get(id).filter(|other| other.attempt() == own.attempt())?;
-            Some((id, first.shares.first()?.node))
+            let Phase::Preparing(resolver_id) = status.phase else { return None };
+            let resolver = self
+                .allocations
+                .get(resolver_id)
+                .filter(|other| other.attempt() == allocation.attempt())?;
+            Some((resolver_id, resolver.shares.first()?.node))
         })
     }
 
-    /// The image of a job that names none, if all pools that the job can use have the same default.
+    /// The image for a job that specifies no image; `None` unless all pools that the job can use
+    /// have the same default.
     #[must_use]
     pub fn default_image(&self, pool: Option<PoolId>, queue: QueueId) -> Option<&str> {
-        let allowed = &self.queues.get(queue)?.set.pools;
+        let queue_pools = &self.queues.get(queue)?.set.pools;
         let pools = self.pools.iter().filter(|(id, candidate)| match pool {
-            Some(named) => *id == named,
-            None if allowed.is_empty() => candidate.nodes > 0 || candidate.set.image.is_some(),
-            None => allowed.contains(id),
+            Some(requested_pool) => *id == requested_pool,
+            None if queue_pools.is_empty() => candidate.nodes > 0 || candidate.set.image.is_some(),
+            None => queue_pools.contains(id),
         });
         let mut images = pools.map(|(_, pool)| pool.set.image.as_deref());
-        let first = images.next()??;
-        images.all(|image| image == Some(first)).then_some(first)
+        let first_image = images.next()??;
+        images.all(|image| image == Some(first_image)).then_some(first_image)
     }
 
     /// The registry credentials that operators have set, by host.
     pub fn registry_logins(&self) -> impl Iterator<Item = (&str, &Secret)> {
-        let logins = self.secrets.range(SecretName::of_registry("")..);
-        logins.map(|(key, secret)| (&*key.name, secret))
+        let credentials = self.secrets.range(SecretName::of_registry("")..);
+        credentials.map(|(key, secret)| (&*key.name, secret))
     }
 }

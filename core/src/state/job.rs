@@ -38,16 +38,17 @@ pub struct Job {
     /// The compiled job. Shared between clones of the state, as it rarely changes.
     #[n(4)]
     pub plan: Shared<JobPlan>,
-    /// The id of the job's interned shape.
+    /// The id of the job's interned resource request.
     #[n(5)]
     pub shape: ShapeId,
     /// The canonical text of the job spec.
     #[n(6)]
     pub spec: Shared<Box<str>>,
-    /// The request that created the job.
+    /// The id of the submit request that created the job.
     #[n(7)]
     pub request: RequestId,
-    /// Incremented by each change, so that a replacement can detect a concurrent one.
+    /// Incremented by each change, so that a request to replace the job can detect a concurrent
+    /// change.
     #[n(8)]
     pub revision: u32,
     /// When the job was submitted.
@@ -56,7 +57,7 @@ pub struct Job {
     /// When the job finished.
     #[n(10)]
     pub ended: Option<Stamp>,
-    /// Its tasks.
+    /// The status of each of the job's tasks.
     #[n(11)]
     pub tasks: Tasks,
     /// The number of allocations that the job's tasks hold.
@@ -65,10 +66,10 @@ pub struct Job {
     /// The conditions that block the whole job.
     #[n(12)]
     pub waits: Waits,
-    /// The state that was last sent to watchers. It follows from the task counts.
+    /// The job state that was last published in an event. It follows from the task counts.
     #[n(13)]
     pub state: JobState,
-    /// The most recent cancellations, the latest last.
+    /// The most recent cancellations, oldest first.
     #[n(15)]
     pub cancels: Vec<Cancel>,
     /// The average duration of an array's tasks, once some have finished.
@@ -77,8 +78,8 @@ pub struct Job {
     /// The nodes on which attempts have failed.
     #[n(17)]
     pub failures: Option<Failures>,
-    /// The bytes that count against the owner's quota until the job finishes. `None` for a job from
-    /// before feature level 3.
+    /// The bytes that count against the owner's quota until the job finishes. `None` for a job that
+    /// was submitted below `feature::USER_QUOTAS`.
     #[n(18)]
     pub bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
@@ -87,17 +88,17 @@ pub struct Job {
     /// The pinned image digests; `None` if the job has no image, or no node has resolved it yet.
     #[n(20)]
     pub image: Option<Box<ImagePins>>,
-    /// New attempts get higher numbers than this: the cluster was restored, and lower ones may have
-    /// been used after the backup. None below feature level 12.
+    /// Set by a restore: new attempts get numbers above this one, because the numbers up to it may
+    /// have been used after the backup. Always `None` below `feature::OPERATIONS`.
     #[n(21)]
     pub attempt_floor: Option<AttemptNumber>,
-    /// Its trials, if it is a search.
+    /// The job's trials, if it is a search.
     #[n(22)]
     pub search: Option<Box<Search>>,
-    /// Its work queue, if it is a batch scoring job.
+    /// The job's work queue, if it is a batch scoring job.
     #[n(23)]
     pub batch: Option<Box<WorkQueue>>,
-    /// Why a policy last stopped one of its attempts.
+    /// Why a scheduling policy, such as preemption, last stopped one of the job's attempts.
     #[n(24)]
     pub eviction: Option<Box<Eviction>>,
 }
@@ -114,7 +115,7 @@ pub struct Cancel {
     /// The cancelled tasks.
     #[n(0)]
     pub tasks: TaskRange,
-    /// Who cancelled them.
+    /// The actor that cancelled the tasks.
     #[n(1)]
     pub by: Actor,
     /// The reason given, which may be empty.
@@ -125,22 +126,23 @@ pub struct Cancel {
 /// The conditions that block a whole job from starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Waits {
-    /// The reason, if the job is held.
+    /// The reason, if a user or the cluster has put the job on hold.
     #[n(0)]
     pub held: Option<Box<str>>,
     /// The reason, if the job is suspended.
     #[n(1)]
     pub suspended: Option<Box<str>>,
-    /// The earliest start, in `cluster_ms`; 0 for any time.
+    /// The earliest start, in cluster time; 0 if the job may start at any time.
     #[n(2)]
     pub until_ms: u64,
-    /// The number of unfinished dependencies, without those that are awaited by index.
+    /// The number of unfinished jobs that this job depends on as a whole. Dependencies between the
+    /// tasks of two arrays, index by index, are not counted.
     #[n(3)]
     pub jobs: u32,
 }
 
 impl Waits {
-    /// Whether something keeps the job from being started.
+    /// Whether at least one condition blocks the job.
     #[must_use]
     pub fn any(&self) -> bool {
         self.held.is_some() || self.suspended.is_some() || self.until_ms > 0 || self.jobs > 0
@@ -148,7 +150,7 @@ impl Waits {
 }
 
 impl Job {
-    /// What the job itself counts against quotas until it finishes, in addition to its tasks'
+    /// The quota that the job record itself uses until the job finishes, in addition to its tasks'
     /// resources.
     #[must_use]
     pub fn holding(&self) -> Holding {
@@ -161,64 +163,67 @@ impl Job {
         weight_of(&self.spec) + self.plan.trial_bytes()
     }
 
-    /// The weight of the finished job in its owner's retention, in bytes. The minimum lets one
-    /// measure limit both the number and the size of jobs. If a separate limit on the number
-    /// evicted from the owner with the most bytes, one large job among many small ones would be
-    /// evicted as soon as it finished.
+    /// The weight of the finished job, in bytes, which decides whose finished jobs are evicted
+    /// first.
+    ///
+    /// The minimum weight lets this one measure limit both the number and the size of retained
+    /// jobs. A separate limit on their number would evict from the owner with the most bytes, so
+    /// one large job among many small ones would be evicted as soon as it finished.
     #[must_use]
     pub fn weight_once_ended(&self) -> u64 {
         self.weight().max(ENDED_JOB_BYTES_LEAST)
     }
 
     /// Whether the job mounts the volume with this name in its workspace. Searches the canonical
-    /// text, which gives the same result in every version; a role with that name may match too.
+    /// text of the spec, so that every program version gets the same result. A role with that name
+    /// may match too.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
-        let mut needs = self.plan.shape.place.needs.iter().flatten();
-        needs.any(|need| need.starts_with("mount."))
-            && self
-                .spec
-                .split_once("\"mounts\":[")
-                .is_some_and(|(_, rest)| rest.contains(&format!("{{\"name\":\"{name}\",")))
+        let mut required_capabilities = self.plan.shape.place.needs.iter().flatten();
+        required_capabilities.any(|capability| capability.starts_with("mount."))
+            && self.spec.split_once("\"mounts\":[").is_some_and(|(_, mounts_text)| {
+                mounts_text.contains(&format!("{{\"name\":\"{name}\","))
+            })
     }
 
     /// The state that follows from the counts of the tasks.
     #[must_use]
     pub fn derived_state(&self) -> JobState {
         let counts = self.tasks.counts();
-        let has = |state| counts.of(state) > 0;
+        let has_task_in = |state| counts.of(state) > 0;
         if counts.ended() == self.tasks.range().len {
             return if self.plan.reports_progress() {
                 self.state_by_result()
-            } else if has(TaskState::Failed) {
+            } else if has_task_in(TaskState::Failed) {
                 JobState::Failed
-            } else if has(TaskState::Cancelled) {
+            } else if has_task_in(TaskState::Cancelled) {
                 JobState::Cancelled
             } else {
                 JobState::Succeeded
             };
         }
-        if has(TaskState::Running) {
+        if has_task_in(TaskState::Running) {
             JobState::Running
-        } else if has(TaskState::Stopping) {
+        } else if has_task_in(TaskState::Stopping) {
             JobState::Stopping
-        } else if has(TaskState::Preparing) {
+        } else if has_task_in(TaskState::Preparing) {
             JobState::Preparing
         } else {
             JobState::Queued
         }
     }
 
-    /// The final state of a search or a batch scoring job, which does not need all its tasks.
+    /// The final state of a search or a batch scoring job. Such a job can succeed even if some of
+    /// its tasks do not.
     fn state_by_result(&self) -> JobState {
         let all_tasks = self.tasks.range();
-        let failed = self.tasks.counts().of(TaskState::Failed);
-        if self.batch.as_ref().is_some_and(|queue| queue.is_merged) {
+        let failed_count = self.tasks.counts().of(TaskState::Failed);
+        if self.batch.as_ref().is_some_and(|work_queue| work_queue.is_merged) {
             JobState::Succeeded
         } else if self.cancels.iter().any(|cancel| cancel.tasks == all_tasks) {
             JobState::Cancelled
         } else if self.best_trial().is_some()
-            && failed < all_tasks.len
+            && failed_count < all_tasks.len
             && !self.has_failed_too_often()
         {
             JobState::Succeeded
@@ -227,13 +232,14 @@ impl Job {
         }
     }
 
-    /// Whether the job keeps a task out of its queue.
+    /// Whether a task must stay blocked, because the whole job is blocked or the task awaits a
+    /// decision of its search.
     #[must_use]
     pub fn is_blocked(&self, task: TaskIndex) -> bool {
         self.waits.any() || self.awaits_search(task)
     }
 
-    /// Remembers who cancelled tasks.
+    /// Records a cancellation, and drops the oldest one if the list is full.
     pub(crate) fn note_cancel(&mut self, cancel: Cancel) {
         if self.cancels.len() >= CANCELS_KEPT_MAX {
             self.cancels.remove(0);
@@ -254,20 +260,21 @@ impl Job {
         limit.is_some_and(|limit| self.tasks.counts().of(TaskState::Failed) >= limit.max(1))
     }
 
-    /// The node that the job avoids while there are others, because its tasks fail there.
+    /// The node on which the job's tasks keep failing. The job avoids it if other nodes are
+    /// available.
     #[must_use]
     pub fn bad_node(&self, now_ms: u64) -> Option<NodeId> {
         self.failures.as_ref()?.bad_node(now_ms, self.allocations > 0)
     }
 
-    /// The job's position in its queue.
+    /// The job's key in the pending index, which gives its position in its queue.
     #[must_use]
     pub fn place(&self, id: JobId) -> PendingKey {
         PendingKey { queue: self.queue, rank: rank(self.plan.priority), job: id }
     }
 }
 
-/// Sorts high priorities first.
+/// Maps a priority to a number that sorts high priorities first.
 fn rank(priority: i32) -> u32 {
     i32::MAX.abs_diff(priority)
 }
@@ -275,10 +282,10 @@ fn rank(priority: i32) -> u32 {
 /// The position of a job in its queue: higher priority first, then in order of submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PendingKey {
-    /// Its queue.
+    /// The job's queue.
     #[n(0)]
     pub queue: QueueId,
-    /// Decreases as the priority increases.
+    /// A number that decreases as the job's priority increases.
     #[n(1)]
     pub rank: u32,
     /// The job. Ids increase in order of submission.

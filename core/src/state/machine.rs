@@ -12,7 +12,7 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
 use yard_common::state::{NodeState, TaskState};
 
-/// Indexes into [`State::machines`]. Apply keeps them consistent with the records.
+/// Indexes into [`State::machines`]. `State::apply` keeps them consistent with the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MachineIndex {
     /// All records, by name.
@@ -21,7 +21,7 @@ pub struct MachineIndex {
     /// The machines that are not deleted, by pool.
     #[n(1)]
     pub live: Ordered<(PoolId, MachineId), ()>,
-    /// The deleted machines, by the `cluster_ms` of their deletion.
+    /// The deleted machines, by the cluster time of their deletion.
     #[n(2)]
     pub deleted: Ordered<(u64, MachineId), ()>,
 }
@@ -33,7 +33,7 @@ impl State {
         ids.filter_map(|((_, id), ())| Some((*id, self.machines.get(id)?)))
     }
 
-    /// The machine with a name, even if it is deleted.
+    /// The machine with this name, even if it is deleted.
     #[must_use]
     pub fn machine_named(&self, name: &str) -> Option<(MachineId, &Machine)> {
         let id = self.machine_index.names.get_by(|key| (**key).cmp(name))?;
@@ -46,7 +46,7 @@ impl State {
         self.machines.get(&node.machine?)
     }
 
-    /// The principal of the service with a name.
+    /// The principal of the service with this name.
     #[must_use]
     pub fn service_named(&self, name: &str) -> Option<PrincipalId> {
         self.principals.find(name).filter(|id| self.services.contains(id))
@@ -58,7 +58,7 @@ impl State {
         pools.filter(move |(_, pool)| pool.settings.provider == service).map(|(id, _)| *id)
     }
 
-    /// How the new machines of a pool are bought.
+    /// How the new machines of a pool are bought: as spot machines, for example.
     #[must_use]
     pub fn capacity_of(&self, pool: PoolId) -> Capacity {
         self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity)
@@ -72,35 +72,41 @@ impl State {
 
     /// How many more machines a pool may order now.
     ///
-    /// VMs that are down do not count toward `max`, but a pool never has more than twice `max`
-    /// machines, so a provider that cannot delete does not accumulate them.
+    /// Machines whose VMs are down do not count toward the pool's `max`. But a pool never has more
+    /// than twice `max` machines, so that they do not accumulate while a provider is unable to
+    /// delete them.
     #[must_use]
     pub fn order_room(&self, pool: PoolId) -> u32 {
         let max = self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
-        let mut counted = 0;
-        let mut live = 0;
+        let mut toward_max_count = 0;
+        let mut live_count = 0;
         for (_, machine) in self.machines_of(pool) {
-            counted += u32::from(machine.counts_toward_max());
-            live += 1;
+            toward_max_count += u32::from(machine.counts_toward_max());
+            live_count += 1;
         }
-        let cluster_capacity = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
-        max.saturating_sub(counted).min((2 * max).saturating_sub(live)).min(cluster_capacity)
+        let cluster_headroom = MACHINES_MAX.saturating_sub(self.machine_index.live.len()) as u32;
+        max.saturating_sub(toward_max_count)
+            .min((2 * max).saturating_sub(live_count))
+            .min(cluster_headroom)
     }
 
-    /// The time and cost of all machines that a pool ever had, up to `now_ms` in `cluster_ms`.
+    /// The time and cost of all machines that a pool ever had, up to the cluster time `now_ms`.
     #[must_use]
     pub fn machine_time(&self, pool: PoolId, now_ms: u64) -> MachineTime {
-        let past = self.managed_pools.get(&pool).map(|pool| pool.past).unwrap_or_default();
-        self.machines_of(pool).fold(past, |sum, (_, machine)| sum.plus(machine.time(now_ms)))
+        let deleted_machines_time =
+            self.managed_pools.get(&pool).map(|pool| pool.past).unwrap_or_default();
+        self.machines_of(pool)
+            .fold(deleted_machines_time, |sum, (_, machine)| sum.plus(machine.time(now_ms)))
     }
 
-    /// The job that a machine was ordered for, if that is a gang and still waits.
+    /// The job that a machine was ordered for, if that job is a gang and still has a queued task.
     #[must_use]
     pub fn waiting_gang(&self, machine: &Machine) -> Option<JobId> {
         machine.gang.filter(|job| self.has_queued_tasks(*job))
     }
 
-    /// The gangs that still wait, and whose orders in a pool have failed.
+    /// The failure records of the gangs that are still queued, and whose orders in a pool have
+    /// failed.
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
@@ -112,31 +118,33 @@ impl State {
         self.jobs.get(job).is_some_and(|job| job.tasks.counts().of(TaskState::Queued) > 0)
     }
 
-    /// The evidence that VMs of a shape lack GPUs: the machine that was measured, or else a new one
-    /// that has no GPUs at all.
+    /// Evidence that the VMs of a shape have fewer GPUs than expected. It names the machine on
+    /// which the shape was measured, or else a ready machine of that shape that has no GPUs at all.
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
-        let managed = self.managed_pools.get(&pool)?;
-        let expected = managed.estimate(shape)?.gpus;
-        let facts = &managed.shapes[managed.shape_position(shape)?];
-        let source = facts.source.as_ref();
-        let found = source.map_or(facts.measured.as_ref()?.gpus, |source| source.devices);
-        if found < expected {
+        let managed_pool = self.managed_pools.get(&pool)?;
+        let expected_gpus = managed_pool.estimate(shape)?.gpus;
+        let shape_record = &managed_pool.shapes[managed_pool.shape_position(shape)?];
+        let source = shape_record.source.as_ref();
+        let measured_gpus =
+            source.map_or(shape_record.measured.as_ref()?.gpus, |source| source.devices);
+        if measured_gpus < expected_gpus {
             let machine = source.map(|source| source.name.clone()).unwrap_or_default();
-            return Some(MissingGpus { machine, expected, found });
+            return Some(MissingGpus { machine, expected: expected_gpus, found: measured_gpus });
         }
         let (_, machine) = self.machines_of(pool).find(|(_, machine)| {
             let node = machine.node.map(|node| &self.nodes[node]);
-            expected > 0
+            expected_gpus > 0
                 && *machine.offering.shape == *shape
                 && machine.ready_ms.is_some()
                 && node.is_some_and(|node| !node.setup_due && node.facts.devices.is_empty())
         })?;
-        Some(MissingGpus { machine: machine.name.clone(), expected, found: 0 })
+        Some(MissingGpus { machine: machine.name.clone(), expected: expected_gpus, found: 0 })
     }
 
-    /// Whether `Delete` without `force` is accepted: the machine never joined, its node is lost, or
-    /// it has drained, saved its results and left the arbiter set.
+    /// Whether `ProvisionCommand::Delete` is accepted without `force`: the machine never joined,
+    /// its node is lost, or it has drained, evacuated its outputs and logs, and left the arbiter
+    /// set.
     #[must_use]
     pub fn may_delete(&self, machine: &Machine) -> bool {
         if machine.phase >= MachinePhase::Deleting {
@@ -147,18 +155,21 @@ impl State {
         if node.state == NodeState::Lost {
             return true;
         }
-        // An agent that never connected has run nothing, and cannot answer.
-        let is_saved = !node.has_connected()
+        // An agent that never connected has run nothing, and cannot report an evacuation.
+        let is_evacuated = !node.has_connected()
             || node.facts.evacuation.as_ref().is_some_and(|evacuation| {
                 evacuation.drain == machine.drains && evacuation.unsaved.is_none()
             });
-        let idle_from_ms = machine.phase_ms.max(machine.idle_since_ms.unwrap_or(0));
+        let idle_since_ms = machine.phase_ms.max(machine.idle_since_ms.unwrap_or(0));
         let has_left_arbiters =
-            !self.rolls.names(id) || idle_from_ms + ARBITER_EXIT_MS <= self.now_ms();
-        machine.phase == MachinePhase::Draining && node.is_idle() && is_saved && has_left_arbiters
+            !self.rolls.names(id) || idle_since_ms + ARBITER_EXIT_MS <= self.now_ms();
+        machine.phase == MachinePhase::Draining
+            && node.is_idle()
+            && is_evacuated
+            && has_left_arbiters
     }
 
-    /// The machine that may join under a name with a token.
+    /// The id of the machine with this name, if it may join with this token and secret.
     ///
     /// Jobs can read first-boot data, so the token stops working once the machine's agent has
     /// connected. Until then a join can be repeated, for example after a lost reply and a reboot.
@@ -178,23 +189,26 @@ impl State {
 }
 
 impl Node {
-    /// The fraction of the node that a share holds, in thousandths: of its GPUs or its CPUs,
+    /// The fraction of the node that an assignment holds, in thousandths: of its GPUs or its CPUs,
     /// whichever is greater, and at least 1.
     #[must_use]
-    pub fn permille_of(&self, share: &Share) -> u64 {
-        let gpu_parts = self.facts.devices.len() as u64 * u64::from(GPU_PARTS);
-        let gpus = 1_000 * share.gpus.total_parts() / gpu_parts.max(1);
-        let cpus = 1_000 * share.amounts.cpu_milli / self.facts.amounts.cpu_milli.max(1);
-        gpus.max(cpus).max(1)
+    pub fn permille_of(&self, assignment: &Share) -> u64 {
+        let node_gpu_parts = self.facts.devices.len() as u64 * u64::from(GPU_PARTS);
+        let gpu_permille = 1_000 * assignment.gpus.total_parts() / node_gpu_parts.max(1);
+        let cpu_permille =
+            1_000 * assignment.amounts.cpu_milli / self.facts.amounts.cpu_milli.max(1);
+        gpu_permille.max(cpu_permille).max(1)
     }
 
-    /// Whether the cloud may reclaim the node soon. Jobs use it only if no other node has capacity.
+    /// Whether the cloud may reclaim the node soon. Jobs use such a node only if no other node has
+    /// free resources.
     #[must_use]
     pub fn is_at_risk(&self) -> bool {
         self.notice.as_ref().is_some_and(|notice| notice.kind == NoticeKind::AtRisk)
     }
 
-    /// Whether its agent has connected since the join, which carries no capabilities.
+    /// Whether the node's agent has connected since the join. A join reports no capabilities, and
+    /// every connected agent does.
     #[must_use]
     pub fn has_connected(&self) -> bool {
         self.facts.capabilities.is_some()

@@ -16,7 +16,8 @@ pub struct Member {
     /// The credentials with which the coordinator joined; `None` for a founder of the cluster.
     #[n(1)]
     pub joined: Option<Joined>,
-    /// Whether the coordinator is to become a voter, even if the number of voters becomes even.
+    /// Whether an operator requested that the coordinator becomes a voter, even if that makes the
+    /// number of voters even.
     #[n(2)]
     pub votes: bool,
     /// Whether the coordinator is marked for removal. The record is deleted once the coordinator
@@ -29,16 +30,16 @@ pub struct Member {
 /// same coordinator.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Joined {
-    /// Public part of the token.
+    /// The id of the join token, which is public.
     #[n(0)]
     pub token: TokenId,
-    /// SHA-256 of its secret.
+    /// The SHA-256 of the token's secret.
     #[n(1)]
     pub secret_sha256: [u8; 32],
-    /// SHA-256 of the coordinator's public key.
+    /// The SHA-256 of the coordinator's public key.
     #[n(2)]
     pub key_sha256: [u8; 32],
-    /// When the token would have expired, in `cluster_ms`. After that, the join cannot be repeated.
+    /// When the token would have expired, in cluster time. After that, the join cannot be repeated.
     #[n(3)]
     pub ends_ms: u64,
 }
@@ -54,9 +55,11 @@ impl Joined {
     /// hashes in constant time.
     #[must_use]
     pub fn matches(&self, token: TokenId, secret_sha256: &[u8; 32], key_sha256: &[u8; 32]) -> bool {
-        let secret = self.secret_sha256.iter().zip(secret_sha256);
-        let key = self.key_sha256.iter().zip(key_sha256);
-        let difference = secret.chain(key).fold(0, |difference, (a, b)| difference | (a ^ b));
+        let secret_byte_pairs = self.secret_sha256.iter().zip(secret_sha256);
+        let key_byte_pairs = self.key_sha256.iter().zip(key_sha256);
+        let difference = secret_byte_pairs
+            .chain(key_byte_pairs)
+            .fold(0, |difference, (stored, presented)| difference | (stored ^ presented));
         self.token == token && difference == 0
     }
 }

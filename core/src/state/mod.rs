@@ -76,6 +76,8 @@ use yard_common::id::{
 const LEVEL_VERSION_FIELD: u32 = 36;
 
 /// The state that all coordinators agree on.
+///
+/// The field names are also the names of the slices in the reports of the consistency check.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct State {
     /// The cluster's id; `None` before initialization.
@@ -87,7 +89,7 @@ pub struct State {
     /// The feature level, which all coordinators support.
     #[n(2)]
     pub feature_level: FeatureLevel,
-    /// The leader that started last.
+    /// The most recent leader. Commands from earlier leaders are rejected.
     #[n(3)]
     pub leader: Option<LeaderId>,
     /// The voting coordinators, and the log position of that membership.
@@ -96,26 +98,26 @@ pub struct State {
     /// The log index of the last command that was applied.
     #[n(5)]
     pub applied: LogIndex,
-    /// The time of that command.
+    /// The cluster time and the wall-clock time of the last command that was applied.
     #[n(6)]
     pub clock: Stamp,
-    /// Hash over the replies and events of all commands so far.
+    /// A running hash over the replies and events of all commands so far.
     #[n(7)]
     pub history_hash: u64,
     /// Rolling digest of the records.
     #[n(8)]
     pub digest: Digest,
 
-    /// Tenancy boundaries.
+    /// Workspaces.
     #[n(10)]
     pub workspaces: Named<WorkspaceId, Workspace>,
-    /// Groups of jobs.
+    /// Experiments: named groups of jobs.
     #[n(11)]
     pub experiments: Table<ExperimentId, Experiment>,
     /// Experiments by name.
     #[n(12)]
     pub experiment_names: Ordered<(WorkspaceId, Box<str>), ExperimentId>,
-    /// Users.
+    /// Users, and the identities of services.
     #[n(13)]
     pub principals: Named<PrincipalId, Principal>,
     /// Unused tokens.
@@ -127,7 +129,7 @@ pub struct State {
     /// Encrypted secrets.
     #[n(16)]
     pub secrets: Ordered<SecretName, Secret>,
-    /// Sets of nodes.
+    /// Pools of nodes.
     #[n(17)]
     pub pools: Named<PoolId, Pool>,
     /// Queues of pending tasks.
@@ -136,13 +138,13 @@ pub struct State {
     /// Cluster-wide settings.
     #[n(19)]
     pub settings: Ordered<Box<str>, Box<str>>,
-    /// Volume definitions.
+    /// Volumes.
     #[n(20)]
     pub mounts: Table<MountId, Mount>,
-    /// Volume definitions by name.
+    /// Volumes by workspace and name.
     #[n(21)]
     pub mount_names: Ordered<(WorkspaceId, Box<str>), MountId>,
-    /// Quota usage, and the quotas.
+    /// The quotas, and the usage that counts against them.
     #[n(22)]
     pub holdings: Holdings,
     /// Nodes.
@@ -154,32 +156,33 @@ pub struct State {
     /// Jobs with a queued task, in the order of their queues.
     #[n(25)]
     pub pending: Pending,
-    /// Dependencies, as pairs of the awaited job and the job that waits.
+    /// Dependencies, as pairs of a job and an unfinished job that depends on it.
     #[n(26)]
     pub dependents: Ordered<(JobId, JobId), ()>,
-    /// Finished jobs by their end time.
+    /// Finished jobs by the cluster time at which they finished.
     #[n(27)]
     pub ended: Ordered<(u64, JobId), ()>,
-    /// Shapes of jobs and allocations.
+    /// The interned resource requests of jobs and allocations.
     #[n(28)]
     pub shapes: Shapes,
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
-    /// Resources promised to tasks that do not hold them yet.
+    /// Resources that the scheduler has promised to pending tasks. The node reservations of
+    /// operators are in `sharing`.
     #[n(30)]
     pub reservations: Ordered<(JobId, TaskIndex), Promise>,
-    /// Answered requests.
+    /// The outcomes of earlier requests, so that a retry has no second effect.
     #[n(31)]
     pub dedup: Dedup,
     /// Pending timers.
     #[n(32)]
     pub timers: Timers,
-    /// Usage roll-ups.
+    /// Daily totals of the resources that jobs have used.
     #[n(33)]
     pub usage: UsageTable,
-    /// Coordinators that have joined, or are marked for removal. A founder of the cluster otherwise
-    /// has no record.
+    /// Coordinators that have joined, or are marked for removal. A coordinator that founded the
+    /// cluster has a record only once it is marked for removal.
     #[n(34)]
     #[cbor(default)]
     pub members: Ordered<MemberId, Member>,
@@ -191,24 +194,24 @@ pub struct State {
     #[n(36)]
     #[cbor(default)]
     pub level_version: Box<str>,
-    /// Paths that jobs did not find on some nodes; the oldest first.
+    /// Paths that jobs did not find on some nodes, oldest first.
     #[n(37)]
     #[cbor(default)]
     pub missing: Vec<MissingPath>,
-    /// Finished jobs that no job depends on, by owner. They are evicted first if there are too many
-    /// jobs. Maintained from feature level 3 on.
+    /// The finished jobs that may be evicted from the state, by owner: those that no job depends
+    /// on. Maintained from `feature::USER_QUOTAS` on.
     #[n(38)]
     #[cbor(default)]
     pub past: ByOwner<PrincipalId, JobId>,
-    /// The arbiter sets.
+    /// The current and the previous arbiter set.
     #[n(39)]
     #[cbor(default)]
     pub rolls: Rolls,
-    /// Gangs between an attempt that lost nodes and the next one.
+    /// The repairs in progress: gangs between an attempt that lost nodes and the next one.
     #[n(40)]
     #[cbor(default)]
     pub repairs: Ordered<TaskId, Repair>,
-    /// Allocations of jobs that have spares or may grow.
+    /// The allocations that may get more nodes, because their jobs have spares or are elastic.
     #[n(41)]
     #[cbor(default)]
     pub flexible: Ordered<AllocationId, ()>,
@@ -220,11 +223,11 @@ pub struct State {
     #[n(43)]
     #[cbor(default)]
     pub managed_pools: Ordered<PoolId, ManagedPool>,
-    /// The machines of those pools, including recently deleted ones.
+    /// The machines of managed pools, including recently deleted ones.
     #[n(44)]
     #[cbor(default)]
     pub machines: Ordered<MachineId, Machine>,
-    /// The number of the last machine that was ordered.
+    /// The highest machine id ever assigned.
     #[n(45)]
     #[cbor(default)]
     pub machine_last: u64,
@@ -337,18 +340,18 @@ impl State {
         minicbor::decode(bytes)
     }
 
-    /// Reads `level_version` from a snapshot that this version may be unable to decode; empty if it
-    /// is unknown.
+    /// Reads `level_version` from a snapshot that this program version may be unable to decode as a
+    /// whole. Returns an empty string if the field cannot be read.
     #[must_use]
     pub fn version_of(bytes: &[u8]) -> String {
         let mut decoder = minicbor::Decoder::new(bytes);
-        let mut find = || {
+        let mut read_field = || {
             decoder.array()?;
             for _ in 0..LEVEL_VERSION_FIELD {
                 decoder.skip()?;
             }
             decoder.str()
         };
-        find().unwrap_or_default().into()
+        read_field().unwrap_or_default().into()
     }
 }

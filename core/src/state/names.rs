@@ -8,7 +8,7 @@ impl State {
     /// no longer exists.
     #[must_use]
     pub fn name_of(&self, object: Object) -> String {
-        let named = match object {
+        let kind_and_name = match object {
             Object::Workspace(id) => {
                 self.workspaces.get(id).map(|workspace| ("workspace", &workspace.name))
             }
@@ -34,7 +34,7 @@ impl State {
             | Object::Definition
             | Object::Member(_) => None,
         };
-        named.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))
+        kind_and_name.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))
     }
 
     /// The display name of an actor.

@@ -19,7 +19,7 @@ pub struct Node {
     /// Unique name.
     #[n(0)]
     pub name: Box<str>,
-    /// Its pool.
+    /// The node's pool.
     #[n(1)]
     pub pool: PoolId,
     /// The inventory that the agent reported. Shared between clones of the state, as it rarely
@@ -29,47 +29,50 @@ pub struct Node {
     /// Whether the node is reachable.
     #[n(3)]
     pub state: NodeState,
-    /// The current lease. Incremented whenever the promises not to renew the previous one are
-    /// lifted.
+    /// The id of the current lease. Incremented whenever the coordinators are released from their
+    /// promises not to renew the previous lease.
     #[n(4)]
     pub lease: LeaseId,
-    /// Version of its desired set.
+    /// The version of the node's desired set.
     #[n(5)]
     pub generation: Generation,
     /// The sequence number of the last report that was applied.
     #[n(6)]
     pub reported: Sequence,
-    /// The CPU, memory and disk held by allocations and leftovers.
+    /// The CPU, memory and disk held by assignments, spares and leftovers.
     #[n(7)]
     pub used: Amounts,
-    /// The parts of each device held by allocations and leftovers.
+    /// For each GPU, the parts that are held by assignments, spares and leftovers. A whole GPU has
+    /// `GPU_PARTS` parts.
     #[n(8)]
     pub device_parts: Shared<Vec<u16>>,
-    /// The allocations with a share on this node.
+    /// The allocations with an assignment on this node.
     #[n(9)]
     pub allocations: Ordered<AllocationId, ()>,
-    /// The shares of ended attempts whose processes are not yet known to be reaped.
+    /// The assignments of ended attempts whose processes are not yet known to be reaped.
     #[n(10)]
     pub leftovers: Ordered<AssignmentId, Leftover>,
     /// The current or planned drain.
     #[n(11)]
     pub drain: Option<Drain>,
-    /// Whether the node was taken out of use, for example because several jobs failed on it in a
-    /// row.
+    /// Whether the node was taken out of use, for example because several jobs in a row failed on
+    /// it.
     #[n(12)]
     pub cordoned: bool,
-    /// The end of the maintenance window, in `cluster_ms`; 0 if there is none. Until then, missed
+    /// The end of the maintenance window, in cluster time; 0 if there is none. Until then, missed
     /// heartbeats do not mark the node `Lost`.
     #[n(13)]
     pub maintenance_until_ms: u64,
-    /// Whether the agent is back before the window ends. Ranks may still rely on the whole window.
+    /// Whether the agent has returned before the end of the maintenance window. The window stays in
+    /// force, because ranks may still rely on all of it.
     #[n(16)]
     pub back: bool,
     /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
     pub resync: bool,
-    /// The job and time of each recent failure that was the node's fault, since the last success.
+    /// The job and cluster time of each recent failure that was the node's fault, since the last
+    /// success.
     #[n(14)]
     pub failures: Vec<(JobId, u64)>,
     /// The GPUs that operators have drained. They are identified by UUID, because positions can
@@ -85,11 +88,12 @@ pub struct Node {
     #[n(19)]
     #[cbor(default)]
     pub cordons: u32,
-    /// The number of the last health check that was requested.
+    /// The sequence number of the last health check that was requested.
     #[n(20)]
     #[cbor(default)]
     pub check: u32,
-    /// Whether a health condition, or a missing mount or volume of the pool, bars new work.
+    /// Whether the node gets no new work, because of a health condition or because it lacks a mount
+    /// or capability that its pool requires.
     #[n(21)]
     #[cbor(default)]
     pub unwell: bool,
@@ -97,14 +101,14 @@ pub struct Node {
     #[n(22)]
     #[cbor(default)]
     pub setup_due: bool,
-    /// The times of the first and the last failure in the current series, in `cluster_ms`. A
-    /// success ends the series. Only failures that originate on this node count.
+    /// The cluster times of the first and the last failure in the current streak of failures. A
+    /// success ends the streak. Only failures that originate on this node count.
     #[n(23)]
     pub failing_ms: Option<(u64, u64)>,
-    /// The times of recent losses of the node while it ran jobs, in `cluster_ms`.
+    /// The cluster times at which the node was recently lost while it ran jobs.
     #[n(24)]
     pub losses: Option<Vec<u64>>,
-    /// The previous boot id, and the node's address at that time.
+    /// The id of the previous boot, and the node's address at that time.
     #[n(25)]
     pub boot_before: Option<(BootId, Box<str>)>,
     /// The cloud's current notice about the node.
@@ -135,13 +139,13 @@ pub struct HeldBack {
 /// Why a node was taken out of use.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Cordon {
-    /// The stable key of the reason. Show [`Cordon::message`] instead.
+    /// The reason, as a key that is the same in all versions. Users are shown [`Cordon::message`].
     #[n(0)]
     pub reason: Box<str>,
     /// When the node was cordoned, in milliseconds since 1970. For display only.
     #[n(1)]
     pub since_wall_ms: u64,
-    /// When the node is next asked for a health check, in `cluster_ms`.
+    /// When the next health check is requested from the node, in cluster time.
     #[n(2)]
     pub check_at_ms: u64,
     /// The addresses of two machines that share this node's identity, if that is the reason.
@@ -157,25 +161,25 @@ impl Cordon {
     }
 }
 
-/// The share of an ended attempt whose processes are not yet known to be reaped. Its resources are
-/// not granted again. It stays in the desired set, so that even an agent that never received the
-/// assignment reports on it.
+/// An assignment of an ended attempt whose processes are not yet known to be reaped. Its resources
+/// are not granted again until they are. It stays in the desired set, so that even an agent that
+/// never received the assignment reports on it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leftover {
-    /// CPU, memory and disk.
+    /// The CPU, memory and disk that are still held.
     #[n(0)]
     pub amounts: Amounts,
-    /// GPUs.
+    /// The GPUs that are still held.
     #[n(1)]
     pub gpus: GpuGrant,
-    /// Whether the node was marked `Lost` while it held this share, so that its processes may still
-    /// run.
+    /// Whether the node was marked `Lost` while it held the assignment, so that its processes may
+    /// still run.
     #[n(2)]
     pub in_doubt: bool,
     /// The job.
     #[n(3)]
     pub job: JobId,
-    /// The attempts.
+    /// The tasks and attempt numbers of the assignment.
     #[n(4)]
     pub chain: Chain,
 }
@@ -183,10 +187,10 @@ pub struct Leftover {
 /// A current or planned drain of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Drain {
-    /// The time from which nothing may run on the node, in `cluster_ms`.
+    /// The cluster time from which nothing may run on the node.
     #[n(0)]
     pub at_ms: u64,
-    /// When running attempts are stopped, in `cluster_ms`.
+    /// When running attempts are stopped, in cluster time; `None` if they may finish.
     #[n(1)]
     pub deadline_ms: Option<u64>,
     /// A human-readable reason.
@@ -194,7 +198,7 @@ pub struct Drain {
     pub reason: Box<str>,
 }
 
-/// An event that a cloud has announced for a node. Times are in `cluster_ms`.
+/// An event that a cloud has announced for a node. All instants are in cluster time.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Notice {
     /// The effect of the event on the node.
@@ -225,19 +229,19 @@ impl Node {
     /// The time from which nothing may run on the node, because of a drain or a notice.
     #[must_use]
     pub fn drain_ms(&self) -> Option<u64> {
-        let announced = self.notice.as_ref().and_then(|notice| notice.drain_ms);
-        self.drain.iter().map(|drain| drain.at_ms).chain(announced).min()
+        let notice_drain_at_ms = self.notice.as_ref().and_then(|notice| notice.drain_ms);
+        self.drain.iter().map(|drain| drain.at_ms).chain(notice_drain_at_ms).min()
     }
 
-    /// When the cloud reclaims the machine permanently.
+    /// When the cloud takes the machine away permanently, if it has announced that.
     #[must_use]
     pub fn taken_ms(&self) -> Option<u64> {
-        let gone = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
-        gone.map(|notice| notice.at_ms)
+        let reclaim_notice = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
+        reclaim_notice.map(|notice| notice.at_ms)
     }
 
-    /// Whether the time of the reclaim has come. Missed heartbeats then mean that the machine is
-    /// off.
+    /// Whether the announced time of the cloud's reclaim has passed. Missed heartbeats then mean
+    /// that the machine is powered off.
     #[must_use]
     pub fn is_taken(&self, now_ms: u64) -> bool {
         self.taken_ms().is_some_and(|at_ms| at_ms <= now_ms)
@@ -252,7 +256,7 @@ impl Node {
         self.facts.amounts.saturating_sub(&self.used)
     }
 
-    /// The healthy devices that are completely free.
+    /// The devices that may be granted and are completely free.
     #[must_use]
     pub fn free_devices(&self) -> DeviceSet {
         self.healthy()
@@ -261,7 +265,7 @@ impl Node {
             .collect()
     }
 
-    /// Healthy devices with their positions.
+    /// The devices that may be granted, with their positions in the inventory.
     pub fn healthy(&self) -> impl Iterator<Item = (usize, &GpuDevice)> {
         self.facts.devices.iter().enumerate().filter(|(_, device)| self.may_grant(device))
     }
@@ -270,10 +274,10 @@ impl Node {
     /// drained it.
     #[must_use]
     pub fn may_grant(&self, device: &GpuDevice) -> bool {
-        device.healthy && !self.held_back.iter().any(|held| *held.gpu == *device.uuid)
+        device.healthy && !self.held_back.iter().any(|drained| *drained.gpu == *device.uuid)
     }
 
-    /// Parts of a device that are free; 0 for one that is not healthy.
+    /// The free parts of a device; 0 if the device may not be granted.
     #[must_use]
     pub fn free_parts(&self, position: usize) -> u16 {
         match self.facts.devices.get(position) {
@@ -307,7 +311,7 @@ impl Node {
         self.allocations.is_empty() && self.leftovers.is_empty() && self.spare_of.is_none()
     }
 
-    /// Marks a share's resources as used.
+    /// Marks resources as used.
     ///
     /// # Panics
     /// If they are not free. The caller must check that first.
@@ -321,14 +325,18 @@ impl Node {
         if gpus.devices.is_empty() {
             return;
         }
-        let parts = self.device_parts.make_mut();
+        let used_parts = self.device_parts.make_mut();
         for position in gpus.devices.positions() {
-            parts[position] += gpus.parts;
-            assert!(parts[position] <= GPU_PARTS, "GPU {position} of {} held twice", self.name);
+            used_parts[position] += gpus.parts;
+            assert!(
+                used_parts[position] <= GPU_PARTS,
+                "GPU {position} of {} held twice",
+                self.name
+            );
         }
     }
 
-    /// Releases a share's resources.
+    /// Releases resources that were marked as used.
     ///
     /// # Panics
     /// If they were not held.
@@ -338,10 +346,10 @@ impl Node {
         if gpus.devices.is_empty() {
             return;
         }
-        let parts = self.device_parts.make_mut();
+        let used_parts = self.device_parts.make_mut();
         for position in gpus.devices.positions() {
-            let remaining = parts[position].checked_sub(gpus.parts);
-            parts[position] =
+            let remaining = used_parts[position].checked_sub(gpus.parts);
+            used_parts[position] =
                 remaining.unwrap_or_else(|| panic!("GPU {position} of {} freed twice", self.name));
         }
     }

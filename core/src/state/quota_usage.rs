@@ -1,5 +1,4 @@
-//! Quota usage: live totals of what queues, workspaces and owners hold, against which limits are
-//! checked.
+//! Quotas, and the current totals of queues, workspaces and owners that are checked against them.
 
 use crate::command::{HolderLimit, LimitScope};
 use crate::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
@@ -17,14 +16,15 @@ pub struct Holding {
     /// GPUs in ten-thousandths.
     #[n(1)]
     pub gpu_parts: u64,
-    /// Allocations, each of which runs one task at a time.
+    /// The number of allocations, each of which runs one task at a time.
     #[n(2)]
     pub tasks: u64,
-    /// Unfinished jobs.
+    /// The number of unfinished jobs.
     #[n(3)]
     pub jobs: u64,
-    /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from feature
-    /// level 3 on. A value of 0 is not encoded, so that the encoding stays that of earlier levels.
+    /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from
+    /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding stays that of
+    /// earlier levels.
     #[n(4)]
     #[cbor(skip_if = "is_none")]
     pub job_bytes: u64,
@@ -64,7 +64,7 @@ impl Holding {
     }
 }
 
-/// Identifies a quota total.
+/// Identifies a set of jobs whose usage is totaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum HoldingKey {
     /// All jobs of a queue.
@@ -84,17 +84,17 @@ pub enum HoldingKey {
 /// The queue, workspace and owner whose quotas a job counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payers {
-    /// Its queue.
+    /// The job's queue.
     pub queue: QueueId,
-    /// Its workspace.
+    /// The job's workspace.
     pub workspace: WorkspaceId,
-    /// Its owner.
+    /// The job's owner.
     pub owner: PrincipalId,
 }
 
 impl Payers {
-    /// Each total that the job counts against, with the scope of its quota and the pending reason
-    /// that users see.
+    /// The key of each total that the job counts against, with the scope of its quota and the
+    /// pending reason that users see if that quota blocks the job.
     #[must_use]
     pub fn keys(&self) -> [(HoldingKey, LimitScope, PendingReason); 4] {
         let Payers { queue, workspace, owner } = *self;
@@ -115,7 +115,7 @@ impl Payers {
     }
 }
 
-/// All totals, and the limits on them.
+/// All quotas, and the totals of the usage that counts against them.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Holdings {
     #[n(0)]
@@ -143,7 +143,7 @@ pub struct Excess {
 }
 
 impl Holdings {
-    /// The total for a key.
+    /// The total usage for a key.
     #[must_use]
     pub fn get(&self, key: HoldingKey) -> Holding {
         self.totals.get(&key).copied().unwrap_or_default()
@@ -154,67 +154,69 @@ impl Holdings {
         self.totals.iter()
     }
 
-    /// The limit of a scope.
+    /// The quota of a scope.
     #[must_use]
     pub fn limit(&self, scope: LimitScope) -> Option<&HolderLimit> {
         self.limits.get(&scope)
     }
 
-    /// All limits.
+    /// All quotas.
     pub fn limits(&self) -> impl Iterator<Item = (&LimitScope, &HolderLimit)> {
         self.limits.iter()
     }
 
     /// The first quota that `requested` would exceed, if any. Resources that are not requested are
-    /// not checked, so that a lowered quota blocks only requests that add to it.
+    /// not checked, so that a quota that was lowered below the current usage blocks only requests
+    /// for more of that resource.
     #[must_use]
-    pub fn excess(&self, payers: &Payers, requested: &Holding) -> Option<Excess> {
+    pub fn excess(&self, subjects: &Payers, requested: &Holding) -> Option<Excess> {
         if self.limits.is_empty() {
             return None;
         }
-        payers.keys().into_iter().find_map(|key| self.excess_of(key, requested))
+        subjects.keys().into_iter().find_map(|key| self.excess_of(key, requested))
     }
 
+    /// Like [`Holdings::excess`], for a single item of [`Payers::keys`].
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (HoldingKey, LimitScope, PendingReason),
         requested: &Holding,
     ) -> Option<Excess> {
-        let limit = self.limits.get(&scope)?;
+        let quota = self.limits.get(&scope)?;
         let held = self.get(key);
-        let nonzero = |part: u64| (part > 0).then_some(part);
+        let nonzero = |amount: u64| (amount > 0).then_some(amount);
         let checks = [
             (
                 "cpus",
-                nonzero(limit.amounts.cpu_milli),
+                nonzero(quota.amounts.cpu_milli),
                 held.amounts.cpu_milli,
                 requested.amounts.cpu_milli,
             ),
             (
                 "memory",
-                nonzero(limit.amounts.memory_bytes),
+                nonzero(quota.amounts.memory_bytes),
                 held.amounts.memory_bytes,
                 requested.amounts.memory_bytes,
             ),
             (
                 "disk",
-                nonzero(limit.amounts.disk_bytes),
+                nonzero(quota.amounts.disk_bytes),
                 held.amounts.disk_bytes,
                 requested.amounts.disk_bytes,
             ),
-            ("gpus", limit.gpu_parts, held.gpu_parts, requested.gpu_parts),
-            ("tasks", limit.tasks, held.tasks, requested.tasks),
-            ("jobs", limit.jobs, held.jobs, requested.jobs),
-            ("job_bytes", limit.job_bytes, held.job_bytes, requested.job_bytes),
+            ("gpus", quota.gpu_parts, held.gpu_parts, requested.gpu_parts),
+            ("tasks", quota.tasks, held.tasks, requested.tasks),
+            ("jobs", quota.jobs, held.jobs, requested.jobs),
+            ("job_bytes", quota.job_bytes, held.job_bytes, requested.job_bytes),
         ];
-        checks.into_iter().find_map(|(what, limit, held, asked)| {
-            let limit = limit.filter(|limit| asked > 0 && held.saturating_add(asked) > *limit)?;
-            Some(Excess { scope, reason, what, limit, held, asked })
+        checks.into_iter().find_map(|(resource, limit, held, amount)| {
+            let limit = limit.filter(|limit| amount > 0 && held.saturating_add(amount) > *limit)?;
+            Some(Excess { scope, reason, what: resource, limit, held, asked: amount })
         })
     }
 
-    /// Like [`Holdings::excess`], for the default per-user quotas, which apply unless an operator
-    /// has set others.
+    /// Like [`Holdings::excess`], for the default per-user quotas. Each of them applies unless an
+    /// operator has set a quota on that resource for the user.
     #[must_use]
     pub fn excess_by_default(&self, owner: PrincipalId, requested: &Holding) -> Option<Excess> {
         let scope = LimitScope::Owner(owner);
@@ -230,36 +232,45 @@ impl Holdings {
                 requested.job_bytes,
             ),
         ];
-        checks.into_iter().find_map(|(what, configured, limit, held, asked)| {
+        checks.into_iter().find_map(|(resource, configured, limit, held, amount)| {
             let is_exceeded =
-                configured.is_none() && asked > 0 && held.saturating_add(asked) > limit;
+                configured.is_none() && amount > 0 && held.saturating_add(amount) > limit;
             let reason = PendingReason::OwnerLimit;
-            is_exceeded.then_some(Excess { scope, reason, what, limit, held, asked })
+            is_exceeded.then_some(Excess {
+                scope,
+                reason,
+                what: resource,
+                limit,
+                held,
+                asked: amount,
+            })
         })
     }
 
-    /// The totals in which to reserve quota for a request that exceeds one; empty if it exceeds
-    /// none. The last is the narrowest total whose quota is exceeded. Narrower totals come before
-    /// it, because the request needs them too. Wider ones are omitted: reserving them would not
-    /// help a job that a narrower quota blocks.
+    /// The totals in which to reserve quota for a request that exceeds a quota; empty if it exceeds
+    /// none.
+    ///
+    /// They are ordered from narrow to wide, and end with the narrowest total whose quota is
+    /// exceeded. The narrower totals are included because the request needs them too. Wider ones
+    /// are omitted: reserving them would not help a job that a narrower quota blocks.
     #[must_use]
-    pub fn to_keep(&self, payers: &Payers, requested: &Holding) -> Vec<HoldingKey> {
-        let [queue, owner_in_queue, owner, workspace] = payers.keys();
+    pub fn to_keep(&self, subjects: &Payers, requested: &Holding) -> Vec<HoldingKey> {
+        let [queue, owner_in_queue, owner, workspace] = subjects.keys();
         let mut keys = Vec::new();
-        for key in [owner_in_queue, owner, workspace, queue] {
-            keys.push(key.0);
-            if self.excess_of(key, requested).is_some() {
+        for scoped_key @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
+            keys.push(key);
+            if self.excess_of(scoped_key, requested).is_some() {
                 return keys;
             }
         }
         Vec::new()
     }
 
-    /// Holdings with a single quota and no usage.
-    pub(crate) fn under(scope: LimitScope, limit: HolderLimit) -> Holdings {
-        let mut holdings = Holdings::default();
-        holdings.set_limit(scope, Some(limit));
-        holdings
+    /// A table with a single quota and no usage.
+    pub(crate) fn under(scope: LimitScope, quota: HolderLimit) -> Holdings {
+        let mut table = Holdings::default();
+        table.set_limit(scope, Some(quota));
+        table
     }
 
     /// A copy with the same quotas and no usage.
@@ -268,31 +279,31 @@ impl Holdings {
         Holdings { totals: Ordered::default(), limits: self.limits.clone() }
     }
 
-    /// Sets or removes a limit.
-    pub fn set_limit(&mut self, scope: LimitScope, limit: Option<HolderLimit>) {
-        match limit {
-            Some(limit) => self.limits.insert(scope, limit),
+    /// Sets the quota of a scope, or removes it for `None`.
+    pub fn set_limit(&mut self, scope: LimitScope, quota: Option<HolderLimit>) {
+        match quota {
+            Some(quota) => self.limits.insert(scope, quota),
             None => self.limits.remove(&scope),
         };
     }
 
-    /// Whether `added` can be added to all totals of `payers` without overflow. Nodes may report
+    /// Whether `added` can be added to all totals of `subjects` without overflow. Nodes may report
     /// such large amounts that the sum over a thousand nodes overflows.
     #[must_use]
-    pub fn can_add(&self, payers: &Payers, added: &Holding) -> bool {
-        payers.keys().iter().all(|(key, _, _)| {
+    pub fn can_add(&self, subjects: &Payers, added: &Holding) -> bool {
+        subjects.keys().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
                 .is_none_or(|held| held.amounts.checked_add(&added.amounts).is_some())
         })
     }
 
-    /// Adds to all totals of `payers`.
+    /// Adds to all totals of `subjects`.
     ///
     /// # Panics
     /// If a total overflows; check with [`Holdings::can_add`] first.
-    pub fn add(&mut self, payers: &Payers, added: &Holding) {
-        for (key, _, _) in payers.keys() {
+    pub fn add(&mut self, subjects: &Payers, added: &Holding) {
+        for (key, _, _) in subjects.keys() {
             self.add_to(key, added);
         }
     }
@@ -314,12 +325,12 @@ impl Holdings {
         held.job_bytes += added.job_bytes;
     }
 
-    /// Subtracts from all totals of `payers`.
+    /// Subtracts from all totals of `subjects`.
     ///
     /// # Panics
     /// If more is subtracted than was added.
-    pub(crate) fn take_off(&mut self, payers: &Payers, removed: &Holding) {
-        for (key, _, _) in payers.keys() {
+    pub(crate) fn take_off(&mut self, subjects: &Payers, removed: &Holding) {
+        for (key, _, _) in subjects.keys() {
             let held = self.totals.get_mut(&key);
             let remaining = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
             let remaining =
@@ -340,30 +351,30 @@ mod tests {
     #[test]
     fn every_user_has_a_default_quota_until_an_operator_sets_another() {
         let ann = PrincipalId(1);
-        let mut holdings = Holdings::default();
-        let holding = |jobs, job_bytes| Holding { jobs, job_bytes, ..Holding::default() };
-        holdings.add_to(HoldingKey::Owner(ann), &holding(OWNER_JOBS_MAX - 1, 0));
-        assert_eq!(holdings.excess_by_default(ann, &holding(1, OWNER_JOB_BYTES_MAX)), None);
-        let excess = holdings.excess_by_default(ann, &holding(2, 0)).unwrap();
+        let mut table = Holdings::default();
+        let usage = |jobs, job_bytes| Holding { jobs, job_bytes, ..Holding::default() };
+        table.add_to(HoldingKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
+        assert_eq!(table.excess_by_default(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
+        let excess = table.excess_by_default(ann, &usage(2, 0)).unwrap();
         assert_eq!((excess.what, excess.limit), ("jobs", OWNER_JOBS_MAX));
-        let excess = holdings.excess_by_default(ann, &holding(1, OWNER_JOB_BYTES_MAX + 1));
+        let excess = table.excess_by_default(ann, &usage(1, OWNER_JOB_BYTES_MAX + 1));
         assert_eq!(excess.unwrap().what, "job_bytes");
-        let limit = HolderLimit { jobs: Some(u64::MAX), ..HolderLimit::default() };
-        holdings.set_limit(LimitScope::Owner(ann), Some(limit));
-        assert_eq!(holdings.excess_by_default(ann, &holding(2, 0)), None);
-        let excess = holdings.excess_by_default(ann, &holding(2, OWNER_JOB_BYTES_MAX + 1));
-        assert_eq!(excess.unwrap().what, "job_bytes", "what was not set stays as it was");
+        let quota = HolderLimit { jobs: Some(u64::MAX), ..HolderLimit::default() };
+        table.set_limit(LimitScope::Owner(ann), Some(quota));
+        assert_eq!(table.excess_by_default(ann, &usage(2, 0)), None);
+        let excess = table.excess_by_default(ann, &usage(2, OWNER_JOB_BYTES_MAX + 1));
+        assert_eq!(excess.unwrap().what, "job_bytes", "the default quota on bytes still applies");
     }
 
     #[test]
     fn totals_without_job_bytes_keep_the_earlier_encoding() {
-        let small = Holding { jobs: 1, ..Holding::default() };
-        let large = Holding { job_bytes: 5, ..small };
-        let bytes = |holding: &Holding| crate::encoding::bytes_of(holding);
-        assert_eq!(bytes(&small)[0], 0x84, "an array of four");
-        assert_eq!(bytes(&large)[0], 0x85);
-        for holding in [small, large] {
-            assert_eq!(minicbor::decode::<Holding>(&bytes(&holding)).unwrap(), holding);
+        let without_bytes = Holding { jobs: 1, ..Holding::default() };
+        let with_bytes = Holding { job_bytes: 5, ..without_bytes };
+        let encode = |usage: &Holding| crate::encoding::bytes_of(usage);
+        assert_eq!(encode(&without_bytes)[0], 0x84, "a CBOR array of four items");
+        assert_eq!(encode(&with_bytes)[0], 0x85, "a CBOR array of five items");
+        for usage in [without_bytes, with_bytes] {
+            assert_eq!(minicbor::decode::<Holding>(&encode(&usage)).unwrap(), usage);
         }
     }
 }

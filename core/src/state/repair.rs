@@ -2,8 +2,8 @@
 //!
 //! A **repair** is the time between an attempt that lost nodes and the next one. The task is
 //! scheduled ahead of the queues, and its surviving nodes are reserved for it. A repair holds no
-//! resources in the state's accounting. A **spare** does: it is a share of an allocation that is
-//! not sent to its node.
+//! resources in the state's accounting. A **spare** does hold resources: it is like an assignment
+//! of the allocation, but is not in its node's desired set.
 
 use super::{Allocation, Node, State};
 use crate::fit;
@@ -23,8 +23,8 @@ pub struct Repair {
     /// Why that attempt ended.
     #[n(1)]
     pub cause: ExitCause,
-    /// The group and node of each share, in the order of the gang. The node is `None` if it was
-    /// lost.
+    /// The group index and node of each assignment, in the order of the gang. The node is `None` if
+    /// it was lost.
     #[n(2)]
     pub shares: Vec<(u8, Option<NodeId>)>,
     /// The spare nodes of that attempt.
@@ -33,17 +33,17 @@ pub struct Repair {
     /// The target number of nodes for the group whose size may change.
     #[n(4)]
     pub size: u32,
-    /// The earliest start of the next attempt, in `cluster_ms`.
+    /// The earliest start of the next attempt, in cluster time.
     #[n(5)]
     pub since_ms: u64,
-    /// The time from which an elastic gang may start with fewer nodes, in `cluster_ms`.
+    /// The cluster time from which an elastic gang may start with fewer nodes.
     #[n(6)]
     pub smaller_ms: u64,
 }
 
 impl Repair {
-    /// Until when the task waits for its own nodes to reap the last attempt, even if other nodes
-    /// are free.
+    /// Until when the task waits for its surviving nodes to reap the last attempt, even if other
+    /// nodes are free.
     #[must_use]
     pub fn reaped_ms(&self) -> u64 {
         self.since_ms.saturating_add(REPAIR_REAP_MS)
@@ -60,10 +60,10 @@ impl Repair {
         [self.reaped_ms(), self.smaller_ms, self.until_ms()]
     }
 
-    /// The surviving nodes with their groups: first those that ran ranks, then the spares.
+    /// The surviving nodes with their group indexes: first those that ran ranks, then the spares.
     pub fn nodes(&self, spare_group: u8) -> impl Iterator<Item = (NodeId, u8)> {
-        let ran = self.shares.iter().filter_map(|(group, node)| Some(((*node)?, *group)));
-        ran.chain(self.spares.iter().map(move |node| (*node, spare_group)))
+        let rank_nodes = self.shares.iter().filter_map(|(group, node)| Some(((*node)?, *group)));
+        rank_nodes.chain(self.spares.iter().map(move |node| (*node, spare_group)))
     }
 }
 
@@ -81,39 +81,39 @@ pub struct Spare {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// CPU, memory and disk held.
+    /// The CPU, memory and disk that the spare holds.
     #[n(1)]
     pub amounts: Amounts,
-    /// GPUs held.
+    /// The GPUs that the spare holds.
     #[n(2)]
     pub gpus: GpuGrant,
-    /// When the node became a spare, in `cluster_ms`.
+    /// When the node became a spare, in cluster time.
     #[n(3)]
     pub since_ms: u64,
 }
 
 impl Allocation {
-    /// Its spares.
+    /// The allocation's spares.
     #[must_use]
     pub fn spares(&self) -> &[Spare] {
         self.spares.as_deref().unwrap_or_default()
     }
 
-    /// The nodes of its shares and spares.
+    /// The nodes of the allocation's assignments and spares.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.shares
             .iter()
-            .map(|share| share.node)
+            .map(|assignment| assignment.node)
             .chain(self.spares().iter().map(|spare| spare.node))
     }
 
-    /// The grace period of the attempt: the job's, shortened if a node has failed. Ranks whose peer
-    /// is gone hang in a collective, where they neither save nor handle a signal, and the next
-    /// attempt must not start while they run.
+    /// The grace period of the attempt: the job's, shortened if a node has failed. Ranks that lost
+    /// a peer hang in a collective operation, where they can neither save nor handle a signal, and
+    /// the next attempt must not start while they run.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
-        let has_failed = self.cause.is_some_and(|cause| cause.fault() == Fault::Infra);
-        if has_failed && self.lost.is_some() {
+        let is_infra_fault = self.cause.is_some_and(|cause| cause.fault() == Fault::Infra);
+        if is_infra_fault && self.lost.is_some() {
             job_grace_ms.min(REPAIR_GRACE_MS)
         } else {
             job_grace_ms
@@ -122,9 +122,9 @@ impl Allocation {
 
     /// The number of nodes that run ranks of a group.
     #[must_use]
-    pub fn size_of(&self, group: u8) -> u32 {
-        let shares = self.shares.iter().filter(|share| share.group == group);
-        u32::try_from(shares.count()).unwrap_or(u32::MAX)
+    pub fn size_of(&self, group_index: u8) -> u32 {
+        let assignments = self.shares.iter().filter(|assignment| assignment.group == group_index);
+        u32::try_from(assignments.count()).unwrap_or(u32::MAX)
     }
 }
 
@@ -137,7 +137,7 @@ impl Node {
 }
 
 impl State {
-    /// The tasks of a job that are being repaired, in order.
+    /// The tasks of a job that are being repaired, in the order of their indices.
     pub fn repairs_of(&self, job: JobId) -> impl Iterator<Item = (TaskIndex, &Repair)> {
         let range = TaskId { job, index: 0 }..=TaskId { job, index: TaskIndex::MAX };
         self.repairs.range(range).map(|(task, repair)| (task.index, repair))
@@ -165,37 +165,40 @@ impl State {
         let size_max = *job.plan.running_nodes(sizing.group.into()).end();
         let may_grow = allocation.grow_until_ms.is_some_and(|until_ms| now_ms < until_ms);
         let growth = if may_grow { size_max - allocation.size_of(sizing.group) } else { 0 };
-        let held = u32::try_from(allocation.spares().len()).unwrap_or(u32::MAX);
-        (sizing.spares + growth).saturating_sub(held)
+        let spare_count = u32::try_from(allocation.spares().len()).unwrap_or(u32::MAX);
+        (sizing.spares + growth).saturating_sub(spare_count)
     }
 
     /// Whether the scheduler has work: a task is queued, or an attempt can use more nodes.
     #[must_use]
     pub fn wants_nodes(&self, now_ms: u64) -> bool {
-        let wants = |id: &AllocationId| self.nodes_wanted(&self.allocations[*id], now_ms) > 0;
-        !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| wants(id))
+        let wants_more_nodes =
+            |id: &AllocationId| self.nodes_wanted(&self.allocations[*id], now_ms) > 0;
+        !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| wants_more_nodes(id))
     }
 
     /// Whether a node with these GPUs could join the gang of an attempt, and is not in it yet. A
     /// gang stays within one pool and one topology domain, and has GPUs of one model.
     #[must_use]
     pub fn suits_gang(&self, allocation: &Allocation, id: NodeId, gpus: &GpuGrant) -> bool {
-        let plan = &self.jobs[allocation.job].plan;
-        let (Some(node), Some(first)) = (self.nodes.get(id), allocation.shares.first()) else {
+        let compiled = &self.jobs[allocation.job].plan;
+        let (Some(node), Some(first_assignment)) = (self.nodes.get(id), allocation.shares.first())
+        else {
             return false;
         };
-        let first = &self.nodes[first.node];
-        let group = plan.sizing().group;
-        let within = plan.shape.place.within.as_deref();
-        let mut models = allocation.shares.iter().filter_map(|share| {
-            self.nodes.get(share.node).and_then(|node| fit::model_of(node, &share.gpus))
+        let gang_node = &self.nodes[first_assignment.node];
+        let group_index = compiled.sizing().group;
+        let topology_label = compiled.shape.place.within.as_deref();
+        let mut gang_models = allocation.shares.iter().filter_map(|assignment| {
+            self.nodes.get(assignment.node).and_then(|node| fit::model_of(node, &assignment.gpus))
         });
-        node.pool == first.pool
-            && within.is_none_or(|level| fit::label_of(node, level) == fit::label_of(first, level))
+        node.pool == gang_node.pool
+            && topology_label
+                .is_none_or(|key| fit::label_of(node, key) == fit::label_of(gang_node, key))
             && fit::model_of(node, gpus)
-                .zip(models.next())
-                .is_none_or(|(candidate, existing)| candidate == existing)
-            && allocation.share_of(id, group).is_none()
+                .zip(gang_models.next())
+                .is_none_or(|(node_model, gang_model)| node_model == gang_model)
+            && allocation.share_of(id, group_index).is_none()
             && allocation.spares().iter().all(|spare| spare.node != id)
     }
 }

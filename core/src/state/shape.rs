@@ -1,11 +1,14 @@
-//! Shapes, interned by content: tasks of equal shape share one id.
+//! The resource requests of tasks, interned by content: equal requests share one id.
+//!
+//! A request's type is `Shape`. It is unrelated to the shapes of managed pools, which are machine
+//! types.
 
 use crate::job::Shape;
 use crate::table::{Ordered, Shared, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::ShapeId;
 
-/// The shapes of all jobs in the state.
+/// The resource requests of all jobs and allocations in the state.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Shapes {
     #[n(0)]
@@ -18,7 +21,7 @@ pub struct Shapes {
 struct Interned {
     #[n(0)]
     shape: Shared<Shape>,
-    /// The reference count: jobs and allocations that use the shape.
+    /// The number of jobs and allocations that use the shape.
     #[n(1)]
     users: u64,
 }

@@ -1,9 +1,9 @@
 //! Hashes of the state, slice by slice, for the consistency check between coordinators.
 //!
-//! The hash over replies and events detects when two coordinators decide differently, and the
-//! digest hashes a few records with every command. Neither quickly detects memory corruption in
-//! data that is never read. So coordinators also hash the whole state, slice by slice, and compare
-//! slices at equal log positions. Every field of the state is in some slice.
+//! `State::history_hash` detects when two coordinators decide differently, and the rolling digest
+//! hashes a few records with every command. Neither quickly detects memory corruption in data that
+//! is never read. So coordinators also hash the whole state in parts, called *slices*, and compare
+//! them at equal log positions. Every field of the state is in some slice.
 //!
 //! **Invariant.** What is hashed, and in which order, depends only on the feature level, so
 //! coordinators of different versions compute equal hashes at the same level. Each hashing scheme
@@ -23,20 +23,21 @@ const JOB_SLICES: u16 = 64;
 macro_rules! fields {
     ($($field:ident),+ $(,)?) => {
         /// The names of the fields, in the order of their slices.
-        const FIELDS: &[&str] = &[$(stringify!($field)),+];
+        const FIELD_NAMES: &[&str] = &[$(stringify!($field)),+];
 
-        /// The hash of the field at position `nth`.
-        fn hash_of_field(state: &State, nth: u16) -> u64 {
-            // A new field of the state must be in some slice.
+        /// The hash of the field with this index in `FIELD_NAMES`.
+        fn hash_of_field(state: &State, index: u16) -> u64 {
+            // This pattern has no `..`, so a new field that is in no slice does not compile.
             let State { jobs: _, $($field),+ } = state;
-            let mut left = nth;
+            let mut to_skip = index;
             $(
-                if left == 0 {
+                if to_skip == 0 {
                     return hash_on(0, $field);
                 }
-                left -= 1;
+                to_skip -= 1;
             )+
-            unreachable!("there are {} fields, and this is number {nth}: {left}", FIELDS.len())
+            let field_count = FIELD_NAMES.len();
+            unreachable!("there are {field_count} fields, and this is number {index}: {to_skip}")
         }
     };
 }
@@ -89,12 +90,13 @@ impl Schema {
     /// The schema of a feature level.
     #[must_use]
     pub fn of(level: FeatureLevel) -> Schema {
-        let known = SCHEMAS.iter().take_while(|(from, _)| *from <= level);
-        let (number, fields) = known
+        let schemas_up_to_level =
+            SCHEMAS.iter().take_while(|(first_level, _)| *first_level <= level);
+        let (number, field_count) = schemas_up_to_level
             .enumerate()
             .last()
-            .map_or((0, 0), |(index, (_, fields))| (index as u16 + 1, *fields));
-        Schema { number, slices: JOB_SLICES + fields }
+            .map_or((0, 0), |(index, (_, field_count))| (index as u16 + 1, *field_count));
+        Schema { number, slices: JOB_SLICES + field_count }
     }
 }
 
@@ -103,7 +105,9 @@ impl Schema {
 pub fn slice_name(slice: u16) -> String {
     match slice.checked_sub(JOB_SLICES) {
         None => format!("jobs, part {} of {JOB_SLICES}", slice + 1),
-        Some(field) => FIELDS.get(usize::from(field)).map_or("nothing", |name| name).to_string(),
+        Some(field_index) => {
+            FIELD_NAMES.get(usize::from(field_index)).map_or("nothing", |name| name).to_string()
+        }
     }
 }
 
@@ -122,21 +126,21 @@ impl State {
     pub fn slice_hash(&self, slice: u16) -> u64 {
         match slice.checked_sub(JOB_SLICES) {
             None => self.hash_of_jobs(u64::from(slice)),
-            Some(field) => hash_of_field(self, field),
+            Some(field_index) => hash_of_field(self, field_index),
         }
     }
 
     fn hash_of_jobs(&self, slice: u64) -> u64 {
         let next_id = self.jobs.next_id().0;
         let first_id_of = |slice: u64| {
-            let share = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICES);
-            u64::try_from(share).unwrap_or(next_id)
+            let scaled_id = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICES);
+            u64::try_from(scaled_id).unwrap_or(next_id)
         };
-        let from = first_id_of(slice);
-        let end = first_id_of(slice + 1);
-        let first = Dense::from_index(usize::try_from(from).unwrap_or(usize::MAX));
-        let within = self.jobs.iter_from(first).take_while(|(id, _)| id.0 < end);
-        within.fold(next_id, |hash, (id, job)| hash_on(hash, &(id, job)))
+        let start_id = first_id_of(slice);
+        let end_id = first_id_of(slice + 1);
+        let first_job = Dense::from_index(usize::try_from(start_id).unwrap_or(usize::MAX));
+        let slice_jobs = self.jobs.iter_from(first_job).take_while(|(id, _)| id.0 < end_id);
+        slice_jobs.fold(next_id, |hash, (id, job)| hash_on(hash, &(id, job)))
     }
 }
 
@@ -150,10 +154,10 @@ mod tests {
     }
 
     /// The names of slices that differ.
-    fn differing_slices(a: &State, b: &State) -> Vec<String> {
-        let pairs = hashes(a).into_iter().zip(hashes(b));
-        let differing = pairs.enumerate().filter(|(_, (a, b))| a != b);
-        differing.map(|(nth, _)| slice_name(nth as u16)).collect()
+    fn differing_slices(left: &State, right: &State) -> Vec<String> {
+        let pairs = hashes(left).into_iter().zip(hashes(right));
+        let differing = pairs.enumerate().filter(|(_, (left, right))| left != right);
+        differing.map(|(slice, _)| slice_name(slice as u16)).collect()
     }
 
     #[test]
@@ -174,11 +178,17 @@ mod tests {
 
     #[test]
     fn every_field_is_in_the_latest_schema_and_schemas_only_grow() {
-        let (_, fields) = SCHEMAS.last().unwrap();
-        assert_eq!(usize::from(*fields), FIELDS.len(), "a new field needs a schema of its own");
-        let grows = |pair: &[(FeatureLevel, u16)]| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1;
-        assert!(SCHEMAS.windows(2).all(grows));
-        assert_eq!(SCHEMAS[0].0, feature::INITIAL);
+        let (_, field_count) = SCHEMAS.last().unwrap();
+        assert_eq!(
+            usize::from(*field_count),
+            FIELD_NAMES.len(),
+            "a new field needs a schema of its own"
+        );
+        for (&(level, count), &(next_level, next_count)) in SCHEMAS.iter().zip(&SCHEMAS[1..]) {
+            assert!(level < next_level && count <= next_count);
+        }
+        let (first_level, _) = SCHEMAS[0];
+        assert_eq!(first_level, feature::INITIAL);
         assert_eq!(Schema::of(FeatureLevel(99)).number, SCHEMAS.len() as u16);
     }
 }

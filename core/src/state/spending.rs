@@ -11,15 +11,16 @@ use std::collections::BTreeMap;
 use yard_common::id::{PoolId, WorkspaceId};
 
 impl State {
-    /// The costs up to `now`, including the time since each meter was last read.
+    /// The costs up to `now`, including those that each machine has accrued since its meter was
+    /// last read.
     #[must_use]
     pub fn costs_at(&self, now: Stamp) -> Costs {
         let mut costs = self.spending.costs.clone();
         for ((_, id), ()) in self.machine_index.live.iter() {
             let machine = &self.machines[*id];
             let Some(mut meter) = machine.meter.clone() else { continue };
-            let for_ms = now.cluster_ms.saturating_sub(meter.read_ms);
-            for (key, time) in self.advance_meter(machine, &mut meter, for_ms, now.wall_ms) {
+            let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_ms);
+            for (key, time) in self.advance_meter(machine, &mut meter, unmetered_ms, now.wall_ms) {
                 costs.add(key, Cost { time, outage_ms: 0 });
             }
         }
@@ -33,9 +34,12 @@ impl State {
         let mut spent: BTreeMap<_, _> = keys.map(|key| (key, MachineTime::default())).collect();
         for period in BudgetPeriod::ALL {
             let days = period.days(day_of(wall_ms));
-            for (row, cost) in costs.since(days.start).take_while(|(row, _)| row.day < days.end) {
-                let pool = self.pools.find(&row.pool).map(BudgetScope::Pool);
-                let workspace = self.workspaces.find(&row.workspace).map(BudgetScope::Workspace);
+            for (cost_key, cost) in
+                costs.since(days.start).take_while(|(cost_key, _)| cost_key.day < days.end)
+            {
+                let pool = self.pools.find(&cost_key.pool).map(BudgetScope::Pool);
+                let workspace =
+                    self.workspaces.find(&cost_key.workspace).map(BudgetScope::Workspace);
                 for scope in pool.into_iter().chain(workspace) {
                     if let Some(sum) = spent.get_mut(&BudgetKey { scope, period }) {
                         *sum = sum.plus(cost.time);
@@ -46,9 +50,9 @@ impl State {
         spent
     }
 
-    /// The exhausted budget that keeps a pool from spending, or from spending for a workspace. Of
-    /// several, returns the one with the longest period. A workspace may always use pools without a
-    /// price.
+    /// The exhausted budget that keeps a pool from ordering machines, either at all or for this
+    /// workspace. If there are several, returns the one with the longest period. A workspace's
+    /// budget does not apply to pools without a price.
     #[must_use]
     pub fn exhausted_budget(
         &self,
@@ -60,8 +64,8 @@ impl State {
             return None;
         }
         let is_priced = self.managed_pools.get(&pool)?.settings.is_priced();
-        let workspace = workspace.filter(|_| is_priced).map(BudgetScope::Workspace);
-        let scopes = [Some(BudgetScope::Pool(pool)), workspace].into_iter().flatten();
+        let workspace_scope = workspace.filter(|_| is_priced).map(BudgetScope::Workspace);
+        let scopes = [Some(BudgetScope::Pool(pool)), workspace_scope].into_iter().flatten();
         scopes
             .flat_map(|scope| BudgetPeriod::ALL.map(|period| BudgetKey { scope, period }))
             .filter(|key| {
@@ -70,28 +74,31 @@ impl State {
             .max_by_key(|key| key.period)
     }
 
-    /// Advances a machine's meter by the `for_ms` milliseconds that end at `end_wall_ms`, and
-    /// returns what that adds to each row.
+    /// Advances a machine's meter by the `duration_ms` that end at `end_wall_ms`. Returns the
+    /// machine time and cost that this adds for each day and workspace.
     pub(crate) fn advance_meter(
         &self,
         machine: &Machine,
         meter: &mut Meter,
-        for_ms: u64,
+        duration_ms: u64,
         end_wall_ms: u64,
     ) -> Vec<(CostKey, MachineTime)> {
-        let pool = &self.pools[machine.pool].name;
-        let mut rows = Vec::new();
-        for (day, part_ms) in split_by_day(for_ms, end_wall_ms) {
+        let pool_name = &self.pools[machine.pool].name;
+        let mut increments = Vec::new();
+        for (day, part_ms) in split_by_day(duration_ms, end_wall_ms) {
             let increase = meter.advance(machine.price_micros, part_ms);
-            for (payer, time) in meter.divide(increase) {
-                let workspace = payer.and_then(|id| self.workspaces.get(id));
-                let workspace =
+            for (workspace_id, time) in meter.divide(increase) {
+                let workspace = workspace_id.and_then(|id| self.workspaces.get(id));
+                let workspace_name =
                     workspace.map(|workspace| workspace.name.clone()).unwrap_or_default();
                 if time != MachineTime::default() {
-                    rows.push((CostKey { day, pool: pool.clone(), workspace }, time));
+                    increments.push((
+                        CostKey { day, pool: pool_name.clone(), workspace: workspace_name },
+                        time,
+                    ));
                 }
             }
         }
-        rows
+        increments
     }
 }

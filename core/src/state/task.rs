@@ -1,4 +1,6 @@
-//! The tasks of a job: run-length encoded statuses, and counts by state.
+//! The tasks of a job: their statuses, and counts by state.
+//!
+//! Statuses are run-length encoded: consecutive tasks with equal statuses are stored as one range.
 
 use crate::retry::Tries;
 use crate::table::Runs;
@@ -7,7 +9,7 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, TaskIndex, TaskRange};
 use yard_common::state::TaskState;
 
-/// The status of one task, or of a run of consecutive tasks with equal status.
+/// The status of one task, or of a range of tasks with equal statuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskStatus {
     /// The task's phase.
@@ -19,7 +21,7 @@ pub struct TaskStatus {
     /// How much of its retry budgets the task has used.
     #[n(2)]
     pub tries: Tries,
-    /// Why its last attempt ended.
+    /// Why the task's last attempt ended.
     #[n(3)]
     pub cause: Option<ExitCause>,
 }
@@ -33,7 +35,7 @@ pub enum Phase {
     /// Waits in its queue.
     #[n(1)]
     Queued,
-    /// Waits for a retry until this time, in `cluster_ms`.
+    /// Waits for a retry until this cluster time.
     #[n(2)]
     Backoff(#[n(0)] u64),
     /// Holds resources, and has not started yet.
@@ -45,7 +47,7 @@ pub enum Phase {
     /// Holds resources and is being stopped.
     #[n(5)]
     Stopping(#[n(0)] AllocationId),
-    /// Every rank exited 0.
+    /// Finished successfully.
     #[n(6)]
     Succeeded,
     /// Failed, with no further attempt.
@@ -114,8 +116,8 @@ impl Counts {
         self.total(TaskState::is_terminal)
     }
 
-    fn total(&self, wanted: impl Fn(TaskState) -> bool) -> u32 {
-        TaskState::ALL.iter().filter(|state| wanted(**state)).map(|state| self.of(*state)).sum()
+    fn total(&self, predicate: impl Fn(TaskState) -> bool) -> u32 {
+        TaskState::ALL.iter().filter(|state| predicate(**state)).map(|state| self.of(*state)).sum()
     }
 }
 
@@ -154,7 +156,7 @@ impl Tasks {
         &self.counts
     }
 
-    /// The number of runs, which determines the memory use.
+    /// The number of stored ranges, which determines the memory use.
     #[must_use]
     pub fn run_count(&self) -> usize {
         self.runs.count()
@@ -166,37 +168,38 @@ impl Tasks {
         self.runs.get(index)
     }
 
-    /// The runs that overlap a range, clipped to it.
+    /// The ranges of equal status that overlap `range`, clipped to it.
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         self.runs.within(range)
     }
 
-    /// The first run that overlaps `from..end`, clipped to that range.
+    /// The first range of equal status that overlaps `start..end`, clipped to those bounds.
     pub(crate) fn next_run(
         &self,
-        from: TaskIndex,
+        start: TaskIndex,
         end: TaskIndex,
     ) -> Option<(TaskRange, TaskStatus)> {
-        if from >= end {
+        if start >= end {
             return None;
         }
-        let run = self.runs.within(TaskRange::between(from, end)).next();
-        run.map(|(run, status)| (run, *status))
+        let first_range = self.runs.within(TaskRange::between(start, end)).next();
+        first_range.map(|(range, status)| (range, *status))
     }
 
-    /// All runs.
+    /// All ranges of equal status, in order.
     pub fn iter(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         self.runs.iter()
     }
 
-    /// The runs of queued tasks, in order.
+    /// The ranges of queued tasks, in order.
     pub fn queued(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         let range = self.range();
-        let remaining = (self.queued_from < range.end() && self.counts.of(TaskState::Queued) > 0)
+        let search_range = (self.queued_from < range.end()
+            && self.counts.of(TaskState::Queued) > 0)
             .then(|| TaskRange::between(self.queued_from, range.end()));
-        remaining
+        search_range
             .into_iter()
-            .flat_map(|remaining| self.runs.within(remaining))
+            .flat_map(|search_range| self.runs.within(search_range))
             .filter(|(_, status)| status.phase == Phase::Queued)
     }
 
@@ -204,24 +207,29 @@ impl Tasks {
     ///
     /// # Panics
     /// If the transition from the old to the new state is invalid, or the tasks' statuses differ.
-    pub fn set(&mut self, range: TaskRange, new: TaskStatus) {
-        let mut runs = self.runs.within(range);
-        let old = runs.next().map(|(run, status)| (run, status.phase.state()));
-        let Some((run, old)) = old else { panic!("tasks {range} are not of {}", self.range()) };
-        assert!(run == range, "tasks {range} are not alike: {run} differ from the rest");
-        drop(runs);
-        let state = new.phase.state();
+    pub fn set(&mut self, range: TaskRange, new_status: TaskStatus) {
+        let mut old_ranges = self.runs.within(range);
+        let first_range = old_ranges.next().map(|(tasks, status)| (tasks, status.phase.state()));
+        let Some((old_range, old_state)) = first_range else {
+            panic!("tasks {range} are not of {}", self.range())
+        };
         assert!(
-            old == state || old.may_become(state),
-            "tasks {range}: {old} may not become {state}"
+            old_range == range,
+            "tasks {range} are not alike: {old_range} differ from the rest"
         );
-        self.counts.by_state[old as usize] -= range.len;
-        self.counts.by_state[state as usize] += range.len;
-        if state == TaskState::Queued {
+        drop(old_ranges);
+        let new_state = new_status.phase.state();
+        assert!(
+            old_state == new_state || old_state.may_become(new_state),
+            "tasks {range}: {old_state} may not become {new_state}"
+        );
+        self.counts.by_state[old_state as usize] -= range.len;
+        self.counts.by_state[new_state as usize] += range.len;
+        if new_state == TaskState::Queued {
             self.queued_from = self.queued_from.min(range.first);
         } else if self.queued_from == range.first {
             self.queued_from = range.end();
         }
-        self.runs.set(range, new);
+        self.runs.set(range, new_status);
     }
 }

@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 /// become faster or slower.
 const WINDOW: u32 = 64;
 
-/// The duration of an array's recently finished tasks.
+/// The average duration of an array's recently finished tasks, as a count and a sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TaskDuration {
     /// The number of tasks.
@@ -19,21 +19,23 @@ pub struct TaskDuration {
 }
 
 impl TaskDuration {
-    /// Records that `tasks` tasks ran in turn, and took `took_ms` in total.
-    pub(crate) fn note(&mut self, tasks: u32, took_ms: u64) {
-        if self.tasks.saturating_add(tasks) > WINDOW {
+    /// Records that `task_count` tasks ran one after another, and took `duration_ms` in total.
+    pub(crate) fn note(&mut self, task_count: u32, duration_ms: u64) {
+        if self.tasks.saturating_add(task_count) > WINDOW {
             self.tasks /= 2;
             self.took_ms /= 2;
         }
-        self.tasks = self.tasks.saturating_add(tasks);
-        self.took_ms = self.took_ms.saturating_add(took_ms);
+        self.tasks = self.tasks.saturating_add(task_count);
+        self.took_ms = self.took_ms.saturating_add(duration_ms);
     }
 
-    /// The maximum length of a chain: the tasks that run within `CHAIN_DURATION_MS`, at least one.
+    /// The maximum length of a chain: the number of tasks that run within `CHAIN_DURATION_MS`, from
+    /// 1 to `CHAIN_TASKS_MAX`.
     #[must_use]
     pub fn chain_max(&self) -> u32 {
-        let tasks = u64::from(self.tasks).saturating_mul(CHAIN_DURATION_MS) / self.took_ms.max(1);
-        u32::try_from(tasks).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
+        let task_count =
+            u64::from(self.tasks).saturating_mul(CHAIN_DURATION_MS) / self.took_ms.max(1);
+        u32::try_from(task_count).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
     }
 }
 
@@ -41,16 +43,20 @@ impl TaskDuration {
 mod tests {
     use super::*;
 
+    /// The maximum chain length after these samples, each a task count and a total duration in
+    /// milliseconds.
     fn chain_max_after(samples: &[(u32, u64)]) -> u32 {
         let mut task_duration = TaskDuration::default();
-        samples.iter().for_each(|(tasks, took_ms)| task_duration.note(*tasks, *took_ms));
+        for (task_count, duration_ms) in samples {
+            task_duration.note(*task_count, *duration_ms);
+        }
         task_duration.chain_max()
     }
 
     #[test]
     fn a_chain_holds_one_second_of_work() {
-        assert_eq!(chain_max_after(&[]), 1, "nothing is known yet");
-        assert_eq!(chain_max_after(&[(1, 0)]), 256);
+        assert_eq!(chain_max_after(&[]), 1, "no task has finished yet");
+        assert_eq!(chain_max_after(&[(1, 0)]), CHAIN_TASKS_MAX);
         assert_eq!(chain_max_after(&[(10, 500)]), 20);
         assert_eq!(chain_max_after(&[(1, 600)]), 1);
         assert_eq!(chain_max_after(&[(1, u64::MAX), (1, u64::MAX)]), 1);
@@ -58,9 +64,9 @@ mod tests {
 
     #[test]
     fn an_array_that_gets_slow_is_noticed_soon() {
-        let quick = [(256, 500); 40];
-        assert_eq!(chain_max_after(&quick), 256);
-        let mut samples = quick.to_vec();
+        let fast_samples = [(256, 500); 40];
+        assert_eq!(chain_max_after(&fast_samples), CHAIN_TASKS_MAX);
+        let mut samples = fast_samples.to_vec();
         samples.extend([(1, 10_000); 4]);
         assert!(chain_max_after(&samples) < 10, "{}", chain_max_after(&samples));
         samples.extend([(1, 10_000); 100]);

@@ -1,8 +1,8 @@
 //! Timers of the state machine.
 //!
-//! The leader proposes a tick when the first timer is due. Every command fires the timers that are
-//! due, so a late tick delays nothing else. A timer that is no longer needed does nothing when it
-//! fires.
+//! The leader proposes a tick when the first timer is due. Every other command also fires the
+//! timers that are due, so no command is applied ahead of them if the tick is late. A timer that is
+//! no longer needed does nothing when it fires.
 
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
@@ -14,7 +14,8 @@ pub enum Timer {
     /// A job's `not_before` time is reached.
     #[n(0)]
     NotBefore(#[n(0)] JobId),
-    /// The backoff of a job's tasks expires, starting at this task.
+    /// The backoff of a range of a job's tasks expires. The index is that of the range's first
+    /// task.
     #[n(1)]
     Backoff(#[n(0)] JobId, #[n(1)] TaskIndex),
     /// An allocation has not become ready in time, or has reached its time limit.
@@ -35,7 +36,7 @@ pub enum Timer {
     /// The attempts of `tolerant` jobs stop waiting for this lost node.
     #[n(7)]
     Tolerance(#[n(0)] NodeId),
-    /// A cordoned node is asked for a health check.
+    /// A health check is requested from a cordoned node.
     #[n(8)]
     Check(#[n(0)] NodeId),
     /// An attempt has been stalled for longer than its job allows.
@@ -50,13 +51,14 @@ pub enum Timer {
     /// A stop's wait for a checkpoint expires.
     #[n(12)]
     Checkpoint(#[n(0)] AllocationId),
-    /// The drain for a notice begins, its event begins, or the notice expires.
+    /// The drain for a cloud's notice begins, the announced event begins, or the notice expires.
     #[n(13)]
     Notice(#[n(0)] NodeId),
-    /// A repair relaxes its requirements, or expires.
+    /// A repair stops waiting for its nodes to reap the last attempt, allows a smaller gang, or
+    /// expires.
     #[n(14)]
     Repair(#[n(0)] TaskId),
-    /// A drained machine has waited long enough to leave the arbiter set.
+    /// A drained machine's wait to leave the arbiter set times out.
     #[n(15)]
     Machine(#[n(0)] MachineId),
     /// An unconfirmed measurement of a pool's shape expires.
@@ -70,7 +72,7 @@ pub enum Timer {
     Spending,
 }
 
-/// Timers by time, in `cluster_ms`.
+/// The timers that are set, ordered by the cluster time at which they are due.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Timers {
     #[n(0)]
@@ -119,7 +121,7 @@ impl Timers {
 
     /// Removes and returns the next timer that is due.
     pub(crate) fn pop(&mut self, now_ms: u64) -> Option<Timer> {
-        let (at_ms, timer) = *self.due.first()?.0;
+        let (&(at_ms, timer), ()) = self.due.first()?;
         if at_ms > now_ms {
             return None;
         }

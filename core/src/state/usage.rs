@@ -1,6 +1,7 @@
-//! Usage roll-ups: resources multiplied by the time for which they were held, in exact integers.
+//! Daily usage totals: resources multiplied by the time for which they were held, in exact
+//! integers.
 //!
-//! There is one row per day, owner, queue and GPU model. Durations are counted in `cluster_ms`, so
+//! There is one row per day, owner, queue and GPU model. Durations are measured in cluster time, so
 //! that a wrong wall clock cannot inflate them; the wall clock only determines the day.
 
 use crate::limits::USAGE_ROWS_MAX;
@@ -29,7 +30,7 @@ pub struct UsageKey {
     pub model: Box<str>,
 }
 
-/// An exact sum of amounts times milliseconds.
+/// An exact sum of amounts times milliseconds: a 128-bit integer, stored as its two halves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Integral {
     #[n(0)]
@@ -45,8 +46,8 @@ impl Integral {
         u128::from(self.high) << 64 | u128::from(self.low)
     }
 
-    fn add(&mut self, amount: u64, for_ms: u64) {
-        let sum = self.get().saturating_add(u128::from(amount) * u128::from(for_ms));
+    fn add(&mut self, amount: u64, duration_ms: u64) {
+        let sum = self.get().saturating_add(u128::from(amount) * u128::from(duration_ms));
         *self = Integral { high: (sum >> 64) as u64, low: sum as u64 };
     }
 }
@@ -79,7 +80,7 @@ pub struct Held {
     pub lost: bool,
 }
 
-/// All rows.
+/// The usage rows of all days that are retained.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct UsageTable {
     #[n(0)]
@@ -92,19 +93,30 @@ impl UsageTable {
         self.rows.iter()
     }
 
-    /// Adds what was held for the `for_ms` milliseconds that end at `end_wall_ms`, split at
-    /// midnight UTC. `key.day` is filled in here.
-    pub(crate) fn add(&mut self, key: &UsageKey, held: &Held, for_ms: u64, end_wall_ms: u64) {
-        let mut remaining_ms = for_ms;
-        let mut end_ms = end_wall_ms;
+    /// Adds the use of `resources` for the `duration_ms` that end at `end_wall_ms`, split at
+    /// midnight UTC. The value of `key.day` is ignored.
+    pub(crate) fn add(
+        &mut self,
+        key: &UsageKey,
+        resources: &Held,
+        duration_ms: u64,
+        end_wall_ms: u64,
+    ) {
+        let mut remaining_ms = duration_ms;
+        let mut part_end_wall_ms = end_wall_ms;
         // If the duration reaches back before 1970 by the wall clock, the rest is charged to day 0.
         while remaining_ms > 0 {
-            let since_midnight = (end_ms.max(1) - 1) % DAY_MS + 1;
-            let part_ms = if end_ms == 0 { remaining_ms } else { remaining_ms.min(since_midnight) };
-            let day = u32::try_from(end_ms.max(1).saturating_sub(1) / DAY_MS).unwrap_or(u32::MAX);
-            self.add_to(UsageKey { day, ..key.clone() }, held, part_ms);
+            let since_midnight_ms = (part_end_wall_ms.max(1) - 1) % DAY_MS + 1;
+            let part_ms = if part_end_wall_ms == 0 {
+                remaining_ms
+            } else {
+                remaining_ms.min(since_midnight_ms)
+            };
+            let day = u32::try_from(part_end_wall_ms.max(1).saturating_sub(1) / DAY_MS)
+                .unwrap_or(u32::MAX);
+            self.add_to(UsageKey { day, ..key.clone() }, resources, part_ms);
             remaining_ms -= part_ms;
-            end_ms = end_ms.saturating_sub(part_ms);
+            part_end_wall_ms = part_end_wall_ms.saturating_sub(part_ms);
         }
         while self.rows.len() > USAGE_ROWS_MAX {
             let Some(oldest) = self.rows.first().map(|(key, _)| key.clone()) else { break };
@@ -112,16 +124,16 @@ impl UsageTable {
         }
     }
 
-    fn add_to(&mut self, key: UsageKey, held: &Held, for_ms: u64) {
+    fn add_to(&mut self, key: UsageKey, resources: &Held, duration_ms: u64) {
         if self.rows.get(&key).is_none() {
             self.rows.insert(key.clone(), Usage::default());
         }
         let Some(row) = self.rows.get_mut(&key) else { return };
-        row.cpu_milli_ms.add(held.amounts.cpu_milli, for_ms);
-        row.memory_byte_ms.add(held.amounts.memory_bytes, for_ms);
-        row.gpu_part_ms.add(held.gpu_parts, for_ms);
-        if held.lost {
-            row.gpu_part_ms_lost.add(held.gpu_parts, for_ms);
+        row.cpu_milli_ms.add(resources.amounts.cpu_milli, duration_ms);
+        row.memory_byte_ms.add(resources.amounts.memory_bytes, duration_ms);
+        row.gpu_part_ms.add(resources.gpu_parts, duration_ms);
+        if resources.lost {
+            row.gpu_part_ms_lost.add(resources.gpu_parts, duration_ms);
         }
     }
 }
@@ -136,11 +148,13 @@ mod tests {
         let key =
             UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), model: "h100".into() };
         let amounts = Amounts { cpu_milli: 500, memory_bytes: 7, disk_bytes: 0 };
-        let held = Held { amounts, gpu_parts: 10_000, lost: false };
-        table.add(&key, &held, DAY_MS + 300, 10 * DAY_MS + 100);
-        let rows: Vec<_> =
+        let resources = Held { amounts, gpu_parts: 10_000, lost: false };
+        let duration_ms = DAY_MS + 300;
+        let end_wall_ms = 10 * DAY_MS + 100;
+        table.add(&key, &resources, duration_ms, end_wall_ms);
+        let duration_by_day: Vec<_> =
             table.iter().map(|(key, row)| (key.day, row.cpu_milli_ms.get() / 500)).collect();
-        assert_eq!(rows, [(8, 200), (9, u128::from(DAY_MS)), (10, 100)]);
+        assert_eq!(duration_by_day, [(8, 200), (9, u128::from(DAY_MS)), (10, 100)]);
     }
 
     #[test]
@@ -148,8 +162,10 @@ mod tests {
         let mut table = UsageTable::default();
         let key = UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), model: "".into() };
         let amounts = Amounts { cpu_milli: 1, memory_bytes: 0, disk_bytes: 0 };
-        table.add(&key, &Held { amounts, gpu_parts: 0, lost: false }, 5_000, 20);
+        let duration_ms = 5_000;
+        let end_wall_ms = 20;
+        table.add(&key, &Held { amounts, gpu_parts: 0, lost: false }, duration_ms, end_wall_ms);
         let sum: u128 = table.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
-        assert_eq!(sum, 5_000);
+        assert_eq!(sum, u128::from(duration_ms));
     }
 }

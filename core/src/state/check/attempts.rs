@@ -1,4 +1,5 @@
-//! Audits attempts: tasks against allocations, gangs, quota totals and shapes.
+//! Audits attempts: the agreement of tasks and allocations, the size of gangs, quota usage, and the
+//! reference counts of interned resource requests (`Shapes`).
 
 use super::{Findings, Rule};
 use crate::state::{Allocation, Holding, HoldingKey, Phase, State};
@@ -6,50 +7,59 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, ShapeId, TaskIndex};
 use yard_common::state::{AttemptState, TaskState};
 
-/// The allocation, attempt number and chain position of each task that has an unfinished attempt.
+/// For each task that has an unfinished attempt: its allocation, its attempt number, and its
+/// position in the chain.
 type ActiveAttempts = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
 
-pub(super) fn check(state: &State, findings: &mut Findings) {
-    let mut active = ActiveAttempts::new();
+pub(super) fn check(state: &State, auditor: &mut Findings) {
+    let mut active_attempts = ActiveAttempts::new();
     for (id, allocation) in state.allocations.iter() {
-        check_chain(id, allocation, findings);
-        check_gang(state, id, allocation, findings);
+        check_chain(id, allocation, auditor);
+        check_gang(state, id, allocation, auditor);
         for (offset, (index, attempt)) in (0u32..).zip(allocation.left().tasks()) {
             let position = allocation.ended + offset;
-            let duplicate = active.insert((allocation.job, index), (id, attempt, position));
-            findings.expect(Rule::Attempt, duplicate.is_none(), || {
+            let duplicate =
+                active_attempts.insert((allocation.job, index), (id, attempt, position));
+            auditor.expect(Rule::Attempt, duplicate.is_none(), || {
                 format!("task {}[{index}] has two attempts: {duplicate:?}, {id}", allocation.job)
             });
         }
     }
-    check_tasks(state, &active, findings);
-    check_holdings(state, findings);
-    check_shapes(state, findings);
+    check_tasks(state, &active_attempts, auditor);
+    check_holdings(state, auditor);
+    check_shapes(state, auditor);
 }
 
 /// Tasks and allocations refer to each other consistently.
-fn check_tasks(state: &State, active: &ActiveAttempts, findings: &mut Findings) {
+fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Findings) {
     let rule = Rule::Attempt;
-    let mut active_tasks = 0;
+    let mut active_task_count = 0;
     for (id, job) in state.jobs.iter() {
-        for (run, status) in job.tasks.iter() {
+        for (task_range, status) in job.tasks.iter() {
             let has_attempt = status.attempt.0 > 0;
-            let started = status.phase.state().is_active() || status.phase == Phase::Succeeded;
-            findings.expect(rule, has_attempt || !started, || {
-                format!("tasks {run} of job {id} are {:?} without an attempt", status.phase)
+            let requires_attempt =
+                status.phase.state().is_active() || status.phase == Phase::Succeeded;
+            auditor.expect(rule, has_attempt || !requires_attempt, || {
+                format!("tasks {task_range} of job {id} are {:?} without an attempt", status.phase)
             });
             let Some(allocation) = status.phase.allocation() else { continue };
-            for index in run.indices() {
-                active_tasks += 1;
-                let in_allocation =
-                    active.get(&(id, index)).map(|(id, attempt, _)| (*id, *attempt));
+            for index in task_range.indices() {
+                active_task_count += 1;
+                let in_allocation = active_attempts
+                    .get(&(id, index))
+                    .map(|(allocation_id, attempt, _)| (*allocation_id, *attempt));
                 let describe = || format!("task {id}[{index}], allocation and attempt");
-                findings.same(rule, describe, &Some((allocation, status.attempt)), &in_allocation);
-                check_progress(state, id, index, status.phase, active, findings);
+                auditor.same(rule, describe, &Some((allocation, status.attempt)), &in_allocation);
+                check_progress(state, id, index, status.phase, active_attempts, auditor);
             }
         }
     }
-    findings.same(rule, || "tasks that hold resources".into(), &active_tasks, &active.len());
+    auditor.same(
+        rule,
+        || "tasks that hold resources".into(),
+        &active_task_count,
+        &active_attempts.len(),
+    );
 }
 
 /// A task's phase agrees with the progress of its allocation.
@@ -58,15 +68,15 @@ fn check_progress(
     job: JobId,
     index: TaskIndex,
     phase: Phase,
-    active: &ActiveAttempts,
-    findings: &mut Findings,
+    active_attempts: &ActiveAttempts,
+    auditor: &mut Findings,
 ) {
-    let Some((id, _, position)) = active.get(&(job, index)) else { return };
+    let Some((id, _, position)) = active_attempts.get(&(job, index)) else { return };
     let allocation = &state.allocations[*id];
-    let started = *position < allocation.started;
+    let has_started = *position < allocation.started;
     let is_consistent = match phase.state() {
-        TaskState::Preparing => !started,
-        TaskState::Running => started,
+        TaskState::Preparing => !has_started,
+        TaskState::Running => has_started,
         TaskState::Stopping => allocation.state == AttemptState::Stopping,
         TaskState::Blocked
         | TaskState::Queued
@@ -75,7 +85,7 @@ fn check_progress(
         | TaskState::Failed
         | TaskState::Cancelled => false,
     };
-    findings.expect(Rule::Attempt, is_consistent, || {
+    auditor.expect(Rule::Attempt, is_consistent, || {
         let state = allocation.state;
         let started = allocation.started;
         format!(
@@ -85,54 +95,61 @@ fn check_progress(
     });
 }
 
-/// The positions of the chain are in order, and an allocation has a cause exactly if it is
-/// stopping.
-fn check_chain(id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
-    let Allocation { chain, len, started, ended, keep, state, cause, .. } = allocation;
-    let in_order = ended < len && ended <= started && started <= len && *len <= chain.len();
-    findings.expect(Rule::Chain, in_order && keep <= len, || {
-        format!("allocation {id}: ended {ended}, started {started}, keep {keep}, len {len}")
+/// The task counts of the chain are in order, no task occurs twice, only a single-node allocation
+/// has several tasks, and an allocation has a stop cause exactly if it is stopping.
+fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
+    let Allocation { chain, len, started, ended, keep: startable, state, cause, .. } = allocation;
+    let is_in_order = ended < len && ended <= started && started <= len && *len <= chain.len();
+    auditor.expect(Rule::Chain, is_in_order && startable <= len, || {
+        format!("allocation {id}: ended {ended}, started {started}, keep {startable}, len {len}")
     });
-    let tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
+    let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
     let describe = || format!("allocation {id}, different tasks");
-    findings.same(Rule::Chain, describe, &(chain.len() as usize), &tasks.len());
-    let is_single = allocation.shares.len() == 1 || chain.len() == 1;
-    findings.expect(Rule::Chain, is_single, || format!("allocation {id}: a gang with a chain"));
+    auditor.same(Rule::Chain, describe, &(chain.len() as usize), &distinct_tasks.len());
+    let is_one_node_or_one_task = allocation.shares.len() == 1 || chain.len() == 1;
+    auditor.expect(Rule::Chain, is_one_node_or_one_task, || {
+        format!("allocation {id}: a gang with a chain")
+    });
     let is_consistent = match state {
         AttemptState::Preparing | AttemptState::Running => cause.is_none(),
         AttemptState::Stopping => cause.is_some(),
         AttemptState::Ended => false,
     };
-    findings.expect(Rule::Chain, is_consistent, || {
+    auditor.expect(Rule::Chain, is_consistent, || {
         format!("allocation {id} is {state} with {cause:?}")
     });
 }
 
-fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
+/// An allocation has its job's resource request, and each group runs on a valid number of distinct
+/// nodes.
+fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
     let rule = Rule::Gang;
     let Some(job) = state.jobs.get(allocation.job) else {
-        return findings.expect(rule, false, || format!("the job of allocation {id} is gone"));
+        return auditor.expect(rule, false, || format!("the job of allocation {id} is gone"));
     };
-    findings.same(rule, || format!("allocation {id}, shape"), &allocation.shape, &job.shape);
+    auditor.same(rule, || format!("allocation {id}, shape"), &allocation.shape, &job.shape);
     let groups = &job.plan.shape.groups;
     let groups_exist =
-        allocation.shares.iter().all(|share| usize::from(share.group) < groups.len());
-    findings.expect(rule, groups_exist, || format!("allocation {id} has a group too many"));
-    for (position, group) in groups.iter().enumerate() {
-        let shares = allocation.shares.iter().filter(|share| usize::from(share.group) == position);
-        let nodes: Vec<_> = shares.map(|share| share.node).collect();
-        let distinct: BTreeSet<_> = nodes.iter().collect();
-        let has_valid_size = job.plan.running_nodes(position).contains(&(nodes.len() as u32));
-        findings.expect(rule, has_valid_size && distinct.len() == nodes.len(), || {
+        allocation.shares.iter().all(|assignment| usize::from(assignment.group) < groups.len());
+    auditor.expect(rule, groups_exist, || format!("allocation {id} has a group too many"));
+    for (group_index, group) in groups.iter().enumerate() {
+        let assignments = allocation
+            .shares
+            .iter()
+            .filter(|assignment| usize::from(assignment.group) == group_index);
+        let nodes: Vec<_> = assignments.map(|assignment| assignment.node).collect();
+        let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
+        let has_valid_size = job.plan.running_nodes(group_index).contains(&(nodes.len() as u32));
+        auditor.expect(rule, has_valid_size && distinct_nodes.len() == nodes.len(), || {
             format!("allocation {id}, group {}: nodes {nodes:?}", group.name)
         });
     }
 }
 
-/// The quota totals of queues, workspaces and owners match their jobs and allocations.
-fn check_holdings(state: &State, findings: &mut Findings) {
+/// The quota usage of queues, workspaces and owners matches their jobs and allocations.
+fn check_holdings(state: &State, auditor: &mut Findings) {
     let mut recomputed: BTreeMap<HoldingKey, Holding> = BTreeMap::new();
-    let mut add = |job: JobId, holding: Holding| {
+    let mut add_usage = |job: JobId, usage: Holding| {
         let Some(job) = state.jobs.get(job) else { return };
         for key in [
             HoldingKey::Queue(job.queue),
@@ -141,46 +158,50 @@ fn check_holdings(state: &State, findings: &mut Findings) {
             HoldingKey::OwnerInQueue(job.queue, job.owner),
         ] {
             let total = recomputed.entry(key).or_default();
-            total.amounts = total.amounts.checked_add(&holding.amounts).unwrap_or(total.amounts);
-            total.gpu_parts += holding.gpu_parts;
-            total.tasks += holding.tasks;
-            total.jobs += holding.jobs;
-            total.job_bytes += holding.job_bytes;
+            total.amounts = total.amounts.checked_add(&usage.amounts).unwrap_or(total.amounts);
+            total.gpu_parts += usage.gpu_parts;
+            total.tasks += usage.tasks;
+            total.jobs += usage.jobs;
+            total.job_bytes += usage.job_bytes;
         }
     };
     for (id, job) in state.jobs.iter() {
         if !job.state.is_terminal() {
-            add(id, job.holding());
+            add_usage(id, job.holding());
         }
     }
     for (_, allocation) in state.allocations.iter() {
-        add(allocation.job, Holding { tasks: 1, ..Holding::default() });
+        add_usage(allocation.job, Holding { tasks: 1, ..Holding::default() });
         let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
-        let shares = allocation.shares.iter().map(|share| (share.amounts, share.gpus));
-        for (amounts, gpus) in shares.chain(spares) {
+        let assignments =
+            allocation.shares.iter().map(|assignment| (assignment.amounts, assignment.gpus));
+        for (amounts, gpus) in assignments.chain(spares) {
             let gpu_parts = u64::from(gpus.parts) * u64::from(gpus.devices.len());
-            add(allocation.job, Holding { amounts, gpu_parts, ..Holding::default() });
+            add_usage(allocation.job, Holding { amounts, gpu_parts, ..Holding::default() });
         }
     }
     let stored: BTreeMap<_, _> = state.holdings.iter().map(|(key, total)| (*key, *total)).collect();
-    findings.same(Rule::Holdings, || "totals".into(), &stored, &recomputed);
+    auditor.same(Rule::Holdings, || "totals".into(), &stored, &recomputed);
 }
 
-fn check_shapes(state: &State, findings: &mut Findings) {
+/// Each job's resource request is interned with the right reference count, and both indexes of the
+/// interned requests agree.
+fn check_shapes(state: &State, auditor: &mut Findings) {
     let rule = Rule::Shapes;
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
         *recomputed.entry(job.shape).or_default() += 1;
         let is_same = state.shapes.find(job.shape).is_some_and(|shape| **shape == job.plan.shape);
-        findings.expect(rule, is_same, || format!("shape {} of job {id} is another", job.shape));
+        auditor.expect(rule, is_same, || format!("shape {} of job {id} is another", job.shape));
     }
     for (_, allocation) in state.allocations.iter() {
         *recomputed.entry(allocation.shape).or_default() += 1;
     }
-    let stored: BTreeMap<_, _> = state.shapes.iter().map(|(id, _, users)| (id, users)).collect();
-    findings.same(rule, || "users of shapes".into(), &stored, &recomputed);
+    let stored: BTreeMap<_, _> =
+        state.shapes.iter().map(|(id, _, references)| (id, references)).collect();
+    auditor.same(rule, || "users of shapes".into(), &stored, &recomputed);
     let by_content: Vec<_> = state.shapes.by_content().collect();
     let mut by_id: Vec<_> = state.shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
-    findings.same(rule, || "shapes by content".into(), &by_content, &by_id);
+    auditor.same(rule, || "shapes by content".into(), &by_content, &by_id);
 }

@@ -1,4 +1,5 @@
-//! The audit of the whole state: slow, obvious, and independent of the bookkeeping in apply.
+//! The audit of the whole state: slow, obvious, and independent of the bookkeeping in
+//! `State::apply`.
 //!
 //! Every count, index and total is recomputed from the records and compared with the stored value.
 //! Tests and the simulator run the audit after each command. Each file has one group of rules.
@@ -15,10 +16,10 @@ mod timers;
 use super::State;
 use std::fmt;
 
-/// A rule that the state breaks.
+/// A violation of one of the state's invariants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which rule.
+    /// The invariant that is violated.
     pub rule: Rule,
     /// The location of the violation, with the stored and the recomputed value.
     pub what: String,
@@ -33,19 +34,19 @@ impl fmt::Display for Violation {
 /// The invariants of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A job's task counts match its runs, which cover all its indices.
+    /// A job's task counts match its task ranges, which cover all its indices.
     TaskCounts,
     /// A job's state follows from its tasks. The job has an end time exactly if all its tasks have
     /// finished, and then holds no resources.
     JobState,
     /// A job is in the pending index exactly if it has a queued task.
     Pending,
-    /// No task is queued while its job waits, and no task is blocked without a reason.
+    /// No task is queued while its whole job is blocked, and no task is blocked without a reason.
     Blocked,
     /// Each task that holds resources is in the unfinished part of exactly one allocation's chain,
     /// with its current attempt number; and vice versa.
     Attempt,
-    /// The positions of a chain are in order, and an allocation has a cause exactly if it is
+    /// The task counts of a chain are in order, and an allocation has a stop cause exactly if it is
     /// stopping.
     Chain,
     /// Each group of a gang has as many distinct nodes as it requests.
@@ -57,9 +58,10 @@ pub enum Rule {
     Devices,
     /// Each pool's node count, smallest node and node sizes match its nodes.
     Pools,
-    /// The quota totals match the allocations and the unfinished jobs.
+    /// Quota usage matches the allocations and the unfinished jobs.
     Holdings,
-    /// The reference count of each shape matches the jobs and allocations that use it.
+    /// The reference count of each interned resource request matches the jobs and allocations that
+    /// use it.
     Shapes,
     /// Each job's request id maps to that job, and no stored reply refers to a missing job.
     Dedup,
@@ -75,9 +77,10 @@ pub enum Rule {
     HolderCounts,
     /// Every referenced object exists.
     References,
-    /// Promises and repairs belong to pending tasks, and promised nodes exist.
+    /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Also
+    /// covers fair-share accounts, holds and node reservations.
     Reservations,
-    /// An enabled user is admin of the whole cluster.
+    /// At least one enabled user is an admin of the whole cluster.
     Admin,
     /// No coordinator has an id above the highest one that was assigned.
     Members,
@@ -121,28 +124,30 @@ impl State {
     /// Returns all violations; an empty list if the state is consistent.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
-        let mut findings = Findings::default();
-        jobs::check(self, &mut findings);
-        attempts::check(self, &mut findings);
-        nodes::check(self, &mut findings);
-        repairs::check(self, &mut findings);
-        sharing::check(self, &mut findings);
-        timers::check(self, &mut findings);
-        names::check(self, &mut findings);
-        machines::check(self, &mut findings);
-        findings.0
+        let mut auditor = Findings::default();
+        jobs::check(self, &mut auditor);
+        attempts::check(self, &mut auditor);
+        nodes::check(self, &mut auditor);
+        repairs::check(self, &mut auditor);
+        sharing::check(self, &mut auditor);
+        timers::check(self, &mut auditor);
+        names::check(self, &mut auditor);
+        machines::check(self, &mut auditor);
+        auditor.violations
     }
 }
 
-/// The violations found so far.
+/// Collects the violations of an audit.
 #[derive(Default)]
-struct Findings(Vec<Violation>);
+struct Findings {
+    violations: Vec<Violation>,
+}
 
 impl Findings {
-    /// Records a violation unless `holds` is true.
-    fn expect(&mut self, rule: Rule, holds: bool, describe: impl FnOnce() -> String) {
-        if !holds {
-            self.0.push(Violation { rule, what: describe() });
+    /// Records a violation unless `condition` is true.
+    fn expect(&mut self, rule: Rule, condition: bool, describe: impl FnOnce() -> String) {
+        if !condition {
+            self.violations.push(Violation { rule, what: describe() });
         }
     }
 

@@ -7,61 +7,69 @@ use std::collections::BTreeSet;
 use yard_common::id::AllocationId;
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, findings: &mut Findings) {
-    check_repairs(state, findings);
-    check_spares(state, findings);
+pub(super) fn check(state: &State, auditor: &mut Findings) {
+    check_repairs(state, auditor);
+    check_spares(state, auditor);
 }
 
-fn check_repairs(state: &State, findings: &mut Findings) {
+fn check_repairs(state: &State, auditor: &mut Findings) {
     let rule = Rule::Reservations;
-    findings.expect(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
+    auditor.expect(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
     for (task, repair) in state.repairs.iter() {
         let job = state.jobs.get(task.job);
         let phase = job.and_then(|job| job.tasks.get(task.index)).map(|status| status.phase);
-        let waits = matches!(phase, Some(Phase::Queued | Phase::Backoff(_)));
-        findings.expect(rule, waits, || format!("task {task} is repaired, and is {phase:?}"));
-        let sizes = job.map(|job| job.plan.running_nodes(job.plan.sizing().group.into()));
-        findings.expect(rule, sizes.is_none_or(|sizes| sizes.contains(&repair.size)), || {
-            format!("task {task} is to run on {} nodes", repair.size)
-        });
+        let is_waiting = matches!(phase, Some(Phase::Queued | Phase::Backoff(_)));
+        auditor.expect(rule, is_waiting, || format!("task {task} is repaired, and is {phase:?}"));
+        let valid_sizes = job.map(|job| job.plan.running_nodes(job.plan.sizing().group.into()));
+        auditor.expect(
+            rule,
+            valid_sizes.is_none_or(|valid_sizes| valid_sizes.contains(&repair.size)),
+            || format!("task {task} is to run on {} nodes", repair.size),
+        );
         let has_timer = state.timers.contains(repair.until_ms(), Timer::Repair(*task));
-        findings
-            .expect(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
+        auditor.expect(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
     }
 }
 
-fn check_spares(state: &State, findings: &mut Findings) {
-    let mut flexible = BTreeSet::new();
-    let mut recomputed = Vec::new();
+fn check_spares(state: &State, auditor: &mut Findings) {
+    let mut recomputed_flexible = BTreeSet::new();
+    let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
         let sizing = state.jobs.get(allocation.job).and_then(|job| job.plan.sizing);
-        flexible.extend(sizing.map(|_| id));
+        recomputed_flexible.extend(sizing.map(|_| id));
         let sizing = sizing.unwrap_or_default();
         let spares = allocation.spares();
-        // An allocation holds extra spares, onto which it will grow, only while it is stopping.
+        // An allocation may exceed its number of spares only while it is stopping: the extra ones
+        // are the nodes that its gang will grow onto.
         let is_within_limit = spares.len() <= sizing.spares as usize || allocation.cause.is_some();
         let is_disjoint =
             spares.iter().all(|spare| allocation.share_of(spare.node, sizing.group).is_none());
-        findings.expect(Rule::Gang, is_within_limit && is_disjoint, || {
+        auditor.expect(Rule::Gang, is_within_limit && is_disjoint, || {
             format!("allocation {id} has the spares {spares:?}")
         });
         for spare in spares {
-            let is_present =
+            let is_available =
                 state.nodes.get(spare.node).is_some_and(|node| node.state != NodeState::Lost);
-            findings.expect(Rule::NodeBooks, is_present, || {
+            auditor.expect(Rule::NodeBooks, is_available, || {
                 format!("spare {} of allocation {id} is gone", spare.node)
             });
-            recomputed.push((spare.node, id));
+            recomputed_spares.push((spare.node, id));
         }
     }
-    let stored: BTreeSet<AllocationId> = state.flexible.iter().map(|(id, ())| *id).collect();
-    findings.same(Rule::Gang, || "allocations that may get more nodes".into(), &stored, &flexible);
-    let stored = state
+    let stored_flexible: BTreeSet<AllocationId> =
+        state.flexible.iter().map(|(id, ())| *id).collect();
+    auditor.same(
+        Rule::Gang,
+        || "allocations that may get more nodes".into(),
+        &stored_flexible,
+        &recomputed_flexible,
+    );
+    let stored_spares = state
         .nodes
         .iter()
         .flat_map(|(id, node)| node.spare_of().iter().map(move |allocation| (id, *allocation)));
-    let mut stored: Vec<_> = stored.collect();
-    stored.sort_unstable();
-    recomputed.sort_unstable();
-    findings.same(Rule::NodeBooks, || "spares".into(), &stored, &recomputed);
+    let mut stored_spares: Vec<_> = stored_spares.collect();
+    stored_spares.sort_unstable();
+    recomputed_spares.sort_unstable();
+    auditor.same(Rule::NodeBooks, || "spares".into(), &stored_spares, &recomputed_spares);
 }
